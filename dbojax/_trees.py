@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import jax
@@ -191,23 +192,24 @@ def ravel(tree: Tree) -> jax.Array:
     return jnp.concatenate([leaf.reshape(-1) for leaf in leaves])
 
 
-def unravel(flat: jax.Array, like: Tree, apart: bool = False) -> Tree:
-    """Undo :func:`ravel`; ``like`` gives shapes and dtypes, arrays or not.
+def unravel(flat: jax.Array, like: Tree) -> Tree:
+    """Undo :func:`ravel`; ``like`` gives shapes and dtypes, arrays or not."""
+    return shaped([flat[start:stop] for start, stop in spans(like)], like)
 
-    For a long vector with ``apart``, a TPU does not turn all of it into rows first.
-    """
+
+def spans(tree: Tree) -> list[tuple[int, int]]:
+    """Return start and stop of each leaf in the vector of all leaves."""
+    stops = itertools.accumulate(map(size, jax.tree.leaves(tree)), initial=0)
+    return list(itertools.pairwise(stops))
+
+
+def shaped(vectors: Iterable[jax.Array], like: Tree) -> Tree:
+    """Return a tree with the shapes and dtypes of ``like``, given a vector per leaf."""
     leaves, structure = jax.tree.flatten(like)
-    ends, parts = 0, []
-    for leaf in leaves:
-        start, ends = ends, ends + math.prod(leaf.shape)
-        parts.append(flat[start:ends])
-    if apart:
-        parts = jax.lax.optimization_barrier(parts)
-    shaped = [
-        part.reshape(leaf.shape).astype(leaf.dtype)
-        for part, leaf in zip(parts, leaves, strict=True)
-    ]
-    return jax.tree.unflatten(structure, shaped)
+    return structure.unflatten(
+        vector.reshape(leaf.shape).astype(leaf.dtype)
+        for vector, leaf in zip(vectors, leaves, strict=True)
+    )
 
 
 def replace(where: Callable[[Tree], Tree], tree: Tree, value: Tree) -> Tree:
@@ -273,6 +275,17 @@ def where(rows: jax.Array | None, tree: Tree, otherwise: Tree) -> Tree:
         return jnp.where(rows.reshape((-1,) + (1,) * (a.ndim - 1)), a, b)
 
     return jax.tree.map(choose, tree, otherwise)
+
+
+def by_row(f: Callable, *args: Tree) -> Tree:
+    """Return ``jax.vmap(f)(*args)``; for a single row, call ``f`` itself.
+
+    This is traced in less time, and a TPU is much faster on (d,) than on (1, d).
+    """
+    if {len(leaf) for leaf in jax.tree.leaves(args)} != {1}:
+        return jax.vmap(f)(*args)
+    result = f(*jax.tree.map(lambda leaf: leaf[0], args))
+    return jax.tree.map(lambda leaf: jnp.asarray(leaf)[None], result)
 
 
 def closed(f: Callable, *args: Tree) -> tuple[Callable, list[jax.Array]]:

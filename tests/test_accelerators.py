@@ -6,12 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
 import dbojax as dbo
+from dbojax import _vectors
 from dbojax.nodes import routes
 
 C = dbo.compressors
@@ -29,15 +31,8 @@ COMPRESSORS = {
 }
 
 
-def _default(*args, default, **platforms):
-    del platforms
-    return default(*args)
-
-
 @pytest.mark.parametrize("name", COMPRESSORS)
-def test_compressors_decode_the_same_with_the_code_for_accelerators(
-    name, key, monkeypatch
-):
+def test_compressors_decode_the_same_with_the_code_for_accelerators(name, key, code_of):
     v = jax.random.normal(key, (9001,), jnp.float32).at[7].set(0)
 
     def received():
@@ -48,11 +43,56 @@ def test_compressors_decode_the_same_with_the_code_for_accelerators(
         return jax.jit(send)(key, v)
 
     on_cpu, message = received()
-    monkeypatch.setattr(jax.lax, "platform_dependent", _default)
+    code_of("cuda")
     found, other = received()
     np.testing.assert_allclose(found, on_cpu, rtol=1e-6)
     shapes = [(a.shape, a.dtype) for a in jax.tree.leaves(message)]
     assert shapes == [(a.shape, a.dtype) for a in jax.tree.leaves(other)]
+
+
+@pytest.fixture
+def code_of(monkeypatch):
+    """Return a function that selects the code of a platform."""
+
+    def select(platform):
+        def branch(*args, default, **platforms):
+            return platforms.get(platform, default)(*args)
+
+        monkeypatch.setattr(jax.lax, "platform_dependent", branch)
+        forget()
+
+    def forget():
+        _vectors._join.clear_cache()
+        _vectors._split.clear_cache()
+
+    yield select
+    forget()
+
+
+CHANNELS = {
+    "sign": dbo.channels.ef14(C.sign(), C.ternary()),
+    "qsgd": dbo.channels.server(C.qsgd(7)),
+    "top_k": dbo.channels.ef14(C.top_k(0.1), per_sender=True),
+    "chunks": dbo.channels.server(C.int8(), C.int8(), chunks=True),
+}
+
+
+@pytest.mark.parametrize("name", CHANNELS)
+def test_exchanges_of_trees_are_the_same_on_all_platforms(name, key, code_of):
+    """Leaves begin and end anywhere in the words of a message; a worker is absent."""
+    rng, channel = np.random.default_rng(0), CHANNELS[name]
+    v = [rng.normal(size=(4, *shape)) for shape in [(3,), (0,), (17, 11), (), (40,)]]
+    v[0] = v[0].astype(np.float32)
+    mask = dbo.participation(key, 4, 3)
+
+    def exchanged(v):
+        return jax.jit(lambda v: channel.send(key, v, channel.init(v), mask=mask))(v)
+
+    wanted = exchanged(v)
+    for platform in ("cuda", "tpu"):
+        code_of(platform)
+        found = exchanged(dbo.place(v, dbo.mesh(4)))
+        chex.assert_trees_all_close(found, wanted, rtol=1e-6, atol=1e-7)
 
 
 @pytest.mark.parametrize("way", [routes._by_leaf, routes._in_one, routes._in_words])

@@ -11,7 +11,7 @@ import dbojax
 PACKAGE = Path(dbojax.__file__).parent
 # Each module imports only from those before it.
 LAYERS = (
-    *("base", "_check", "_trees", "nodes", "run", "sweeps"),
+    *("base", "_check", "_trees", "_vectors", "_jaxprs", "nodes", "run", "sweeps"),
     *("topology", "mixing", "compressors", "channels", "strategies", "_derivatives"),
     *(
         "oracles",

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees, nodes
+from dbojax import _check, _trees, _vectors, nodes
 from dbojax.base import Compressor, Participation, Traffic, Tree
 
 
@@ -30,7 +30,7 @@ def exchange_in_chunks(up: Compressor, down: Compressor) -> Callable:
 
         def send(key, v):
             """Return one worker's messages, one for each chunk."""
-            flat = _trees.ravel(v)
+            flat = _vectors.join(v)
 
             def compress(row):
                 key, begin = row
@@ -107,7 +107,7 @@ def _chunk(v):
 
 def _rows(mean, v):
     """Return the mean, a long vector, in the shapes of the stacked values."""
-    mean = _trees.unravel(mean, nodes.one(v), apart=True)
+    mean = _vectors.split(mean, nodes.one(v))
     return jax.tree.map(lambda m, a: jnp.broadcast_to(m, a.shape), mean, v)
 
 

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees, nodes
+from dbojax import _check, _trees, _vectors, nodes
 from dbojax.base import Channel, Compressor, State, Traffic, Tree
 from dbojax.channels.chunks import exchange_dense_chunks, exchange_in_chunks
 from dbojax.compressors.sparse import on_vectors
@@ -50,8 +50,14 @@ def _encode(link: Link, key: jax.Array, v: Tree, memory: Tree) -> tuple:
     content = v
     if jax.tree.leaves(memory):
         content = jax.tree.map(lambda a, m: a - link.decay * m, v, memory)
-    message = link.compressor.compress(key, content)
-    sent = link.compressor.decompress(message, _trees.wide_shapes(content))
+    like = _trees.wide_shapes(content)
+    if vectors := on_vectors(link.compressor):  # the same in less memory on TPUs
+        message = vectors.compress(key, _vectors.join(content))
+        decoded = vectors.decompress(message, vectors.total_like(like))
+        sent = vectors.as_tree(decoded, like)
+    else:
+        message = link.compressor.compress(key, content)
+        sent = link.compressor.decompress(message, like)
     if link.residual:
         return message, sent, jax.tree.map(jnp.subtract, sent, content)
     _, memory = _decode(link, sent, memory)
@@ -156,13 +162,10 @@ def _average(link, message, like, per_sender, some):
 
     With ``some``, workers may be absent: messages that are not finite count as zero.
     """
-    vectors, whole = on_vectors(link.compressor), like
-    mesh = nodes.mesh_of(message)
+    vectors, mesh = on_vectors(link.compressor), nodes.mesh_of(message)
     if mesh is not None and len(mesh.axis_names) > 1:
         vectors = None  # the second axis may shard leaves, which must not be joined
-    if vectors:  # only the mean is split into leaves
-        dtype = jnp.result_type(*jax.tree.leaves(like))
-        whole = jax.ShapeDtypeStruct((_trees.size(like),), dtype)
+    whole = vectors.total_like(like) if vectors else like
 
     def plus(message, total, change):
         """Return ``total + change(decoded message)``."""
@@ -200,7 +203,7 @@ def _average(link, message, like, per_sender, some):
         least = 1 / nodes.count(message)
         mean = jax.tree.map(lambda c, s: c / jnp.maximum(s, least), mean, senders)
     if vectors:
-        mean = _trees.unravel(mean, like, apart=True)
+        mean = vectors.as_tree(mean, like)
     return mean, share if some else 1.0
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from dbojax import _check, _trees
 from dbojax.base import Compressor, Payload
 from dbojax.compressors import _kernels
-from dbojax.compressors.quantised import Packed, from_codes, pack
+from dbojax.compressors._codes import Packed, from_codes, pack
 from dbojax.compressors.sparse import cached, from_vectors, in_rows
 
 

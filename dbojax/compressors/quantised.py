@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -13,127 +11,8 @@ import numpy as np
 from dbojax import _check, _trees
 from dbojax.base import Compressor
 from dbojax.compressors import _kernels
-from dbojax.compressors.sparse import Law, cached, from_vectors, in_rows
-
-Read = Callable[[jax.Array], jax.Array]  # codes -> values
-
-
-class Packed(NamedTuple):
-    """Message of a quantiser."""
-
-    words: jax.Array  # uint32 words or bytes, several entries in each
-    scale: jax.Array  # magnitudes that the codes refer to, at least float32
-
-
-def pack(codes: jax.Array, levels: int) -> jax.Array:
-    """Pack codes below ``levels`` into uint32 words, or into bytes for three levels.
-
-    A word holds as many codes of equal length as possible. A byte holds five codes of
-    three levels, which take 1.6 bits each. The first of W words holds the codes 0, W,
-    2 W and so on. On CPU, a uint32 word holds neighbouring codes.
-    """
-    if levels == 3:
-        parts = _parts(codes.astype(jnp.uint8), 5)
-        digits = [part * np.uint8(3**k) for k, part in enumerate(parts)]
-        return functools.reduce(jnp.add, digits)
-    places = _places(levels)
-
-    def neighbours(codes):
-        rows = in_rows(codes, places.size).astype(jnp.uint32)
-        return jnp.sum(rows << places[None], axis=1, dtype=jnp.uint32)
-
-    def strided(codes):  # a TPU would pad short rows to 128 entries
-        parts = _parts(codes.astype(jnp.uint32), places.size)
-        return functools.reduce(jnp.add, map(jnp.left_shift, parts, places))
-
-    return jax.lax.platform_dependent(codes, cpu=neighbours, default=strided)
-
-
-def unpack(
-    words: jax.Array, levels: int, d: int, read: Read = lambda codes: codes
-) -> jax.Array:
-    """Undo :func:`pack` for ``d`` codes: ``read`` of (d,) uint32."""
-
-    def neighbours(words):
-        places, mask = _places(levels), _mask(levels)
-        return read(((words[:, None] >> places[None]) & mask).reshape(-1)[:d])
-
-    def strided(words):  # reading the codes of each place saves a TPU a pass over all
-        return jnp.concatenate(list(map(read, _by_place(words, levels))))[:d]
-
-    if levels == 3:
-        return read(jnp.concatenate(_by_place(words, 3))[:d])
-    return jax.lax.platform_dependent(words, cpu=neighbours, default=strided)
-
-
-def add_codes(words: jax.Array, levels: int, total: jax.Array, read: Read) -> jax.Array:
-    """Return ``total + unpack(words, levels, total.size, read)``."""
-
-    def at_once(words, total):
-        return total + unpack(words, levels, total.size, read)
-
-    def by_place(words, total):  # a TPU would write and read the whole sum once more
-        for k, codes in enumerate(_by_place(words, levels)):
-            before = total[k * words.size : (k + 1) * words.size]
-            after = before + read(codes[: before.size])
-            total = jax.lax.dynamic_update_slice(total, after, (k * words.size,))
-        return total
-
-    return jax.lax.platform_dependent(words, total, tpu=by_place, default=at_once)
-
-
-def from_codes(
-    compress: Callable[[jax.Array, jax.Array], Packed],
-    levels: int,
-    read: Callable[[jax.Array, jax.Array], jax.Array],
-    delta: Law = None,
-    omega: Law = None,
-) -> Compressor:
-    """Make a compressor with :class:`Packed` messages.
-
-    ``read(codes, scale)`` returns the values of codes below ``levels``. They are finite
-    if and only if ``scale`` is.
-    """
-
-    def decompress(payload, zeros):
-        def values(codes):
-            return read(codes, payload.scale).astype(zeros.dtype)
-
-        return unpack(payload.words, levels, zeros.size, values)
-
-    def add(payload, total, change):
-        def values(codes):
-            return change(read(codes, payload.scale).astype(total.dtype))
-
-        return add_codes(payload.words, levels, total, values)
-
-    made = from_vectors(compress, decompress, delta, omega)
-    made.numbers, made.add = lambda payload, like: payload.scale, add
-    return made
-
-
-def _by_place(words, levels):
-    """Return the codes at each place of all words, or of bytes for three levels."""
-    if levels == 3:
-        digits = [jax.lax.rem(words // np.uint8(3**k), np.uint8(3)) for k in range(5)]
-        return [digit.astype(jnp.uint32) for digit in digits]
-    return [(words >> place) & _mask(levels) for place in _places(levels)]
-
-
-def _parts(codes, count):
-    """Split a vector into parts of equal length; zeros fill the last one."""
-    return jnp.split(jnp.pad(codes, (0, -codes.size % count)), count)
-
-
-def _places(levels):
-    """Return the positions in a uint32 word at which codes begin."""
-    bits = (levels - 1).bit_length()
-    return np.arange(32 // bits, dtype=np.uint32) * np.uint32(bits)
-
-
-def _mask(levels):
-    """Return the ones of a code's bits."""
-    return np.uint32((1 << (levels - 1).bit_length()) - 1)
+from dbojax.compressors._codes import Packed, from_codes, pack, unpack
+from dbojax.compressors.sparse import cached, from_vectors, in_rows
 
 
 def rounded(u: jax.Array, draws: jax.Array) -> jax.Array:

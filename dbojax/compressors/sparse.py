@@ -13,8 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
-from dbojax import _check, _trees
-from dbojax.base import Compressor
+from dbojax import _check, _trees, _vectors
+from dbojax.base import Compressor, Tree
 from dbojax.compressors import _kernels
 
 Count = int | float  # entries, or a fraction of the length
@@ -59,7 +59,15 @@ class OnVectors(Compressor):
     # (payload, like) -> numbers that are finite if and only if the decoded vector is
     numbers: Callable[[Any, jax.Array], jax.Array]
     # (payload, total, change) -> total + change(decoded vector)
-    add: Callable[[Any, jax.Array, Change], jax.Array]
+    add: Callable[[Any, Tree, Change], Tree]
+
+    def total_like(self, like: Tree) -> Tree:
+        """Return shape and dtype of the total to which ``add`` adds such trees."""
+        return _vectors.vector_like(like)
+
+    def as_tree(self, total: Tree, like: Tree) -> Tree:
+        """Return a total in the shapes of the tree."""
+        return _vectors.split(total, like)
 
 
 def on_vectors(compressor: Compressor) -> OnVectors | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -59,41 +60,33 @@ def on_blocks(f: Callable, equal: bool = False) -> Callable:
     """Apply ``f`` to the nodes of each device; on one device, to all nodes.
 
     Args:
-        f: function of stacked trees.
+        f: function of stacked trees. Each device gets keyword arguments in full.
         equal: False if ``f`` returns stacked trees; True if it returns trees of any
             shape that are the same on all devices.
     """
 
-    def mapped(*args):
+    def mapped(*args, **shared):
         axis, mesh = _SETTING.get()[0], mesh_of(args)
         if mesh is None or _inside():
-            return f(*args)
+            return f(*args, **shared)
         block = jax.shard_map(
-            f,
+            lambda args, shared: f(*args, **shared),
             mesh=mesh,
-            in_specs=jax.P(axis),
+            in_specs=(jax.P(axis), jax.P()),
             out_specs=jax.P() if equal else jax.P(axis),
             axis_names={axis},
             check_vma=False,
         )
         # Outside `jit`, `shard_map` fails on a mesh with a second axis. JAX finds the
         # devices in the arguments, so unused arguments must be kept.
-        return jax.jit(block, keep_unused=True)(*args)
+        return jax.jit(block, keep_unused=True)(args, shared)
 
     return mapped
 
 
 def vmap(f: Callable) -> Callable:
     """Vectorise a function of one node over all nodes; each device computes its own."""
-
-    def block(*args):
-        if {len(leaf) for leaf in jax.tree.leaves(args)} != {1}:
-            return jax.vmap(f)(*args)
-        # One node needs no `vmap`. A TPU is much faster on (d,) than on (1, d).
-        result = f(*jax.tree.map(lambda leaf: leaf[0], args))
-        return jax.tree.map(lambda leaf: jnp.asarray(leaf)[None], result)
-
-    return on_blocks(block)
+    return on_blocks(functools.partial(_trees.by_row, f))
 
 
 def count(tree: Tree) -> int:
@@ -207,8 +200,10 @@ def mean(
             return (add or plus)(total, message, n), None
 
         shares = jax.eval_shape(lambda v: jax.tree.map(lambda a: a / n, v), decoded)
-        zeros = jax.tree.map(lambda a: jnp.zeros(a.shape, a.dtype), shares)
-        return jax.lax.scan(next_one, zeros, gather(message))[0]
+        # Otherwise the sum takes its memory before the messages are made.
+        messages, zero = jax.lax.optimization_barrier((gather(message), 0))
+        zeros = jax.tree.map(lambda a: jnp.full(a.shape, zero, a.dtype), shares)
+        return jax.lax.scan(next_one, zeros, messages)[0]
 
     return on_blocks(averaged, equal=True)(message)
 

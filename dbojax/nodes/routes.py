@@ -224,10 +224,23 @@ def _in_words(send: Callable, tree: Tree) -> Tree:
         parts = [part.astype(np.uint32) for part in jnp.split(full, pieces, axis=1)]
         words = send(functools.reduce(jnp.add, map(jnp.left_shift, parts, shifts)))
         parts = [(words >> shift).astype(bits.dtype) for shift in shifts]
-        found = jnp.concatenate(parts, axis=1)[:, : flat.shape[1]]
+        found = _side_by_side(parts)[:, : flat.shape[1]]
         return found.reshape(len(words), *leaf.shape[1:]).view(leaf.dtype)
 
     return jax.tree.map(sent, tree)
+
+
+def _side_by_side(parts: list[jax.Array]) -> jax.Array:
+    """Return ``jnp.hstack`` of integer matrices of equal shape.
+
+    For ``jnp.hstack`` itself, a TPU reserves memory from the start of the program.
+    """
+    width, last = parts[0].shape[1], len(parts) - 1
+    padded = [
+        jnp.pad(part, ((0, 0), (k * width, (last - k) * width)))
+        for k, part in enumerate(parts)
+    ]
+    return functools.reduce(jnp.bitwise_or, padded)
 
 
 def _bits(leaf):

@@ -1,0 +1,69 @@
+"""Join the leaves of a large tree to one vector, and split it, in little memory.
+
+A TPU stores matrices in tiles, so it copies each leaf on the way to or from a vector.
+Here it makes these copies one after the other. With ``ravel_pytree`` it holds them all.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from dbojax import _trees
+from dbojax.base import Tree
+
+
+def vector_like(tree: Tree) -> jax.ShapeDtypeStruct:
+    """Return shape and dtype of the vector of all leaves, which may be shapes."""
+    dtype = jnp.result_type(*(leaf.dtype for leaf in jax.tree.leaves(tree)))
+    return jax.ShapeDtypeStruct((_trees.size(tree),), dtype)
+
+
+def join(tree: Tree) -> jax.Array:
+    """Return all leaves as one vector, in the widest of their dtypes."""
+    dtype = vector_like(tree).dtype
+    leaves = [leaf.astype(dtype) for leaf in jax.tree.leaves(tree)]
+    if len(leaves) == 1 or _trees.size(leaves) >= 2**32:  # offsets have 32 bits
+        return _trees.ravel(leaves)
+    return _join(leaves)
+
+
+@jax.jit
+def _join(leaves: list[jax.Array]) -> jax.Array:
+    def in_turn(leaves):
+        flat = jax.lax.empty((_trees.size(leaves),), leaves[0].dtype)
+        for leaf, (start, _) in zip(leaves, _trees.spans(leaves), strict=True):
+            flat, leaf = jax.lax.optimization_barrier((flat, leaf))
+            flat = jax.lax.dynamic_update_slice(flat, leaf.ravel(), [np.uint32(start)])
+        return flat
+
+    return jax.lax.platform_dependent(leaves, tpu=in_turn, default=_trees.ravel)
+
+
+def split(flat: jax.Array, like: Tree) -> Tree:
+    """Undo :func:`join`; ``like`` gives shapes and dtypes, arrays or not."""
+    leaves, structure = jax.tree.flatten(like)
+    if len(leaves) == 1:
+        return _trees.unravel(flat, like)
+    shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
+    return structure.unflatten(_split(flat, shapes))
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def _split(flat: jax.Array, shapes: tuple[jax.ShapeDtypeStruct, ...]) -> tuple:
+    def in_turn(flat):
+        leaves = []
+        for shape, (start, stop) in zip(shapes, _trees.spans(shapes), strict=True):
+            # Otherwise the compiler turns the whole vector into a matrix first.
+            part = jax.lax.optimization_barrier(flat[start:stop])
+            flat, leaf = jax.lax.optimization_barrier(
+                (flat, _trees.shaped([part], shape))
+            )
+            leaves.append(leaf)
+        return tuple(leaves)
+
+    at_once = functools.partial(_trees.unravel, like=shapes)
+    return jax.lax.platform_dependent(flat, tpu=in_turn, default=at_once)
