@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+import wire
 
 import dbojax as dbo
 from dbojax.federated.submodels import draw
@@ -338,3 +339,47 @@ def test_bad_input_is_refused():
             call()
     with pytest.raises(TypeError, match="`channel` must be"):
         method(channel=fleet())
+
+
+ON_DEVICES = {
+    "parts": ("rafbo", dbo.compressors.qsgd(7), {"local_steps": (2, 1, 1)}),
+    "personal": (
+        "rabo",
+        None,
+        {"personal": True, "sample": dbo.tasks.samplers.local(4)},
+    ),
+    "channel": ("rabo", dbo.channels.server(), {"extracted": False}),
+    "fednest": ("fednest", None, {"terms": 1}),
+}
+
+
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(c, marks=[pytest.mark.slow] * (c != "parts")) for c in ON_DEVICES],
+)
+def test_devices_compute_their_own_clients(case):
+    """Twelve clients on four devices, which have different numbers of participants."""
+    name, uplink, settings = ON_DEVICES[case]
+    capacities = [1.0, 1.0, 0.5, 0.5, 0.5, 0.5, 0.34, 0.1, 1.0, 0.34, 0.5, 0.34]
+    clients = F.fleet(fleet().layout, capacities, None, {1.0: 1, 0.5: 3, 0.34: 2})
+    algorithm = method(name, channel=F.channel(clients, uplink), **settings)
+    rng = np.random.default_rng(2)
+    data = rng.normal(size=(12, 500, D)), rng.normal(size=(12, 500, OUT))
+    data[0][7] = np.nan  # of a client that never takes part, but may fill a slot
+    one, step = algorithm.init(*start()), jax.jit(algorithm.step)
+    many, placed = dbo.place((one, data), dbo.mesh(4), 12)
+    keys = dbo.place(jax.random.split(jax.random.key(0), 6), dbo.mesh(4), 12)
+    compiled = step.lower(keys[0], many, placed).compile()
+    for key in keys:
+        one, wanted = step(key, one, data)
+        many, metrics = compiled(key, many, placed)
+        close((many, metrics), (one, wanted))
+    assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(many))
+    assert sum(wire.wire(compiled).values()) < data[0][0].nbytes
+
+
+def test_clients_need_not_fill_the_devices_of_their_data():
+    algorithm, key = method(), jax.random.key(0)
+    state, step = algorithm.init(*start()), jax.jit(algorithm.step)
+    copies = dbo.place(batch(), dbo.mesh(2), 2)  # of all five clients
+    close(step(key, state, copies), step(key, state, batch()))

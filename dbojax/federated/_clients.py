@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from dbojax.base import Problem, Tree, Variables
+from dbojax.federated._slots import Slots, on_devices
 from dbojax.federated.coverage import counts, unit_marks
 from dbojax.federated.settings import Sample
-from dbojax.federated.submodels import Drawn, FederatedChannel, Kept, take
+from dbojax.federated.submodels import FederatedChannel, Kept, take
 
 
 class Local(NamedTuple):
@@ -51,28 +52,36 @@ class Round(NamedTuple):
     # shapes are used.
     server: Variables
     holders: Variables  # number of participants that hold each entry
-    drawn: tuple[Drawn, ...]  # participants of each level
+    slots: list[Slots]  # participants of each level
+    mesh: Any  # of the clients; None if each device computes all of them
     data: Tree  # batch of all clients, (M, ...)
     key_local: jax.Array  # for the computation at the clients
     key_up: jax.Array  # for the compression of their messages
 
 
-def at_clients(round_: Round, work: Callable[..., Tree], own: Tree = ()) -> list[Tree]:
-    """Run ``work(client, own)`` at every participant, and stack the results by level.
+def at_clients(
+    round_: Round, work: Callable[..., Tree], shared: Tree, own: Tree = ()
+) -> list[Tree]:
+    """Run ``work(client, shared, own)`` at every participant.
 
-    ``own`` holds the personal variables of all clients, ``(M, ...)``. Each client gets
-    its row.
+    Args:
+        round_: the participants.
+        work: function of one client.
+        shared: values of the server, which all clients get.
+        own: personal variables of all clients, ``(M, ...)``; each client gets its row.
+
+    Returns:
+        The results of each level, with a row for each slot.
     """
 
-    def at_level(number, drawn):
+    def at_level(number, slots, rows, shared):
         def one(client, kept, data, own):
-            return work(_client(round_, number, client, kept, data), own)
+            return work(_client(round_, number, client, kept, data), shared, own)
 
-        rows = jax.tree.map(lambda a: a[drawn.clients], (round_.data, own))
         try:
-            return jax.vmap(one)(drawn.clients, drawn.kept, *rows)
+            return jax.vmap(one)(slots.clients, slots.kept, *slots.read(rows))
         except Exception as error:
-            if round_.local.extracted and drawn.kept:
+            if round_.local.extracted and slots.kept:
                 units = round_.channel.fleet.levels[number].kept
                 error.add_note(
                     f"The objectives got a sub-model with fewer units: {units}. Read "
@@ -80,7 +89,21 @@ def at_clients(round_: Round, work: Callable[..., Tree], own: Tree = ()) -> list
                 )
             raise
 
-    return [at_level(number, drawn) for number, drawn in enumerate(round_.drawn)]
+    def at_device(levels, rows, shared):
+        return [at_level(i, slots, rows, shared) for i, slots in enumerate(levels)]
+
+    rows = round_.data, own
+    return on_devices(round_.mesh, at_device, round_.slots, rows, shared=shared)
+
+
+def collect(round_: Round, results: list[jax.Array]) -> jax.Array:
+    """Return small results of :func:`at_clients` as a vector, without empty slots."""
+    levels, found = round_.channel.fleet.levels, []
+    for level, slots, result in zip(levels, round_.slots, results, strict=True):
+        if len(result) > level.participants:
+            result = result[jnp.flatnonzero(slots.used, size=level.participants)]
+        found.append(result.ravel())
+    return jnp.concatenate(found)
 
 
 def _client(round_: Round, number, client, kept: Kept, data: Tree) -> Client:
@@ -136,8 +159,3 @@ def _client(round_: Round, number, client, kept: Kept, data: Tree) -> Client:
     # Arrays of full width, where other entries are zero.
     problem = Problem(*map(of_part, local.problem))
     return Client(number, key, problem, batch, start=zeroed, restrict=whole, part=cut)
-
-
-def write_rows(rows, clients, new):
-    """Replace the rows of these clients."""
-    return jax.tree.map(lambda a, b: a.at[clients].set(b), rows, new)

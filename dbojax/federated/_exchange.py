@@ -10,7 +10,8 @@ import numpy as np
 
 from dbojax import _trees, nodes
 from dbojax.base import Channel, Compressor, Participation, State, Tree
-from dbojax.federated._clients import Round, write_rows
+from dbojax.federated._clients import Round
+from dbojax.federated._slots import on_devices, sum_over_devices
 from dbojax.federated.submodels import FederatedChannel, put, take
 
 
@@ -53,15 +54,25 @@ def _sum_of_parts(round_, name, key, parts) -> Tree:
     labels = getattr(round_.labels, name)
 
     def add(total, one):
-        return jax.tree.map(jnp.add, total, put(labels, units, *one)), None
+        slot, part = one
+        part = jax.tree.map(lambda leaf: jnp.where(slot.used, leaf, 0), part)
+        return jax.tree.map(jnp.add, total, put(labels, units, slot.kept, part)), None
 
-    total = jax.tree.map(jnp.zeros_like, getattr(round_.server, name))
-    for drawn, part in zip(round_.drawn, parts, strict=True):
-        part = _received(round_.channel.compressor, key, drawn.clients, part)
-        # Add one client at a time, because the clients' parts at full width may not fit
-        # in memory together.
-        total, _ = jax.lax.scan(add, total, (drawn.kept, part))
-    return total
+    def at_device(levels, parts):
+        total = _zeros(getattr(round_.server, name))
+        for slots, part in zip(levels, parts, strict=True):
+            part = _received(round_.channel.compressor, key, slots.clients, part)
+            # Add one client at a time, because the clients' parts at full width may not
+            # fit in memory together.
+            total, _ = jax.lax.scan(add, total, (slots, part))
+        return total
+
+    return sum_over_devices(round_.mesh, at_device, round_.slots, parts)
+
+
+def _zeros(like: Tree, *rows: int) -> Tree:
+    """Return zeros in the shapes of a tree, with further axes in front."""
+    return jax.tree.map(lambda a: jnp.zeros((*rows, *a.shape), a.dtype), like)
 
 
 def _received(compressor: Compressor | None, key, clients, parts) -> Tree:
@@ -80,13 +91,17 @@ def _sum_of_whole(round_, name, key, parts, memory):
     """Sum the clients' parts at full width, sent over a channel with a server."""
     fleet = round_.channel.fleet
     labels = getattr(round_.labels, name)
-    zeros = jax.tree.map(jnp.zeros_like, getattr(round_.server, name))
-    rows = nodes.replicate(zeros, fleet.clients)
-    present = jnp.zeros(fleet.clients, bool)
-    put_back = functools.partial(put, labels, fleet.layout.units)
-    for (clients, kept), part in zip(round_.drawn, parts, strict=True):
-        rows = write_rows(rows, clients, jax.vmap(put_back)(kept, part))
-        present = present.at[clients].set(True)
+    put_back = jax.vmap(functools.partial(put, labels, fleet.layout.units))
+
+    def at_device(levels, parts, present):
+        rows = _zeros(getattr(round_.server, name), len(present))
+        for slots, part in zip(levels, parts, strict=True):
+            rows = slots.write(rows, put_back(slots.kept, part))
+            present = slots.write(present, True)
+        return rows, present
+
+    nobody = jnp.zeros(fleet.clients, bool)
+    rows, present = on_devices(round_.mesh, at_device, round_.slots, parts, nobody)
     count = fleet.participants
     mask = None if count == fleet.clients else Participation(present, count)
     mean, memory, traffic = round_.channel.uplink.exchange(key, rows, memory, mask)

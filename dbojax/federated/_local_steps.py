@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from dbojax import _trees
 from dbojax.base import Oracle, Problem, State, Tree, Variables, by_level
-from dbojax.federated._clients import Client
+from dbojax.federated._clients import Client, Round, collect
 from dbojax.oracles import Estimated
 
 
@@ -43,7 +43,7 @@ class LocalResult(NamedTuple):
 
 
 def take_local_steps(
-    settings: LocalSettings, server: Variables, client: Client, own: Tree
+    settings: LocalSettings, client: Client, server: Variables, own: Tree
 ) -> LocalResult:
     """Take the local steps of one client; ``own`` are its personal y and z, if any."""
     key_sample, key_oracle = jax.random.split(client.key)
@@ -105,11 +105,11 @@ def _quality(memory: State) -> Quality | None:
     return None if found is None else Quality(found.ok, found.error)
 
 
-def trust(results: list[LocalResult]) -> dict[str, jax.Array]:
+def trust(round_: Round, results: list[LocalResult]) -> dict[str, jax.Array]:
     """Return the metrics ``ok`` and ``error``; none for oracles without estimates."""
     qualities = [result.quality for result in results if result.quality is not None]
     if not qualities:
         return {}
-    ok = jnp.concatenate([quality.ok.ravel() for quality in qualities])
-    error = jnp.concatenate([quality.error.ravel() for quality in qualities])
+    ok = collect(round_, [quality.ok for quality in qualities])
+    error = collect(round_, [quality.error for quality in qualities])
     return {"ok": ok.mean(), "error": error.max()}

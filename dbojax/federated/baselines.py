@@ -14,6 +14,7 @@ import jax.numpy as jnp
 
 from dbojax import _check, _trees
 from dbojax.base import Algorithm, Calls, Channel, Problem, Tree, by_level
+from dbojax.federated._clients import collect
 from dbojax.federated.rounds import (
     Client,
     FederatedChannel,
@@ -190,12 +191,12 @@ def fednest(
         z = _trees.clip(clip)(z)
         h, x = _move_upper(round_, local_steps, keys[2], upper_step, x, y, z)
 
-        def loss(client, own):
+        def loss(client, shared, own):
             del own
-            point = client.start("x", x), client.start("y", y)
+            point = map(client.start, ("x", "y"), shared)
             return client.problem.upper(*point, by_level(client.batch())[0])
 
-        upper = jnp.concatenate(at_clients(round_, loss)).mean()
+        upper = collect(round_, at_clients(round_, loss, (x, y))).mean()
         state = state._replace(
             x=one_row(x), y=one_row(y), z=one_row(z), round=state.round + 1
         )
@@ -216,13 +217,14 @@ def _mean(round_: Round, name: str, key, f: Callable, *values) -> Tree:
     ``values`` are pairs of a name, "x" or "y", and a tree with the structure of that
     variable. The result has the structure of the variable ``name``.
     """
+    names, shared = zip(*values, strict=True)
 
-    def own_part(client: Client, own):
+    def own_part(client: Client, shared, own):
         del own
-        cut = (client.start(which, value) for which, value in values)
+        cut = map(client.start, names, shared)
         return client.part(name, f(client, *cut))
 
-    return average(round_, name, key, at_clients(round_, own_part))[0]
+    return average(round_, name, key, at_clients(round_, own_part, shared))[0]
 
 
 def _solve_lower(round_: Round, rounds, key, step_size, x, y) -> Tree:

@@ -31,7 +31,7 @@ from dbojax.base import (
     Variables,
 )
 from dbojax.federated._clients import Client as Client
-from dbojax.federated._clients import Local, Round, at_clients, write_rows
+from dbojax.federated._clients import Local, Round, at_clients, collect
 from dbojax.federated._exchange import average, part_bytes, uplink_memory
 from dbojax.federated._local_steps import (
     LocalResult,
@@ -40,6 +40,7 @@ from dbojax.federated._local_steps import (
     trust,
 )
 from dbojax.federated._local_steps import moved as moved
+from dbojax.federated._slots import assign, mesh_of, on_devices
 from dbojax.federated.coverage import counts, smallest, unit_marks
 from dbojax.federated.settings import Sample
 from dbojax.federated.submodels import WHOLE, FederatedChannel, draw, put, unit_scores
@@ -132,13 +133,19 @@ def begin_round(
 
     by_level = [marks(level.clients, level.kept) for level in drawn]
     held = jax.tree.map(lambda *levels: jnp.concatenate(levels), *by_level)
+    mesh = mesh_of(batch, fleet.clients)
+    slots = [
+        assign(participants, level, fleet.clients, mesh)
+        for participants, level in zip(drawn, fleet.levels, strict=True)
+    ]
     return Round(
         channel,
         local,
         labels,
         server,
         holders=counts(labels, layout.units, held, server),
-        drawn=drawn,
+        slots=slots,
+        mesh=mesh,
         data=batch,
         key_local=key_local,
         key_up=key_up,
@@ -183,12 +190,14 @@ def _write_back(state, round_: Round, results: list[LocalResult]) -> FederatedSt
         new = put(labels, units, kept, part)
         return jax.tree.map(lambda m, a, b: jnp.where(m > 0, a, b), held, new, old)
 
-    rows = state.y, state.z
-    for (clients, kept), result in zip(round_.drawn, results, strict=True):
-        part = result.last.y, result.last.z
-        old = jax.tree.map(lambda a, at=clients: a[at], rows)
-        rows = write_rows(rows, clients, jax.vmap(merged)(kept, part, old))
-    y, z = rows
+    def at_device(levels, parts, rows):
+        for slots, part in zip(levels, parts, strict=True):
+            new = jax.vmap(merged)(slots.kept, part, slots.read(rows))
+            rows = slots.write(rows, new)
+        return rows
+
+    parts = [(result.last.y, result.last.z) for result in results]
+    y, z = on_devices(round_.mesh, at_device, round_.slots, parts, (state.y, state.z))
     return state._replace(y=y, z=z)
 
 
@@ -272,8 +281,11 @@ def federated(
         v_j \leftarrow v_j - \frac{\gamma}{|N_j|} \sum_{i \in N_j} D_{i,j}, \qquad
         N_j = \{i : m_{i,j} = 1\}.
 
-    An entry that no participant holds keeps its value. The server is simulated: on
-    several devices, the compiler gathers the participants' data.
+    An entry that no participant holds keeps its value.
+
+    If the batch is placed on a mesh, each device computes its own clients. The server
+    is simulated: devices add up the decoded results at full width, so they send other
+    numbers of bytes than ``Traffic`` counts.
 
     Args:
         problem: objectives of one client.
@@ -346,20 +358,21 @@ def federated(
 
     def step(key, state, batch):
         round_ = begin_round(channel, local, key, state, batch, personal)
-        work = functools.partial(take_local_steps, settings, round_.server)
-        results = at_clients(round_, work, (state.y, state.z) if personal else ())
+        work = functools.partial(take_local_steps, settings)
+        own = (state.y, state.z) if personal else ()
+        results = at_clients(round_, work, round_.server, own)
         state, move_x, up = _server_steps(round_, optimizers, state, results)
         if personal:
             state = _write_back(state, round_, results)
         else:
             state = state._replace(z=one_row(project(first_row(state.z))))
-        upper = jnp.concatenate([result.upper for result in results]).mean()
-        hyperobjective = jnp.concatenate([r.hyperobjective for r in results]).mean()
+        upper = collect(round_, [result.upper for result in results]).mean()
+        hyperobjective = collect(round_, [r.hyperobjective for r in results]).mean()
         # A move is the sum of the directions in all local steps, times the step size.
         hypergrad_norm = _trees.norm(move_x) / (upper_step * mean_steps)
         down = np.sum([part_bytes(round_, name, dense=True) for name in sent], axis=0)
         metrics = report(round_, upper, hypergrad_norm, up, down, 2, calls)
-        metrics = metrics._replace(hyperobjective=hyperobjective, **trust(results))
-        return state, metrics
+        quality = trust(round_, results)
+        return state, metrics._replace(hyperobjective=hyperobjective, **quality)
 
     return Algorithm(init, step)

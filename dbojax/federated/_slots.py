@@ -1,0 +1,82 @@
+"""Participants of a round on the devices that hold their data.
+
+All devices run the same program, but they may have different numbers of participants.
+So each device has the same number of slots for a level, of which some may stay empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from dbojax import nodes
+from dbojax.base import Tree
+from dbojax.federated.submodels import Drawn, Kept, Level
+
+
+class Slots(NamedTuple):
+    """Participants of one level; each device has an equal part of axis 0."""
+
+    clients: jax.Array  # their numbers
+    kept: Kept  # the units that each of them holds
+    rows: jax.Array  # their numbers among the clients of their device
+    used: jax.Array  # False for an empty slot, whose results must be ignored
+
+    def read(self, tree: Tree) -> Tree:
+        """Return the participants' rows, given those of all clients of a device."""
+        return jax.tree.map(lambda leaf: leaf[self.rows], tree)
+
+    def write(self, tree: Tree, new: Tree) -> Tree:
+        """Replace the participants' rows among those of all clients of a device."""
+
+        def written(leaf, new):
+            rows = jnp.where(self.used, self.rows, len(leaf))
+            return leaf.at[rows].set(new, mode="drop")
+
+        return jax.tree.map(written, tree, new)
+
+
+def mesh_of(batch: Tree, clients: int) -> Any:
+    """Return the mesh whose devices hold equally many clients each, or None."""
+    mesh = nodes.mesh_of(batch)
+    if mesh is None or "nodes" not in mesh.auto_axes or clients % mesh.shape["nodes"]:
+        return None
+    return mesh
+
+
+def assign(drawn: Drawn, level: Level, clients: int, mesh: Any) -> Slots:
+    """Give each participant of a level a slot on its own device."""
+    if mesh is None:
+        return Slots(*drawn, drawn.clients, jnp.ones(level.participants, bool))
+    devices = mesh.shape["nodes"]
+    block = clients // devices
+    count = min(level.participants, int(np.bincount(level.members // block).max()))
+    here = drawn.clients[None] // block == np.arange(devices)[:, None]
+    first = jnp.argsort(~here, axis=1, stable=True)[:, :count]
+    numbers, kept = jax.tree.map(lambda leaf: leaf[first.ravel()], drawn)
+    used = jnp.take_along_axis(here, first, axis=1).ravel()
+    return Slots(numbers, kept, numbers % block, used)
+
+
+def on_devices(mesh: Any, f: Callable, *args: Tree, **shared: Tree) -> Tree:
+    """Apply a function to the rows of each device, and to values that all share."""
+    if mesh is None:
+        return f(*args, **shared)
+    with nodes.along("nodes", mesh):
+        return nodes.on_blocks(f)(*args, **shared)
+
+
+def sum_over_devices(mesh: Any, f: Callable, *args: Tree) -> Tree:
+    """Apply a function like :func:`on_devices`, and add up its results."""
+    if mesh is None:
+        return f(*args)
+
+    def summed(*args):
+        return jax.lax.psum(f(*args), "nodes")
+
+    with nodes.along("nodes", mesh):
+        return nodes.on_blocks(summed, equal=True)(*args)
