@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from dbojax import _trees
+from dbojax._jaxprs import contains
 from dbojax.base import Tree
 
 
@@ -131,15 +131,6 @@ def moves(f: Callable, v: Tree, *others: Tree) -> bool:
     program = jax.make_jaxpr(slope)(v, v, *others).jaxpr
     _, used = dce_jaxpr(program, [True] * len(program.outvars))
     return any(used[: len(jax.tree.leaves(v))])
-
-
-def contains(program, name: str) -> bool:
-    """Return whether a program has an operation whose name starts like this."""
-    return any(
-        equation.primitive.name.startswith(name)
-        or any(contains(part, name) for part in jaxprs_in_params(equation.params))
-        for equation in program.eqns
-    )
 
 
 class Curvature(NamedTuple):

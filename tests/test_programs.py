@@ -6,6 +6,7 @@ import weakref
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import dbojax as dbo
@@ -68,6 +69,24 @@ def test_arrays_are_freed_and_not_compiled_into_programs(compilations):
         np.testing.assert_allclose(end, 1 + number + 1000 * number**2, rtol=1e-6)
         assert bool(compilations) == (number == 0)
         del large, loss, step
+    gc.collect()
+    assert not any(each() is not None for each in known)
+
+
+def test_gradients_through_training_hold_no_arrays(compilations):
+    known = []
+    for number in range(3):
+        large = jnp.full((1000, 500), float(number))
+
+        def loss(x, y, batch, large=large):
+            return jnp.mean(x * y * large)
+
+        known.append(weakref.ref(large))
+        compilations.clear()
+        train = dbo.training(loss, optax.sgd(1.0), lambda step: None, steps=4)
+        np.testing.assert_allclose(jax.grad(train)(1.0, 0.0), -4 * number)
+        assert number == 0 or not compilations
+        del large, loss, train
     gc.collect()
     assert not any(each() is not None for each in known)
 

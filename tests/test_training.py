@@ -206,6 +206,16 @@ def test_each_call_reads_present_derivative_rules():
         np.testing.assert_allclose(jax.grad(train)(1.0, 0.0), factor / 2, rtol=1e-6)
 
 
+def test_each_call_reads_the_present_optimiser_and_its_rules():
+    rate = jax.custom_jvp(lambda x: x)
+    rate.defjvp(lambda x, dx: (x[0], factor * dx[0]))
+    makers = lambda x: optax.sgd(rate(x)), lambda x: optax.sgd(factor * x)
+    for make in makers:
+        train = dbo.training(lambda x, y, batch: -y, make, lambda step: None, steps=2)
+        for factor in (1.0, 3.0):
+            np.testing.assert_allclose(jax.grad(train)(1.0, 0.0), 2 * factor)
+
+
 def test_an_interrupted_run_continues_from_its_states(tmp_path, monkeypatch):
     module, advanced = sys.modules["dbojax.training.replay"], []
     functions = module.functions

@@ -107,34 +107,43 @@ def follow(
 def _update(
     optimizer: optax.GradientTransformation, gradient: Tree, memory: State, y: Tree
 ) -> tuple[Tree, State]:
-    """Return ``optimizer.update(gradient, memory, y)`` with finite derivatives.
-
-    Adam's step has a derivative where all gradients so far were zero, but JAX does not
-    find it, because the step contains a square root of zero. So zeros in the memory are
-    replaced by tiny numbers for the derivative. Optimisers that use only the signs of
-    gradients are refused: their derivative is zero.
-    """
+    """Return ``optimizer.update(gradient, memory, y)`` with finite derivatives."""
     update, values = _trees.closed(optimizer.update, gradient, memory, y)
     step = jax.custom_jvp(update)
 
     @step.defjvp
     def derivative(primals, tangents):
-        def nonzero(leaf):
-            if not jnp.issubdtype(leaf.dtype, jnp.floating):
-                return leaf
-            return jnp.where(leaf == 0, jnp.asarray(1e-30, leaf.dtype), leaf)
-
         gradient, memory, *others = primals
-        _check.that(
-            _derivatives.smooth(lambda g: update(g, memory, *others)[0], gradient),
-            "Steps of this optimiser have no useful derivative: they use only signs of "
-            "the gradient, or `stop_gradient`. Write `optax.adam(0.1, eps_root=1e-8)`, "
-            "or use `dbo.hypergradients.cg(problem, inner=inner)`.",
-        )
-        near = gradient, jax.tree.map(nonzero, memory), *others
+        check_smooth(lambda g: update(g, memory, *others)[0], gradient)
+        near = gradient, nonzero(memory), *others
         return step(*primals), jax.jvp(update, near, tangents)[1]
 
     return step(gradient, memory, y, *values)
+
+
+def nonzero(memory: State) -> State:
+    """Replace zeros in an optimiser's memory by tiny numbers, for a derivative there.
+
+    Adam's step has a derivative where all gradients so far were zero, but JAX does not
+    find it, because the step contains a square root of zero.
+    """
+
+    def replaced(leaf):
+        if not jnp.issubdtype(leaf.dtype, jnp.floating):
+            return leaf
+        return jnp.where(leaf == 0, jnp.asarray(1e-30, leaf.dtype), leaf)
+
+    return jax.tree.map(replaced, memory)
+
+
+def check_smooth(step: Callable[[Tree], Tree], gradient: Tree) -> None:
+    """Check that the step of an optimiser has a derivative in the gradient."""
+    _check.that(
+        _derivatives.smooth(step, gradient),
+        "Steps of this optimiser have no useful derivative: they use only signs of "
+        "the gradient, or `stop_gradient`. Write `optax.adam(0.1, eps_root=1e-8)`, "
+        "or use `dbo.hypergradients.cg(problem, inner=inner)`.",
+    )
 
 
 def schedule(

@@ -109,9 +109,9 @@ def check_last(batch_at: Callable[..., Tree], last: int | np.integer) -> None:
 
 def _kept(leaf):
     """Copy an array at once, since its owner may reuse the memory for the next one."""
-    return jax.block_until_ready(
-        (jnp if isinstance(leaf, jax.Array) else np).copy(leaf)
-    )
+    if isinstance(leaf, jax.Array):
+        return jax.block_until_ready(jnp.copy(leaf))
+    return np.copy(leaf)
 
 
 def stacked(batches: Iterable[Tree]) -> Tree:
@@ -120,7 +120,8 @@ def stacked(batches: Iterable[Tree]) -> Tree:
     def stack(*rows):
         if isinstance(rows[0], jax.Array):  # may be on a mesh
             return jnp.stack(rows)
-        return _trees.unchanged(jnp.asarray(whole := np.stack(rows)), whole)
+        whole = np.stack(rows)
+        return _trees.unchanged(jax.device_put(whole), whole)
 
     return jax.tree.map(stack, *(jax.tree.map(_kept, batch) for batch in batches))
 

@@ -16,7 +16,7 @@ import jax
 import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 
-from dbojax import _check, _trees
+from dbojax import _check, _jaxprs, _trees
 from dbojax.base import Tree
 from dbojax.run.folder import digest
 
@@ -61,7 +61,7 @@ class Program:
 def trace(f: Callable, *args: Tree) -> tuple[Program, list]:
     """Return the program of ``f``, and the arrays that it reads from elsewhere."""
     program, results = _traced(f, *args)
-    kinds = jax.tree.map(_kind, args)
+    kinds = jax.tree.unflatten(*_kinds(args))
     check = functools.partial(_compare, f, kinds, program.consts)
     return Program(_without_arrays(program), results, check), program.consts
 
@@ -103,30 +103,15 @@ def _evaluate(program: ClosedJaxpr, *args: Any) -> list:
 
     So the program itself reads these arrays.
     """
-    jaxpr = program.jaxpr
-    given = [*jaxpr.constvars, *jaxpr.invars]
-    values: dict[Any, Any] = dict(zip(given, [*program.consts, *args], strict=True))
 
-    def read(atom):
-        return atom.val if isinstance(atom, Literal) else values[atom]
+    def compute(equation, inputs):
+        if not _holds_arrays(equation):
+            return _jaxprs.bind(equation, inputs)
+        if equation.primitive.name == "scan":
+            return _evaluate_loop(equation, inputs)
+        return _evaluate(equation.params["jaxpr"], *inputs)
 
-    for equation in jaxpr.eqns:
-        inputs = [*map(read, equation.invars)]
-        if _holds_arrays(equation):
-            results = (
-                _evaluate_loop(equation, inputs)
-                if equation.primitive.name == "scan"
-                else _evaluate(equation.params["jaxpr"], *inputs)
-            )
-        else:
-            primitive = equation.primitive
-            parameters = primitive.get_bind_params(equation.params)
-            with equation.ctx.manager:
-                results = primitive.bind(*inputs, **parameters)
-            if not primitive.multiple_results:
-                results = [results]
-        values.update(zip(equation.outvars, results, strict=True))
-    return [*map(read, jaxpr.outvars)]
+    return _jaxprs.evaluate(compute, program, *args)
 
 
 def _evaluate_loop(equation: Any, inputs: list) -> list:
@@ -156,6 +141,8 @@ def _content(value: Any, python: list) -> Hashable:
 
     Python functions are appended to ``python`` instead.
     """
+    if value is None or isinstance(value, int | str | np.dtype):  # the common case
+        return value
     content = functools.partial(_content, python=python)
     if isinstance(value, ClosedJaxpr | Jaxpr):
         jaxpr: Any = getattr(value, "jaxpr", value)
@@ -259,7 +246,7 @@ class Jitted:
         return self._trace(args)[1]
 
     def _trace(self, args: tuple) -> tuple[Program, list]:
-        kind = jax.tree.structure(args), *map(_kind, jax.tree.leaves(args))
+        kind = _kinds(args)
         if kind not in self._known:
             self._known[kind] = trace(self.f, *args)
         return self._known[kind]
@@ -275,11 +262,28 @@ def jit(f: Callable, donate: int | None = None) -> Jitted:
     return Jitted(f, donate)
 
 
-def _kind(leaf: Any) -> Any:
-    """Return shape and dtype of an argument."""
-    if isinstance(leaf, jax.ShapeDtypeStruct):
-        return jax.make_jaxpr(lambda leaf: leaf)(leaf).in_avals[0]
-    return jax.typeof(leaf)
+def differentiable(f: Callable) -> Callable:
+    """Return ``f`` so that JAX finds the derivatives of an equal program again.
+
+    Equal programs have equal derivatives, unless they contain Python functions, e.g.
+    the rules of a ``jax.custom_vjp``. These may have changed, so then ``f`` is used.
+    """
+    jitted = Jitted(f)
+
+    def call(*args):
+        program, _ = jitted._trace(args)
+        has_rules = program.python or _jaxprs.contains(program.jaxpr, "custom_")
+        return f(*args) if has_rules else jitted(*args)
+
+    return call
+
+
+def _kinds(args: tuple) -> tuple[Any, tuple]:
+    """Return the structure of arguments, and shape and dtype of each leaf."""
+    leaves, structure = jax.tree.flatten(args)
+    if any(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in leaves):
+        return structure, tuple(jax.make_jaxpr(lambda leaves: None)(leaves).in_avals)
+    return structure, tuple(map(jax.typeof, leaves))
 
 
 @functools.cache

@@ -11,15 +11,16 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax.core import Tracer
 
 from dbojax import _check, _derivatives, _trees
 from dbojax.base import Problem, State, Tree
-from dbojax.hypergradients.inner import descent, follow
+from dbojax.hypergradients.inner import check_smooth, descent, nonzero
 from dbojax.hypergradients.unrolled import for_reverse
 from dbojax.run import batches as batching
 from dbojax.run.folder import digest, identity
-from dbojax.run.programs import Jitted, jit
+from dbojax.run.programs import Jitted, differentiable, jit
 from dbojax.training.states import Progress, States
 
 BACK = 3  # cost of a step of the backward pass, in training steps; for progress bars
@@ -42,7 +43,7 @@ class Run:
     # state of a large model, and only one program is compiled for it.
     single: bool
     start: Callable  # (x, params) -> state, a pair (params, optimiser's memory)
-    uncompiled: Callable  # `advance` without `jit`
+    stored: Callable  # `advance` in the equations whose digest names stored states
     advance: Jitted  # (x, state, rows) -> state
     # (x, state, rows, cotangents of the state after them, params after them)
     # -> (cotangents of x, of the state before, whether all are finite, replay error)
@@ -92,21 +93,37 @@ def functions(
     def start(x, params):
         return inner.start(key, x, params)
 
-    def advance(x, state, rows):  # names of stored runs depend on this program
+    def stored(x, state, rows):
         def step(state, row):
             return inner.step(key, state, x, *row), None
 
         return jax.lax.scan(step, state, rows)[0]
 
+    loss = differentiable(loss)
+    slope = jax.grad(loss, 1)
+
+    @differentiable
+    def update(x, state, gradient):
+        params, memory = state
+        updates, memory = make(x).update(gradient, memory, params)
+        return optax.apply_updates(params, updates), memory
+
+    def advance(x, state, rows):
+        def step(state, row):
+            return update(x, state, slope(x, state[0], row[1])), None
+
+        return jax.lax.scan(step, state, rows)[0]
+
     def pull(x, state, rows, cotangents, after):
         def step(state, row):
-            gradient = jax.grad(loss, 1)(x, state[0], row[1])
-            return follow(make(x), gradient, state), (row[1], state, gradient)
+            gradient = slope(x, state[0], row[1])
+            return update(x, state, gradient), (row[1], state, gradient)
 
         def back(cotangents, known):
-            pull = functools.partial(_pull_step, loss, make, x, *known)
-            return jax.vmap(pull)(*cotangents), None
+            pull = functools.partial(_pull_step, loss, update, x, *known)
+            return _trees.by_row(pull, *cotangents), None
 
+        check_smooth(lambda gradient: update(x, state, gradient)[0], state[0])
         end, known = jax.lax.scan(step, state, rows)
         count = len(cotangents[0])
         none = jax.tree.map(lambda a: jnp.zeros((count, *a.shape), a.dtype), x)
@@ -116,12 +133,12 @@ def functions(
         end = end[0] if len(rows[0]) > 1 else after
         return *found, all_finite(found), _replay_error(state[0], end, after)
 
-    return start, advance, jit(advance), jit(pull, donate=3)
+    return start, stored, jit(advance), jit(pull, donate=3)
 
 
 def _pull_step(
     loss: Callable,
-    make: Callable,
+    update: Callable,
     x: Tree,
     batch: Tree,
     state: State,
@@ -135,13 +152,12 @@ def _pull_step(
     memory of a step. `weighted(parts=...)` lowers it; XLA's scheduler for little memory
     does not. A difference of two gradients would add rounding errors.
     """
-    free, still, join = _derivatives.split(state)
+    free, still, join = _derivatives.split((state[0], nonzero(state[1])))
 
-    def update(x, free, gradient):
-        after = follow(make(x), gradient, join(free, still))
-        return _derivatives.split(after)[0]
+    def after(x, free, gradient):
+        return _derivatives.split(update(x, join(free, still), gradient))[0]
 
-    pull = jax.vjp(update, x, free, gradient)[1]
+    pull = jax.vjp(after, x, free, gradient)[1]
     through_rate, of_state, of_gradient = pull(of_state)
     through_loss, of_params = _derivatives.products(
         loss, x, state[0], batch, of_gradient
@@ -167,6 +183,7 @@ def _(size, batched, tree):
     return _trees.finite(tree), False
 
 
+@jax.jit
 def _replay_error(before: Tree, end: Tree, after: Tree) -> jax.Array:
     """Return ``|end - after| / |after - before|``, without errors of rounding."""
     moved, error = (
@@ -222,7 +239,7 @@ def _identity(run: Run, x: Tree, state: State) -> str:
     """Return a digest of all that determines a run, except its later batches."""
 
     def step(x, state, rows):
-        return jax.jit(run.uncompiled)(x, state, rows), None
+        return jax.jit(run.stored)(x, state, rows), None
 
     rows = run.rows(0, 1)
     return digest(str(identity(jax.make_jaxpr(step)(x, state, rows), x, state, rows)))
@@ -297,14 +314,14 @@ def _segment(
         for part in calls:
             between.append(states.on_host(end))
             end = run.advance(x, end, part)
-        _check_replay(_replay_error(state[0], end[0], after), rows)
+        _check_replay(float(_replay_error(state[0], end[0], after)), rows)
         del end
     total = None
     for part in calls[::-1]:
         if between:
             state = states.on_device(between.pop())
         of_x, cotangents, finite, error = run.pull(x, state, part, cotangents, after)
-        _check_replay(error, rows)
+        _check_replay(float(error), rows)
         message = (
             f"The derivative is not finite in steps {_named(rows)}. With Adam, set "
             "`eps_root=1e-8`; otherwise lower the learning rate."
@@ -315,7 +332,7 @@ def _segment(
     return total, cotangents
 
 
-def _check_replay(error: jax.Array, rows: Tree) -> None:
+def _check_replay(error: float, rows: Tree) -> None:
     message = (
         f"Steps {_named(rows)} did not repeat: the parameters differ by "
         f"{100 * error:.0f}% of the way from start to end. `loss` must be "

@@ -89,7 +89,7 @@ class States:
 
     def on_device(self, leaves: list[np.ndarray]) -> State:
         """Return a state from its leaves, on the devices where the first one was."""
-        placed = map(jax.device_put, leaves, self.places)
+        placed = jax.device_put(leaves, self.places)
         leaves = [
             jax.random.wrap_key_data(leaf, impl=impl) if impl else leaf
             for leaf, impl in zip(placed, self.keys, strict=True)
