@@ -57,13 +57,16 @@ def first_call():
     return {"first call of `run`, 2000 steps": ours, "first call of one scan": bare}
 
 
-def second_call():
+def second_call(jitted: bool = False):
+    """Time a call that compiles nothing; a jitted step is not traced again either."""
     key, (method, state, batch) = jax.random.key(0), small_steps()
     scan = scanned(method, 2000)
+    label = "second call of `run`, 2000 steps"
+    if jitted:
+        method = method._replace(step=jax.jit(method.step))
+        label += ", jitted step"
     found = {
-        "second call of `run`, 2000 steps": lambda: dbo.run(
-            method, key, state, batch, 2000
-        )[0],
+        label: lambda: dbo.run(method, key, state, batch, 2000)[0],
         "second call of one scan": lambda: scan(state, batch, key),
     }
     return warm(found)
@@ -162,19 +165,13 @@ def copied(state):
 
 
 def updating(tx, params, mean=False, **options):
-    """Time an update with one gradient per worker; ``mean`` averages them before.
-
-    If each worker has its own parameters, its update is its next gradient. So the
-    gradient is a new array in each step, as in training.
-    """
+    """Time an update with one gradient per worker; ``mean`` averages them before."""
     gradients = jax.random.normal(jax.random.key(0), (NODES, LENGTH))
 
     def step(carry, i):
         params, state, gradients = carry
         given = jnp.full(NODES, 1 / NODES) @ gradients if mean else gradients
         updates, state = tx.update(given, state, params, **options)
-        if updates.shape == gradients.shape:
-            gradients = updates
         return optax.apply_updates(params, updates), state, gradients
 
     return looped(step, (params, tx.init(params), gradients))
@@ -247,6 +244,7 @@ def ef_soba():
 CASES = [
     first_call,
     second_call,
+    functools.partial(second_call, jitted=True),
     long_call,
     through_training,
     *(functools.partial(estimate, name) for name in digits.BY_HAND),

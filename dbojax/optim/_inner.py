@@ -13,6 +13,7 @@ from jax.core import Tracer
 from dbojax import _trees
 from dbojax import nodes as node_axis
 from dbojax.base import Tree
+from dbojax.optim._in_place import if_likely, if_unlikely
 from dbojax.optim.per_node import repeat_numbers, split_extra
 
 
@@ -40,15 +41,15 @@ def inner_steps(
 
 
 def _fast_steps(update, guarded, rows, gradients, state, params):
-    """Do the same as ``guarded``, on CPU in a quarter of the time.
+    """Do the same as ``guarded``, on CPU in a third of the time.
 
     There, a choice between the old and the new state takes longer than Adam. It is not
     needed if the squares of all gradients are finite.
     """
-    plain = node_axis.vmap(update)
+    plain = jax.vmap(update)
 
     def on_cpu(rows, gradients, state, params):
-        # Updates replace the gradients, so the loops need no memory for them.
+        # Updates replace the gradients, so they need no memory of their own.
         def fast(found):
             return *plain(rows, *found[:2], params), found[2]
 
@@ -62,8 +63,8 @@ def _fast_steps(update, guarded, rows, gradients, state, params):
 
         moderate = node_axis.vmap(_is_moderate)(gradients)
         start = gradients, state, jnp.ones_like(moderate)
-        found = _apply_if(moderate.all(), fast, start)
-        return _apply_if(~moderate.all(), careful, found)
+        found = if_unlikely(~moderate.all(), careful, start)
+        return if_likely(moderate.all(), fast, found)
 
     before = gradients, state
     after = jax.eval_shape(plain, rows, gradients, state, params)
@@ -82,32 +83,6 @@ def _is_moderate(gradient):
     """Return whether the squares of all entries, and their sum, are finite."""
     limit = min(float(jnp.finfo(a.dtype).max) for a in jax.tree.leaves(gradient))
     return _trees.norm(gradient) < limit**0.5
-
-
-def _apply_if(condition, f, value):
-    """Return ``f(value)`` if the condition holds, else ``value``.
-
-    This is a loop of at most one round. On CPU, XLA works in place in a loop, but it
-    copies the operands of ``jax.lax.cond``.
-    """
-    f, values = _trees.closed(f, value)
-
-    @jax.custom_jvp
-    def once(condition, value, values):
-        def body(carry):
-            return jnp.zeros_like(condition), f(carry[1], *values)
-
-        return jax.lax.while_loop(lambda carry: carry[0], body, (condition, value))[1]
-
-    @once.defjvp
-    def _(primals, tangents):  # a loop has no derivatives in reverse mode
-        def choice(condition, value, values):
-            use = functools.partial(jax.lax.cond, condition, f, lambda v, *_: v)
-            return use(value, *values)
-
-        return jax.jvp(choice, primals, tangents)
-
-    return once(condition, value, values)
 
 
 def _inner_step(update, own, gradient, state, params):
