@@ -28,9 +28,7 @@ step and its arguments, as shapes on the mesh, and pass it with ``--own FILE``:
 from __future__ import annotations
 
 import argparse
-import functools
 import importlib.util
-import math
 import os
 import re
 import sys
@@ -52,11 +50,10 @@ GPU_FLAGS = "--xla_gpu_autotune_level=0 --xla_gpu_enable_triton_gemm=false"
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import jax
-import jax.numpy as jnp
-import optax
 from jax.experimental import topologies
 
 import dbojax as dbo
+from benchmarks.accelerator_cases import PROGRAMS, Program, shapes
 from benchmarks.report import insert, table
 from tests import wire
 
@@ -104,181 +101,14 @@ def devices(target: str) -> list[Any]:
     ).devices
 
 
-class Program(NamedTuple):
-    """A function, shapes of its arguments on a mesh, and what dbojax reports."""
-
-    step: Callable
-    args: tuple
-    traffic: dbo.Traffic | None = None
-    donated: tuple[int, ...] = ()
-
-
-def shapes(d: int, dtype: Any = jnp.float32) -> dict[str, jax.ShapeDtypeStruct]:
-    """Return square matrices with about ``d`` entries in all, and a bias."""
-    side = 2 ** int(math.log2(math.sqrt(d / 4)))
-    layer = jax.ShapeDtypeStruct((side, side), dtype)
-    layers = {f"layer {i}": layer for i in range(round(d / side**2))}
-    return layers | {"bias": jax.ShapeDtypeStruct((side,), dtype)}
-
-
-def stacked(tree, mesh):
-    """Return the shapes of one copy for each device of the mesh."""
-    n = mesh.size
-    copies = jax.eval_shape(functools.partial(dbo.replicate, n=n), tree)
-    return dbo.place(copies, mesh, n)
-
-
-def ring(n: int) -> dbo.mixing.Mix:
-    """Return the mixing weights of a ring of n nodes."""
-    return dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(n)))
-
-
-def communicate(channel: Callable[[], dbo.Channel]) -> Callable:
-    """One update with `dbo.communicate`, one worker on each device."""
-
-    def program(mesh, params):
-        n = mesh.size
-        tx = dbo.communicate(channel(), nodes=n, mesh=mesh)
-        state = dbo.place(jax.eval_shape(tx.init, params), mesh, n)
-        args = stacked(params, mesh), state, dbo.place(params, mesh, n)
-        return Program(tx.update, args, state.traffic, (0, 1))
-
-    return program
-
-
-def local_updates(channel: Callable[[int], dbo.Channel], **settings) -> Callable:
-    """One step of `dbo.optim.local_updates`, which exchanges every 100 steps."""
-
-    def program(mesh, params):
-        n = mesh.size
-        tx = dbo.optim.local_updates(
-            optax.adamw(1e-3),
-            optax.sgd(0.7, momentum=0.9, nesterov=True),
-            channel(n),
-            every=100,
-            nodes=n,
-            mesh=mesh,
-        )
-        params = stacked(params, mesh)
-        state = dbo.place(jax.eval_shape(tx.init, params), mesh, n)
-
-        def step(gradients, state, params):
-            updates, state = tx.update(gradients, state, params, **settings)
-            return optax.apply_updates(params, updates), state
-
-        traffic = None if settings.get("sync") is False else state.traffic
-        return Program(step, (params, state, params), traffic, (1, 2))
-
-    return program
-
-
-def method(make: Callable, with_metrics: bool = False) -> Callable:
-    """One step of a bilevel method; x and y have the shapes of the parameters."""
-
-    def program(mesh, params):
-        n = mesh.size
-
-        def upper(x, y, target):
-            del x
-            return sum(jnp.sum((a - target) ** 2) for a in jax.tree.leaves(y))
-
-        def lower(x, y, target):
-            pairs = zip(jax.tree.leaves(x), jax.tree.leaves(y), strict=True)
-            return sum(jnp.sum((b - target) ** 2 + jnp.exp(a) * b**2) for a, b in pairs)
-
-        found = make(dbo.Problem(upper, lower), ring(n))
-        x = stacked(params, mesh)
-        state = dbo.place(jax.eval_shape(found.init, x, x), mesh, n)
-        key = dbo.place(jax.eval_shape(jax.random.key, 0), mesh, n)
-        batch = dbo.place(jax.ShapeDtypeStruct((n,), jnp.float32), mesh, n)
-        metrics = jax.eval_shape(found.step, key, state, batch)[1]
-
-        def step(*args):
-            state, metrics = found.step(*args)
-            return (state, metrics) if with_metrics else state
-
-        return Program(step, (key, state, batch), metrics.traffic, (1,))
-
-    return program
-
-
-def message(compressor: dbo.Compressor) -> Callable:
-    """Compress and decompress a vector as long as the parameters, on each device."""
-
-    def program(mesh, params):
-        d = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(params))
-        key = jax.eval_shape(jax.random.key, 0)
-        args = key, jax.ShapeDtypeStruct((d,), jnp.float32)
-
-        def step(key, v):
-            return compressor.decompress(compressor.compress(key, v), v)
-
-        return Program(step, dbo.place(args, mesh, 0))
-
-    return program
-
-
-ch, co = dbo.channels, dbo.compressors
-SPARSE = co.composed(co.chunked_top_k(1 / 64, chunk=4096), co.codebook(2))
-STEPS = {"upper_step": 0.1, "lower_step": 0.1}
-
-
-def c2dfb(problem: dbo.Problem, mix: dbo.mixing.Mix) -> dbo.Algorithm:
-    return dbo.algorithms.c2dfb(
-        problem,
-        channel=ch.exact(mix, gamma=0.6),
-        lower_channel=ch.choco(mix, co.block_top_k(0.1), gamma=0.15),
-        **STEPS,
-    )
-
-
-COMPRESSORS = {
-    "identity": co.identity(),
-    "sign": co.sign(),
-    "qsgd(7)": co.qsgd(7),
-    "int8": co.int8(),
-    "natural": co.natural(),
-    "cast(bfloat16)": co.cast(jnp.bfloat16),
-    "ternary": co.ternary(),
-    "codebook(4)": co.codebook(4),
-    "random_k(0.01)": co.random_k(0.01),
-    "random_block(0.01)": co.random_block(0.01),
-    "block_top_k(0.01)": co.block_top_k(0.01),
-    "chunked_top_k(1/64)": co.chunked_top_k(1 / 64, chunk=4096),
-    "top_k(0.01)": co.top_k(0.01),
-    "dct(top_k(1/32))": co.dct(co.top_k(1 / 32)),
-}
-
-PROGRAMS = {
-    "communicate, dense": communicate(ch.server),
-    "communicate, sign": communicate(lambda: ch.ef14(co.sign())),
-    "communicate, SparseLoCo": communicate(lambda: ch.ef14(SPARSE, decay=0.95)),
-    "communicate, top_k(0.01)": communicate(lambda: ch.ef21(co.top_k(0.01))),
-    "communicate, block_top_k(0.01)": communicate(
-        lambda: ch.ef21(co.block_top_k(0.01))
-    ),
-    "communicate, random_k(0.01)": communicate(lambda: ch.diana(co.random_k(0.01))),
-    "communicate, qsgd(7)": communicate(lambda: ch.server(co.qsgd(7))),
-    "communicate, int8 in chunks": communicate(
-        lambda: ch.server(co.int8(), co.int8(), chunks=True)
-    ),
-    "local_updates, step alone": local_updates(lambda n: ch.server(), sync=False),
-    "local_updates, dense": local_updates(lambda n: ch.server()),
-    "local_updates, codebook(4)": local_updates(lambda n: ch.server(co.codebook(4))),
-    "local_updates, SparseLoCo": local_updates(
-        lambda n: ch.ef14(SPARSE, decay=0.95, per_sender=True)
-    ),
-    "local_updates, ring": local_updates(
-        lambda n: ch.choco(ring(n), co.block_top_k(0.1), gamma=0.2)
-    ),
-    "soba, server": method(
-        lambda problem, _: dbo.algorithms.soba(problem, channel=ch.server(), **STEPS)
-    ),
-    "c2dfb, ring": method(c2dfb),
-    "c2dfb, ring, with metrics": method(c2dfb, with_metrics=True),
-} | {f"message, {name}": message(made) for name, made in COMPRESSORS.items()}
-
-SMALL = "communicate", "local_updates, dense", "local_updates, ring", "soba"
+SMALL = (
+    "communicate",
+    "local_updates, dense",
+    "local_updates, ring",
+    "soba",
+    "rabo",
+    "training",
+)
 
 
 def compiled(program: Program, target: str, folder: str):
@@ -328,6 +158,7 @@ class Row(NamedTuple):
     most: float | None  # bytes that a server's messages take if there is no server
     seconds: float | None  # predicted
     compilation: float  # seconds
+    allowed: float | None = None  # bytes of further memory
 
 
 def measure(program: Program, target: str, n: int) -> tuple[Row, Any]:
@@ -353,6 +184,9 @@ def measure(program: Program, target: str, n: int) -> tuple[Row, Any]:
     )
     if not target.startswith("h100"):
         row = row._replace(seconds=sum(instructions(done.as_text()).values()))
+    if program.alone:
+        alone, _ = measure(program._replace(step=program.alone, alone=None), target, n)
+        row = row._replace(allowed=alone.further + arguments + row.sent)
     return row, done
 
 
@@ -366,6 +200,7 @@ def cells(name: str, row: Row) -> dict[str, str]:
         "program": name,
         "arguments, GB": shown(row.arguments, 1e9, 2),
         "further memory, GB": shown(row.further, 1e9, 2),
+        "allowed, GB": shown(row.allowed, 1e9, 2),
         "sent, MB": shown(row.sent, 1e6),
         "reported, MB": shown(row.reported, 1e6),
         "compilation, s": shown(row.compilation, 1),
@@ -416,13 +251,16 @@ def main():
             lines.append(cells(name, row))
             print(target, *lines[-1].values(), sep=" | ", file=sys.stderr, flush=True)
             report(done.as_text(), f"{target} {name}", options)
-            if row.most is not None and row.sent > 1.01 * row.most + 1000:
+            if options.check and row.most and row.sent > 1.01 * row.most + 1000:
                 wrong.append(f"{target}, {name}: {row.sent:.0f} bytes are sent")
+            # In small programs, work space of a fixed size is larger than the state.
+            if options.save and row.allowed and row.further > row.allowed:
+                wrong.append(f"{target}, {name}: {row.further} bytes of further memory")
         print("", *table(lines), sep="\n", flush=True)
         if options.save:
             page = [f"jax {jax.__version__}.", "", *table(lines)]
             insert(RESULTS, "Will it fit on GPUs and TPUs?", page, target)
-    if options.check and wrong:
+    if wrong:
         raise SystemExit("\n".join(wrong))
 
 

@@ -80,13 +80,15 @@ def executed(text: str) -> list[tuple[str, int]]:
 def _trips(line: str, bodies: dict[str, list[str]]) -> int | None:
     """Return how often a loop runs: from its line, or from its condition on TPUs.
 
-    The condition there compares a counter, which starts at 0, with a constant.
+    The condition there compares a counter, which starts at 0, with a constant. A loop
+    with a further condition may end earlier.
     """
     if told := _TRIPS.search(line):
         return int(told.group(1))
     condition = "\n".join(bodies[_LOOP.search(line).group(1)])
     limits = re.findall(r"= [su]32\[\]\S* constant\((\d+)\)", condition)
-    return int(limits[0]) if len(limits) == 1 and "LT" in condition else None
+    counts = re.search(r"ROOT .* compare\(.*direction=LT", condition)
+    return int(limits[0]) if len(limits) == 1 and counts else None
 
 
 def _computations(text: str) -> tuple[dict[str, list[str]], str]:
