@@ -216,6 +216,16 @@ def test_each_call_reads_the_present_optimiser_and_its_rules():
             np.testing.assert_allclose(jax.grad(train)(1.0, 0.0), 2 * factor)
 
 
+def test_settings_of_the_optimiser_may_stop_gradients():
+    """Only its steps must not; `jax.nn.logsumexp` stops one, for example."""
+
+    def make(x):
+        return optax.sgd(x * jax.lax.stop_gradient(x))
+
+    train = dbo.training(lambda x, y, batch: -y, make, lambda step: None, steps=2)
+    assert jax.grad(train)(3.0, 0.0) == 6
+
+
 def test_an_interrupted_run_continues_from_its_states(tmp_path, monkeypatch):
     module, advanced = sys.modules["dbojax.training.replay"], []
     functions = module.functions

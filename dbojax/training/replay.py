@@ -123,7 +123,7 @@ def functions(
             pull = functools.partial(_pull_step, loss, update, x, *known)
             return _trees.by_row(pull, *cotangents), None
 
-        check_smooth(lambda gradient: update(x, state, gradient)[0], state[0])
+        _check_optimizer(make(x), *state)
         end, known = jax.lax.scan(step, state, rows)
         count = len(cotangents[0])
         none = jax.tree.map(lambda a: jnp.zeros((count, *a.shape), a.dtype), x)
@@ -134,6 +134,13 @@ def functions(
         return *found, all_finite(found), _replay_error(state[0], end, after)
 
     return start, stored, jit(advance), jit(pull, donate=3)
+
+
+def _check_optimizer(
+    optimizer: optax.GradientTransformation, params: Tree, memory: State
+) -> None:
+    update = differentiable(optimizer.update)
+    check_smooth(lambda gradient: update(gradient, memory, params)[0], params)
 
 
 def _pull_step(
