@@ -28,6 +28,7 @@ from dbojax import _derivatives
 from dbojax.demos import language_model
 
 REPLAY = sys.modules["dbojax.training.replay"]  # the compiled programs of a training
+ADAM = optax.adam(1e-3, eps_root=1e-8)
 MIB = 2**20
 QUICK = {"xla_backend_optimization_level": 0, "xla_llvm_disable_expensive_passes": True}
 
@@ -101,18 +102,30 @@ def arguments(size, steps, samples=1000):
     return jax.ShapeDtypeStruct((samples,), jnp.float32), shapes(size), rows
 
 
-def programs(size, steps, mixed=True):
-    """The compiled step of a training, and its pull-back."""
+def programs(size, steps):
+    """The compiled step of a training, its pull-back, and that of `jax.vjp`."""
     loss = dbo.weighted(functools.partial(losses, size), parts=size.parts)
-    problem = dbo.Problem(loss, loss)
-    inner = dbo.hypergradients.descent(problem, optax.adam(1e-3, eps_root=1e-8), steps)
-    inner = inner._replace(step=inner.reverse_step) if mixed else inner
-    start, _, advance, pull = REPLAY.functions(inner)
+    start, _, advance, pull = REPLAY.functions(loss, lambda x: ADAM, steps)
     x, params, rows = arguments(size, steps)
     state = jax.eval_shape(start, x, params)
+    inner = dbo.hypergradients.descent(dbo.Problem(loss, loss), ADAM, steps)
+    moving, still, join = _derivatives.split(state)
+
+    def plain(x, moving, still, rows, cotangents):
+        def end(x, moving):
+            @functools.partial(jax.checkpoint, prevent_cse=False)
+            def step(state, row):
+                return inner.step(None, state, x, *row), None
+
+            state, _ = jax.lax.scan(step, join(moving, still), rows)
+            return _derivatives.split(state)[0]
+
+        return jax.vjp(end, x, moving)[1](cotangents)
+
     return (
         advance.lower(x, state, rows).compile,
         pull.lower(x, state, rows, cotangents(state, 1), params).compile,
+        jax.jit(plain).lower(x, moving, still, rows, moving).compile,
     )
 
 
@@ -139,12 +152,9 @@ def fine_tuning(all_parameters):
 
     params = model.weights if all_parameters else adapters
     loss, scan = dbo.weighted(losses), jax.lax.scan
-    tx = optax.adam(1e-3, eps_root=1e-8)
-    inner = dbo.hypergradients.descent(dbo.Problem(loss, loss), tx, 1)
-    inner = inner._replace(step=inner.reverse_step)
 
     def compiled():
-        start, _, advance, pull = REPLAY.functions(inner)
+        start, _, advance, pull = REPLAY.functions(loss, lambda x: ADAM, 1)
         x = jnp.ones(8)
         state = start(x, params)
         yield advance.lower(x, state, rows).compile()
@@ -178,9 +188,7 @@ def memory(program):
 
 
 def memory_row(name, size, steps):
-    advance, pull = programs(size, steps)
-    step, mixed = memory(advance), memory(pull)
-    plain = memory(programs(size, steps, mixed=False)[1])
+    step, mixed, plain = map(memory, programs(size, steps))
     print(name, step, mixed, plain, flush=True)
     return {
         "model": name,
