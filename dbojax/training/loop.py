@@ -184,9 +184,8 @@ def _check_arguments(
     length = 1 if run.single else run.spans[0][1]
 
     def rows():
-        return jax.tree.map(
-            lambda a: jax.lax.broadcast(a, [length]), (np.int32(0), batch)
-        )
+        row = np.int32(0), batch
+        return jax.tree.map(lambda leaf: jax.lax.broadcast(leaf, [length]), row)
 
     # This traces the first segment, and `train` uses the same program.
     read = run.advance.read(

@@ -16,7 +16,7 @@ from jax.core import Tracer
 
 from dbojax import _check, _derivatives, _trees
 from dbojax.base import Problem, State, Tree
-from dbojax.hypergradients.inner import check_smooth, descent, nonzero
+from dbojax.hypergradients.inner import Inner, check_smooth, descent, nonzero
 from dbojax.hypergradients.unrolled import for_reverse
 from dbojax.run import batches as batching
 from dbojax.run.folder import digest, identity
@@ -93,12 +93,6 @@ def functions(
     def start(x, params):
         return inner.start(key, x, params)
 
-    def stored(x, state, rows):
-        def step(state, row):
-            return inner.step(key, state, x, *row), None
-
-        return jax.lax.scan(step, state, rows)[0]
-
     loss = differentiable(loss)
     slope = jax.grad(loss, 1)
 
@@ -133,7 +127,20 @@ def functions(
         end = end[0] if len(rows[0]) > 1 else after
         return *found, all_finite(found), _replay_error(state[0], end, after)
 
-    return start, stored, jit(advance), jit(pull, donate=3)
+    return start, _as_stored(inner), jit(advance), jit(pull, donate=3)
+
+
+def _as_stored(inner: Inner) -> Callable:
+    """Return ``advance`` as in format 1, which names states by its program's text."""
+    key: Any = None
+
+    def advance(x, state, rows):  # this name is a part of the text
+        def step(state, row):
+            return inner.step(key, state, x, *row), None
+
+        return jax.lax.scan(step, state, rows)[0]
+
+    return advance
 
 
 def _check_optimizer(
