@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -63,7 +64,7 @@ def _fast_steps(update, guarded, rows, gradients, state, params):
 
         moderate = node_axis.vmap(_is_moderate)(gradients)
         start = gradients, state, jnp.ones_like(moderate)
-        found = if_unlikely(~moderate.all(), careful, start)
+        found = _if_overflow(~moderate.all(), careful, *start)
         return if_likely(moderate.all(), fast, found)
 
     before = gradients, state
@@ -77,6 +78,28 @@ def _fast_steps(update, guarded, rows, gradients, state, params):
         cpu=on_cpu if all(jax.tree.leaves(same)) else guarded,
         default=guarded,
     )
+
+
+def _if_overflow(
+    condition: jax.Array, f: Callable, gradients: Tree, state: Any, finite: jax.Array
+) -> tuple[Tree, Any, jax.Array]:
+    """Call `if_unlikely` with the leaves of the state in reverse order.
+
+    XLA gives each array of a loop the memory of some later result, in turn. Adam's
+    first moment would take that of the second one, which then needs memory of its own.
+    """
+    structure = jax.tree.structure(state)
+
+    def reverse(gradients, state, finite):
+        return gradients, jax.tree.leaves(state)[::-1], finite
+
+    def restore(gradients, leaves, finite):
+        return gradients, structure.unflatten(leaves[::-1]), finite
+
+    def body(carry):
+        return reverse(*f(restore(*carry)))
+
+    return restore(*if_unlikely(condition, body, reverse(gradients, state, finite)))
 
 
 def _is_moderate(gradient):
