@@ -33,7 +33,9 @@ COMPRESSORS = {
 
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_compressors_decode_the_same_with_the_code_for_accelerators(name, key, code_of):
-    v = jax.random.normal(key, (9001,), jnp.float32).at[7].set(0)
+    # Processors add the terms of wide and narrow matrix products in different orders.
+    dtype = jnp.float64 if name == "dct" else jnp.float32
+    v = jax.random.normal(key, (9001,), dtype).at[7].set(0)
 
     def received():
         def send(key, v):
