@@ -325,11 +325,12 @@ def node_mean(tree: Tree) -> Tree:
 
     On CPU a product with a row of 1/n is faster, see ``benchmarks/fast.py``.
     """
+    return jax.tree.map(_mean_of_rows, tree)
 
-    def mean(leaf):
-        n, dtype = leaf.shape[0], jnp.result_type(leaf, float)  # 1 / n is no integer
-        row = jnp.full((1, n), 1 / n, dtype)
-        mean = jnp.dot(row, leaf.reshape(n, -1).astype(dtype), precision="highest")
-        return mean.reshape(leaf.shape[1:])
 
-    return jax.tree.map(mean, tree)
+@jax.jit(inline=True)  # traced once for each shape
+def _mean_of_rows(leaf: jax.Array) -> jax.Array:
+    n, dtype = leaf.shape[0], jnp.result_type(leaf, float)  # 1 / n is no integer
+    row = jnp.full((1, n), 1 / n, dtype)
+    mean = jnp.dot(row, leaf.reshape(n, -1).astype(dtype), precision="highest")
+    return mean.reshape(leaf.shape[1:])

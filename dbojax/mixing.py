@@ -390,16 +390,21 @@ def combine(v: jax.Array, neighbours: np.ndarray, weights) -> jax.Array:
     if isinstance(weights, np.ndarray) and slots == n and np.ptp(weights) < 1e-12:
         # All weights are equal, so all nodes get the mean.
         return jnp.broadcast_to(_trees.node_mean(v)[None], v.shape)
-    flat, weights = v.reshape(n, -1), jnp.asarray(weights, v.dtype)
+    return _weighted_sum(v, neighbours, jnp.asarray(weights, v.dtype))
+
+
+@jax.jit  # a step mixes many arrays of one shape, and `run` traces it in each call
+def _weighted_sum(v: jax.Array, neighbours: jax.Array, weights: jax.Array) -> jax.Array:
+    n, slots = neighbours.shape
+    flat = v.reshape(n, -1)
     if n <= 64 and slots > max(3, n / 4):
         # On CPU a matrix product is faster for few nodes with many neighbours.
         w = jnp.zeros((n, n), v.dtype)
         w = w.at[np.arange(n)[:, None], neighbours].add(weights)
         return jnp.dot(w, flat, precision="highest").reshape(v.shape)
-    table = jnp.asarray(neighbours)
 
     def add(k, total):
-        return total + weights[:, k, None] * flat[table[:, k]]
+        return total + weights[:, k, None] * flat[neighbours[:, k]]
 
     total = weights[:, :1] * flat  # slot 0 is the node itself
     if slots > 32:

@@ -109,6 +109,43 @@ def test_a_compiled_function_is_traced_once_whatever_runs_beside_it():
     assert len(traces) == 1
 
 
+def test_a_jitted_function_is_read_once_and_its_arrays_stay_arguments():
+    def make(table):
+        inner = jax.jit(lambda x: x * table)
+        return jax.jit(lambda x: inner(x) + jnp.min(table))
+
+    x, one, other = jnp.ones(3), make(np.arange(3.0)), make(np.full(3, 5.0))
+    found = [programs.trace(f, x) for f in (one, one, other)]
+    results = [program(arrays, x).tolist() for program, arrays in found]
+    assert results == [[0, 1, 2], [0, 1, 2], [10, 10, 10]]
+    assert found[0][0] == found[1][0] == found[2][0]
+    first, again = (program.jaxpr.eqns[0].params["jaxpr"] for program, _ in found[:2])
+    assert first is again
+
+
+def test_the_phases_of_a_step_share_one_trace_of_present_values():
+    task, factor, traces = dbo.tasks.quadratic(n=2, dx=2, dy=2), [1.0], []
+
+    def directions(key, x, y, z, memory, batch):
+        traces.append(None)
+        return [factor[0] * jnp.ones_like(v) for v in (x, y, z)], memory
+
+    oracle = dbo.oracles.soba(task.problem)._replace(directions=directions)
+    move = dbo.strategies.diffusion_cta(dbo.channels.local(), optax.sgd(1.0))
+    phase = dbo.algorithms.Phase
+    phases = phase(x=move), phase(y=move, times=3), phase(z=move)
+    method = dbo.algorithms.compose(task.problem, oracle, *phases)
+    state = method.init(*dbo.replicate((task.x0, task.y0), 2))
+    args = jax.random.key(0), state, task.batch
+    for value in (1.0, 2.0):
+        factor[0] = value
+        traces.clear()
+        program, arrays = programs.trace(method.step, *args)
+        assert len(traces) == 1
+        end, _ = program(arrays, *args)
+        np.testing.assert_array_equal(end.y, state.y - 3 * value)
+
+
 def test_a_file_is_read_in_each_call(tmp_path):
     file = tmp_path / "rate"
 

@@ -221,8 +221,11 @@ def compose(
             mask = {"mask": nodes.participation(key_mask, n, participants)}
         if shared is not None:
             state = _agree(shared, key_shared, state, batch)
+        directions = _at_all_nodes(oracle)
+        if len(phases) > 1 and isinstance(state.step, Tracer):
+            directions = jax.jit(directions, inline=True)  # one trace for all phases
         for phase, key_phase in zip(phases, keys, strict=True):
-            state, sent, norm = _run(oracle, phase, key_phase, state, batch, mask)
+            state, sent, norm = _run(directions, phase, key_phase, state, batch, mask)
             traffic += sent * phase.times
             for name in phase.moves:
                 calls += oracle.calls[_VARIABLES.index(name)] * phase.times
@@ -287,7 +290,12 @@ def _one_number(traffic, n):
     return Traffic(size, size * links)
 
 
-def _run(oracle, phase, key, state, batch, mask):
+def _at_all_nodes(oracle: Oracle) -> Callable:
+    """Return the directions as a function of stacked arguments and stacked keywords."""
+    return nodes.vmap(lambda inputs, keywords: oracle.directions(*inputs, **keywords))
+
+
+def _run(directions, phase, key, state, batch, mask):
     """Run all rounds of a phase.
 
     Return the state, the traffic of one round, and the norm of the mean direction of x
@@ -300,16 +308,16 @@ def _run(oracle, phase, key, state, batch, mask):
     if isinstance(batch, InnerBatches):
         # An estimator of hypergradients gives the inner batches to its own solver.
         if phase.times == 1 and Estimated.within(state.memory):
-            return _round(oracle, phase, key, state, by_node(batch), mask)
+            return _round(directions, phase, key, state, by_node(batch), mask)
         inner = jax.tree.map(lambda leaf: leaf[: phase.times], batch.inner)
         batch = batch.outer
     if phase.times == 1:
-        return _round(oracle, phase, key, state, batch, mask)
+        return _round(directions, phase, key, state, batch, mask)
 
     def one_round(state, per_round):
         key, samples = per_round
         samples = batch if samples is None else samples
-        state, traffic, norm = _round(oracle, phase, key, state, samples, mask)
+        state, traffic, norm = _round(directions, phase, key, state, samples, mask)
         return state, (traffic, norm)
 
     keys = jax.random.split(key, phase.times)
@@ -323,7 +331,7 @@ def by_node(batch: InnerBatches) -> InnerBatches:
     return batch._replace(inner=inner)
 
 
-def _round(oracle, phase, key, state, batch, mask):
+def _round(directions, phase, key, state, batch, mask):
     """Compute directions at the current point and move all variables of the phase."""
     key_oracle, *key_moves = _split(key, 1 + len(phase.moves))
     keys = nodes.keys(key_oracle, state.x)
@@ -331,27 +339,23 @@ def _round(oracle, phase, key, state, batch, mask):
     keywords = {}
     if len(state.shared):
         keywords["shared"] = jnp.broadcast_to(state.shared[0], len(keys))
-
-    def compute(inputs, keywords):
-        return oracle.directions(*inputs, **keywords)
-
-    found, memory = nodes.vmap(compute)(inputs, keywords)
+    found, memory = directions(inputs, keywords)
     if mask:  # absent workers keep their memory
         present = nodes.own(mask["mask"].mask, state.x)
         memory = _trees.where(present, memory, state.memory)
-    directions = dict(zip(_VARIABLES, found, strict=True))
+    along = dict(zip(_VARIABLES, found, strict=True))
     moved = {}
     strategies = dict(state.strategies)
     traffic = Traffic()
     for (name, strategy), key_move in zip(phase.moves.items(), key_moves, strict=True):
         moved[name], strategies[name], sent = strategy.update(
-            key_move, getattr(state, name), directions[name], strategies[name], **mask
+            key_move, getattr(state, name), along[name], strategies[name], **mask
         )
         traffic |= sent  # all variables of a phase share their packets
     state = state._replace(memory=memory, strategies=strategies, **moved)
     if "x" not in phase.moves:
         return state, traffic, None
-    return state, traffic, _trees.norm(nodes.node_mean(directions["x"]))
+    return state, traffic, _trees.norm(nodes.node_mean(along["x"]))
 
 
 def _split(key, count):

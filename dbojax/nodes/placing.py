@@ -50,9 +50,14 @@ def consensus_error(tree: Tree) -> jax.Array:
     """
     if not jax.tree.leaves(tree):
         return jnp.zeros(())
-    centred = jax.tree.map(lambda a, m: a - m[None], tree, node_mean(tree))
-    squares = jax.vmap(_trees.norm)(centred) ** 2
+    squares = _squared_distances(tree, node_mean(tree))
     return _trees.root(count(tree) * node_mean(squares))
+
+
+@jax.jit  # `run` traces the metrics in each call
+def _squared_distances(tree: Tree, centre: Tree) -> jax.Array:
+    centred = jax.tree.map(lambda a, m: a - m[None], tree, centre)
+    return jax.vmap(_trees.norm)(centred) ** 2
 
 
 def participation(key: jax.Array, n: int, count: int) -> Participation:

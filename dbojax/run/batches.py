@@ -134,7 +134,7 @@ def replicated_like(state: State) -> jax.NamedSharding | None:
 
 def copied(tree: Tree, replicated: jax.NamedSharding | None) -> Tree:
     """Copy a tree, since steps reuse its memory, and place all leaves on the mesh."""
-    leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, tree))
+    leaves, structure = jax.tree.flatten(tree)
     if replicated is None:
         copies = _copies(leaves)
     else:
@@ -178,6 +178,7 @@ def read_again(arrays: list, before: list[Read], replicated) -> list[Read]:
     return [one(array) for array in arrays]
 
 
+@jax.jit
 def _copies(leaves):
     # Naming the dtype makes weak types strong, so that no later chunk is recompiled.
     return [jnp.array(leaf, leaf.dtype, copy=True) for leaf in leaves]

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import weakref
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 import numpy as np
@@ -24,6 +25,9 @@ _LARGE = 2**16  # entries of an array that a program should not hold as a consta
 # Parameters with derivative rules. JAX makes them anew in each trace, and programs that
 # are only executed do not need them.
 _RULES = {"jvp_jaxpr_fun", "fwd_jaxpr_thunk", "bwd", "out_trees"}
+_PLAIN = type(None), int, str, np.dtype  # types of most parameters
+
+T = TypeVar("T")
 
 
 class Program:
@@ -76,6 +80,22 @@ def _traced(f: Callable, *args: Tree) -> tuple[ClosedJaxpr, Any]:
     return program, jax.tree.structure(shapes)
 
 
+def _once(f: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Keep the result of ``f`` for a jaxpr as long as the jaxpr lives.
+
+    Each call of a jitted function has the same jaxpr, also in later traces.
+    """
+    known: weakref.WeakKeyDictionary[Any, T] = weakref.WeakKeyDictionary()
+
+    @functools.wraps(f)
+    def remembered(jaxpr: Any) -> T:
+        if jaxpr not in known:
+            known[jaxpr] = f(jaxpr)
+        return known[jaxpr]
+
+    return remembered
+
+
 def _without_arrays(program: ClosedJaxpr) -> Jaxpr:
     """Return the equations alone; since JAX 0.12 they can hold the arrays."""
     equations: Any = program.jaxpr
@@ -109,9 +129,22 @@ def _evaluate(program: ClosedJaxpr, *args: Any) -> list:
             return _jaxprs.bind(equation, inputs)
         if equation.primitive.name == "scan":
             return _evaluate_loop(equation, inputs)
-        return _evaluate(equation.params["jaxpr"], *inputs)
+        call, arrays = _opened(equation.params["jaxpr"])
+        return call(arrays, *inputs)
 
     return _jaxprs.evaluate(compute, program, *args)
+
+
+@_once
+def _opened(program: ClosedJaxpr) -> tuple[Callable, list]:
+    """Return a program as a function ``(arrays, *args)``, and the arrays it holds."""
+    found = jax.make_jaxpr(functools.partial(_evaluate, program))(*program.in_avals)
+    equations = _without_arrays(found)
+
+    def call(arrays, *args):
+        return jaxpr_as_fun(ClosedJaxpr(equations, arrays))(*args)
+
+    return jax.jit(call), found.consts
 
 
 def _evaluate_loop(equation: Any, inputs: list) -> list:
@@ -141,15 +174,15 @@ def _content(value: Any, python: list) -> Hashable:
 
     Python functions are appended to ``python`` instead.
     """
-    if value is None or isinstance(value, int | str | np.dtype):  # the common case
+    if isinstance(value, _PLAIN):
         return value
     content = functools.partial(_content, python=python)
-    if isinstance(value, ClosedJaxpr | Jaxpr):
-        jaxpr: Any = getattr(value, "jaxpr", value)
-        equations = _equations(jaxpr, content)
-        return equations, content(getattr(value, "consts", []))
     if isinstance(value, list | tuple):
         return type(value), *map(content, value)
+    if isinstance(value, ClosedJaxpr | Jaxpr):
+        equations, called = _equations(getattr(value, "jaxpr", value))
+        python += called
+        return equations, content(getattr(value, "consts", []))
     if isinstance(value, Mapping):
         return type(value), *((name, content(value[name])) for name in sorted(value))
     if isinstance(value, float | complex):
@@ -174,8 +207,11 @@ def _content(value: Any, python: list) -> Hashable:
     return value
 
 
-def _equations(jaxpr: Jaxpr, content: Callable) -> Hashable:
-    """Return the equations with numbers in place of the variables."""
+@_once
+def _equations(jaxpr: Jaxpr) -> tuple[Hashable, list]:
+    """Return the equations with numbers for variables, and their Python functions."""
+    python: list = []
+    content = functools.partial(_content, python=python)
     given = [*jaxpr.constvars, *jaxpr.invars]
     numbers: dict[Any, int] = {variable: i for i, variable in enumerate(given)}
 
@@ -186,17 +222,18 @@ def _equations(jaxpr: Jaxpr, content: Callable) -> Hashable:
 
     equations = []
     for equation in jaxpr.eqns:
-        parameters = equation.params.items()
-        parts = {name: value for name, value in parameters if name not in _RULES}
+        names = sorted(equation.params.keys() - _RULES)
+        parameters = tuple((name, content(equation.params[name])) for name in names)
         inputs = tuple(map(used, equation.invars))
         for variable in equation.outvars:
             numbers[variable] = len(numbers)
         results = tuple(variable.aval for variable in equation.outvars)
         equations.append(
-            (equation.primitive, equation.ctx, inputs, results, content(parts))
+            (equation.primitive, equation.ctx, inputs, results, parameters)
         )
     types = tuple(variable.aval for variable in given)
-    return types, tuple(equations), tuple(map(used, jaxpr.outvars))
+    whole = types, tuple(equations), tuple(map(used, jaxpr.outvars))
+    return frozenset([whole]), python  # unlike a tuple, it computes its hash only once
 
 
 def check_repeats(program: Program) -> None:

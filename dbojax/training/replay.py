@@ -117,7 +117,9 @@ def functions(
             pull = functools.partial(_pull_step, loss, update, x, *known)
             return _trees.by_row(pull, *cotangents), None
 
-        _check_optimizer(make(x), *state)
+        # `update` is traced already, but it includes how the settings depend on x.
+        if not _derivatives.smooth(lambda g: update(x, state, g)[0], state[0]):
+            _check_optimizer(make(x), *state)
         end, known = jax.lax.scan(step, state, rows)
         count = len(cotangents[0])
         none = jax.tree.map(lambda a: jnp.zeros((count, *a.shape), a.dtype), x)
@@ -146,8 +148,7 @@ def _as_stored(inner: Inner) -> Callable:
 def _check_optimizer(
     optimizer: optax.GradientTransformation, params: Tree, memory: State
 ) -> None:
-    update = differentiable(optimizer.update)
-    check_smooth(lambda gradient: update(gradient, memory, params)[0], params)
+    check_smooth(lambda gradient: optimizer.update(gradient, memory, params)[0], params)
 
 
 def _pull_step(
