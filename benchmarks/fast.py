@@ -10,20 +10,18 @@ from environment import ensure
 ensure(["test"])
 
 import functools
-import os
 from pathlib import Path
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from report import header, insert, quartiles, table
-from timing import called, in_turns
+from timing import called, in_turns, prepare
 
 from dbojax import _trees, mixing
 from dbojax.compressors import _kernels
 
-if hasattr(os, "sched_setaffinity"):  # before JAX counts the cores
-    os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
+prepare()
 NODES, TURNS = 10, 15
 KEY = jax.random.key(0)
 GRAPH = np.add.outer(np.arange(NODES), np.arange(NODES)) % NODES  # all neighbours

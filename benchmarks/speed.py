@@ -18,7 +18,6 @@ ensure(["peers"])
 
 import argparse
 import json
-import os
 import re
 from pathlib import Path
 
@@ -26,7 +25,7 @@ import jax
 import numpy as np
 from report import header, insert, quartiles, table
 from speed_cases import CASES, LENGTH, NODES
-from timing import in_turns, is_slower, now
+from timing import in_turns, is_slower, now, prepare
 
 RESULTS = Path(__file__).resolve().parent / "results"
 TURNS = 15
@@ -72,9 +71,7 @@ def main():
     parser.add_argument("--against", type=Path, help="by default that of this device")
     parser.add_argument("--save", action="store_true", help="the baseline and the page")
     options = parser.parse_args()
-    if hasattr(os, "sched_setaffinity"):  # before JAX counts the cores
-        os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
-    jax.config.update("jax_enable_compilation_cache", False)
+    prepare()
 
     kind = re.sub(r"[^a-z0-9]+", "-", jax.devices()[0].device_kind.lower())
     own, begin = RESULTS / f"speed-{kind}.json", now()

@@ -1,6 +1,7 @@
 """What `speed.py` measures: each case is ``() -> {label: timer}``, ours first."""
 
 import functools
+import itertools
 
 import digits
 import jax
@@ -20,12 +21,12 @@ SHORT = K.composed(K.chunked_top_k(1 / 64, chunk=4096), K.codebook(bits=2))
 # --- dbo.run -------------------------------------------------------------------------
 
 
-def small_steps():
+def small_steps(size: float = 0.05):
     """Return C²DFB on small quadratics: method, state and batch."""
     task = dbo.tasks.quadratic(n=10, dx=10, dy=10)
     ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(10)))
     method = dbo.algorithms.c2dfb(
-        task.problem, channel=C.exact(ring, 0.6), upper_step=0.05, lower_step=0.05
+        task.problem, channel=C.exact(ring, 0.6), upper_step=size, lower_step=size
     )
     return method, method.init(*dbo.replicate((task.x0, task.y0), 10)), task.batch
 
@@ -45,13 +46,15 @@ def scanned(method, steps):
 def first_call():
     """Time whole first calls, which compile."""
     key = jax.random.key(0)
+    # With the same step size again, `run` would find the compiled program.
+    sizes = itertools.count(0.049, -1e-6)
 
     def ours():
-        method, state, batch = small_steps()
+        method, state, batch = small_steps(next(sizes))
         return called(lambda: dbo.run(method, key, state, batch, 2000)[0])()
 
     def bare():
-        method, state, batch = small_steps()
+        method, state, batch = small_steps(next(sizes))
         return called(lambda: scanned(method, 2000)(state, batch, key))()
 
     return {"first call of `run`, 2000 steps": ours, "first call of one scan": bare}

@@ -1,5 +1,6 @@
 """Time programs in turns, and tell a slower one from noise."""
 
+import os
 import time
 
 import jax
@@ -8,6 +9,13 @@ import numpy as np
 
 CALL = 0.02  # seconds that a call of a compiled loop takes, at least
 WORSE = 1.2  # times the baseline
+
+
+def prepare() -> None:
+    """Use one core, and no programs that earlier processes have compiled."""
+    if hasattr(os, "sched_setaffinity"):  # before JAX counts the cores
+        os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
+    jax.config.update("jax_enable_compilation_cache", False)
 
 
 def now():
