@@ -24,6 +24,7 @@ import pytest
 
 # Once, here: pytest would replace the function `dbojax.run` by the module of that name.
 import dbojax
+from dbojax import _vectors
 
 CACHE = Path(__file__).parent / ".pytest_cache" / "xla"
 jax.config.update("jax_compilation_cache_dir", str(CACHE))
@@ -91,3 +92,22 @@ def compilations():
     jax.monitoring.register_event_duration_secs_listener(listen)
     yield seconds
     jax.monitoring.unregister_event_duration_listener(listen)
+
+
+@pytest.fixture
+def code_of(monkeypatch):
+    """Return a function that selects the code of a platform."""
+
+    def select(platform):
+        def branch(*args, default, **platforms):
+            return platforms.get(platform, default)(*args)
+
+        monkeypatch.setattr(jax.lax, "platform_dependent", branch)
+        forget()
+
+    def forget():
+        _vectors._join.clear_cache()
+        _vectors._split.clear_cache()
+
+    yield select
+    forget()

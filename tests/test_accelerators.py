@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax import _vectors
 from dbojax.nodes import routes
 
 C = dbo.compressors
@@ -50,25 +49,6 @@ def test_compressors_decode_the_same_with_the_code_for_accelerators(name, key, c
     np.testing.assert_allclose(found, on_cpu, rtol=1e-6)
     shapes = [(a.shape, a.dtype) for a in jax.tree.leaves(message)]
     assert shapes == [(a.shape, a.dtype) for a in jax.tree.leaves(other)]
-
-
-@pytest.fixture
-def code_of(monkeypatch):
-    """Return a function that selects the code of a platform."""
-
-    def select(platform):
-        def branch(*args, default, **platforms):
-            return platforms.get(platform, default)(*args)
-
-        monkeypatch.setattr(jax.lax, "platform_dependent", branch)
-        forget()
-
-    def forget():
-        _vectors._join.clear_cache()
-        _vectors._split.clear_cache()
-
-    yield select
-    forget()
 
 
 CHANNELS = {

@@ -34,14 +34,17 @@ def hard(d, dtype):
     [
         (130, 13, jnp.float32),  # by `lax.top_k`
         (300, 300, jnp.float32),
-        (3001, 700, jnp.float32),
-        (700, 300, jnp.float64),
-        (700, 300, jnp.bfloat16),
-        (700, 300, jnp.float16),
+        (5001, 700, jnp.float32),  # by counting
+        (4224, 4224, jnp.float32),
+        (4224, 4223, jnp.float64),
+        (4200, 300, jnp.bfloat16),
+        (4200, 300, jnp.float16),
     ],
 )
-def test_largest(d, k, dtype):
+@pytest.mark.parametrize("platform", ["cpu", "tpu"])
+def test_largest(d, k, dtype, platform, code_of):
     v = hard(d, dtype)
+    code_of(platform)
     found = jax.jit(jax.vmap(lambda v: _kernels.largest(v, k)))(v)
     for row, at in zip(np.abs(np.asarray(v, float)), found, strict=True):
         order = np.lexsort((np.arange(d), -row, ~np.isnan(row)))  # NaN, then by size

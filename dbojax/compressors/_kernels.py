@@ -60,20 +60,29 @@ def largest(v: jax.Array, k: int) -> jax.Array:
     few = k <= max(256, v.size // 128)
     return jax.lax.platform_dependent(
         v,
-        cpu=plain if few else lambda v: _by_counting(v, k),
-        default=lambda v: _by_counting(v, k),
+        cpu=plain if few else lambda v: _by_counting(v, k, parts=4),
+        default=lambda v: _by_counting(v, k, parts=8),  # as fast a pass as with 4
     )
 
 
-def _by_counting(v, k):
+def _by_counting(v: jax.Array, k: int, parts: int) -> jax.Array:
     ranks = _ranks(v)
-    found = _threshold(ranks, k)
-    above = ranks > found
+    found = _threshold(ranks, k, parts)
     # Among entries equal to the threshold, the first ones are kept.
-    early = v.size - jax.lax.iota(jnp.int32, v.size)
-    early = jnp.where(ranks == found, early, 0)
-    left = k - jnp.sum(above, dtype=jnp.int32)
-    return _positions(above | (early >= _threshold(early, left)), k)
+    early = jax.lax.iota(jnp.int32, v.size) <= _last_tie(ranks, found, k)
+    return _positions(ranks >= jnp.where(early, found, found + 1), k)
+
+
+def _last_tie(ranks: jax.Array, threshold: jax.Array, k: int) -> jax.Array:
+    """Return the index of the last rank equal to the threshold that is among ``k``."""
+    rows = jnp.pad(ranks, (0, -ranks.size % 128)).reshape(-1, 128)
+    above = jnp.sum(rows > threshold, axis=1, dtype=jnp.int32)
+    equal = jnp.sum(rows == threshold, axis=1, dtype=jnp.int32)
+    taken = jnp.sum(above, dtype=jnp.int32) + _running_sum(equal, largest=128)
+    row = jnp.sum(taken < k, dtype=jnp.int32)
+    ties = jax.lax.dynamic_slice(rows.reshape(-1), [row * 128], [128]) == threshold
+    within = taken[row] - equal[row] + jnp.cumsum(ties, dtype=jnp.int32)
+    return row * 128 + jnp.sum(within < k, dtype=jnp.int32)
 
 
 def largest_rows(v: jax.Array) -> jax.Array:
@@ -110,20 +119,21 @@ def _ranks(v):
     return jnp.minimum(bits, infinity + 1) + 1
 
 
-def _threshold(ranks, k):
+def _threshold(ranks: jax.Array, k: int, parts: int) -> jax.Array:
     """Return a threshold t >= 1 with exactly ``k`` ranks of at least t.
 
-    If equal ranks make this impossible, return the largest t with more than ``k``.
+    If equal ranks make this impossible, return the largest t with more than ``k``. Each
+    pass over the ranks divides the range of t into ``parts``.
     """
 
     def unfinished(carry):
         low, high, reached = carry  # `reached` ranks are at least `low`
         return (reached > k) & (high - low > 1)
 
-    def quarter(carry):
+    def narrow(carry):
         low, high, reached = carry
-        steps = jnp.arange(1, 4, dtype=ranks.dtype)
-        guesses = low + jnp.maximum((high - low) // 4, 1) * steps
+        steps = jnp.arange(1, parts, dtype=ranks.dtype)
+        guesses = low + jnp.maximum((high - low) // parts, 1) * steps
         guesses = jnp.minimum(guesses, high - 1)
         counts = _count(ranks, guesses)
         enough = counts >= k
@@ -133,9 +143,8 @@ def _threshold(ranks, k):
             jnp.min(jnp.where(enough, counts, reached)),
         )
 
-    low = jnp.ones((), ranks.dtype)
-    start = low, jnp.max(ranks) + 1, jnp.sum(ranks >= low, dtype=jnp.int32)
-    return jax.lax.while_loop(unfinished, quarter, start)[0]
+    start = jnp.ones((), ranks.dtype), jnp.max(ranks) + 1, np.int32(ranks.size)
+    return jax.lax.while_loop(unfinished, narrow, start)[0]
 
 
 def _count(ranks, guesses):

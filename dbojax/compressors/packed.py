@@ -72,7 +72,8 @@ def codebook(bits: int) -> Compressor:
 
     Args:
         bits: from 1 to 8. An entry takes ``32 / (32 // bits)`` bits of the message,
-            e.g. 3.2 for ``bits=3``.
+            e.g. 3.2 for ``bits=3``. With more than 4 bits it is slow, above all on
+            TPUs; use :func:`qsgd` or :func:`int8` then.
 
     Examples:
         >>> v, c = jnp.array([1.0, -5.0, 3.0, 7.0]), codebook(2)
