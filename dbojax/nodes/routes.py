@@ -213,16 +213,20 @@ def _in_words(send: Callable, tree: Tree) -> Tree:
     word w is byte w + k W of W words: a TPU would pad neighbouring bytes to 128.
     """
 
+    def as_rows(words):
+        # Otherwise XLA may gather one long vector, by a sum that sends twice the bytes.
+        return send(jax.lax.optimization_barrier(words))
+
     def sent(leaf):
         bits = _bits(leaf)
         pieces = 4 // bits.dtype.itemsize
         if pieces < 2:
-            return send(bits).view(leaf.dtype)
+            return as_rows(bits).view(leaf.dtype)
         flat = bits.reshape(len(bits), -1)
         full = jnp.pad(flat, ((0, 0), (0, -flat.shape[1] % pieces)))
         shifts = 8 * bits.dtype.itemsize * np.arange(pieces, dtype=np.uint32)
         parts = [part.astype(np.uint32) for part in jnp.split(full, pieces, axis=1)]
-        words = send(functools.reduce(jnp.add, map(jnp.left_shift, parts, shifts)))
+        words = as_rows(functools.reduce(jnp.add, map(jnp.left_shift, parts, shifts)))
         parts = [(words >> shift).astype(bits.dtype) for shift in shifts]
         found = _side_by_side(parts)[:, : flat.shape[1]]
         return found.reshape(len(words), *leaf.shape[1:]).view(leaf.dtype)
