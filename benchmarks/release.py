@@ -30,7 +30,7 @@ from speed_cases import CASES
 from timing import in_turns, prepare
 
 RELEASE = "0c96a62"
-TURNS = 41
+TURNS = 45
 
 
 def serve() -> None:

@@ -28,7 +28,7 @@ from speed_cases import CASES, LENGTH, NODES
 from timing import in_turns, is_slower, now, prepare
 
 RESULTS = Path(__file__).resolve().parent / "results"
-TURNS = 15
+TURNS = 45
 
 
 def measure(timers):

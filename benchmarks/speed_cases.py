@@ -78,7 +78,8 @@ def second_call(jitted: bool = False):
 def long_call():
     """Time a step by the difference of a long call and a short one."""
     key, (method, state, batch) = jax.random.key(0), small_steps()
-    short, long = 2000, 32_000
+    method = method._replace(step=jax.jit(method.step))  # traces would only add noise
+    short, long = 2000, 6000
 
     def ours(steps):
         return dbo.run(method, key, state, batch, steps)[0]

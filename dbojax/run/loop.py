@@ -25,7 +25,9 @@ from dbojax.run.folder import identity, opened, place, sums
 from dbojax.run.history import History, columns_of
 from dbojax.run.sweeps import SweepStep
 
-_LONGEST = 1000  # steps per chunk if nothing runs between chunks
+# Steps per chunk if nothing runs between chunks. Each chunk costs the host about a
+# millisecond; in longer ones, a run that diverges would stop later.
+_LONGEST = 2000
 
 
 def run(
@@ -70,7 +72,7 @@ def run(
         num_steps: number of steps, including those before a checkpoint.
         evaluate: function ``state -> scores``, a number or a dict, called before the
             callbacks. For a sweep it gets all runs: write ``jax.vmap(evaluate)``.
-        every: steps per chunk; at least 1000 are used if there are no callbacks, no
+        every: steps per chunk; at least 2000 are used if there are no callbacks, no
             checkpoint and no batches from the host.
         callbacks: functions ``(state, history)``, called after each chunk. They may
             return a dict of scores for the history's last row, raise ``dbo.Stop``, and
