@@ -12,10 +12,12 @@ import jax.numpy as jnp
 import optax
 
 import dbojax as dbo
-from dbojax import _derivatives
+from dbojax import _derivatives, _trees
 from dbojax.base import Tree
 from dbojax.run import loop, programs
 from dbojax.training import replay
+
+PERIOD = 100  # steps from one exchange of `local_updates` to the next
 
 
 class Program(NamedTuple):
@@ -25,7 +27,9 @@ class Program(NamedTuple):
     args: tuple
     traffic: dbo.Traffic | None = None
     donated: tuple[int, ...] = ()
-    alone: Callable | None = None  # the step without its exchange
+    alone: Program | None = None  # the same without its exchange
+    averaged: int = 0  # bytes of the dense values whose mean all devices need
+    metrics: int = 0  # the same for values that only metrics need
 
 
 def shapes(d: int, dtype: Any = jnp.float32) -> dict[str, jax.ShapeDtypeStruct]:
@@ -66,11 +70,9 @@ def optimiser(make: Callable) -> Callable:
         tx = make(nodes=n, mesh=mesh)
         state = dbo.place(jax.eval_shape(tx.init, params), mesh, n)
         args = stacked(params, mesh), state, copied(params, mesh)
-
-        def alone(gradients, state, params):
-            return gradients, state
-
-        return Program(tx.update, args, optax.tree.get(state, "traffic"), (0, 1), alone)
+        alone = Program(lambda *args: args[:2], args, donated=(0, 1))
+        traffic = optax.tree.get(state, "traffic")
+        return Program(tx.update, args, traffic, (0, 1), alone, _trees.nbytes(params))
 
     return program
 
@@ -78,7 +80,7 @@ def optimiser(make: Callable) -> Callable:
 def local_updates(
     channel: Callable[[int], dbo.Channel], sync: bool | None = None
 ) -> Callable:
-    """One step of `dbo.optim.local_updates`, which exchanges every 100 steps."""
+    """One step of `dbo.optim.local_updates`, with or without an exchange."""
 
     def program(mesh, params):
         n = mesh.size
@@ -86,21 +88,22 @@ def local_updates(
             optax.adamw(1e-3),
             optax.sgd(0.7, momentum=0.9, nesterov=True),
             channel(n),
-            every=100,
+            every=PERIOD,
             nodes=n,
             mesh=mesh,
         )
-        params = stacked(params, mesh)
+        dense, params = _trees.nbytes(params), stacked(params, mesh)
         state = dbo.place(jax.eval_shape(tx.init, params), mesh, n)
 
         def step(gradients, state, params, sync=sync):
             updates, state = tx.update(gradients, state, params, sync=sync)
             return optax.apply_updates(params, updates), state
 
-        args, alone = (params, state, params), functools.partial(step, sync=False)
+        args = params, state, params
+        alone = Program(functools.partial(step, sync=False), args, donated=(1, 2))
         if sync is False:
-            return Program(alone, args, donated=(1, 2))
-        return Program(step, args, state.traffic, (1, 2), alone)
+            return alone
+        return Program(step, args, state.traffic, (1, 2), alone, dense)
 
     return program
 
@@ -120,8 +123,11 @@ def lower(x: Tree, y: Tree, target: jax.Array) -> jax.Array:
 PROBLEM = dbo.Problem(upper, lower)
 
 
-def method(make: Callable, with_metrics: bool = False) -> Callable:
-    """One step of a bilevel method; x and y have the shapes of the parameters."""
+def method(make: Callable, averaged: int = 0, with_metrics: bool = False) -> Callable:
+    """One step of a bilevel method; x and y have the shapes of the parameters.
+
+    A server averages ``averaged`` such trees. Metrics average x, y, z and a direction.
+    """
 
     def program(mesh, params):
         n = mesh.size
@@ -136,16 +142,39 @@ def method(make: Callable, with_metrics: bool = False) -> Callable:
             state, metrics = found.step(*args)
             return (state, metrics) if with_metrics else state
 
-        return Program(step, (key, state, batch), metrics.traffic, (1,))
+        dense = _trees.nbytes(params)
+        sums = {"averaged": averaged * dense, "metrics": 4 * dense * with_metrics}
+        return Program(step, (key, state, batch), metrics.traffic, (1,), **sums)
 
     return program
 
 
-def chunk(make: Callable, steps: int = 50) -> Callable:
+def with_one_node(case: Callable) -> Callable:
+    """Compare a method with the same one on a single node, which exchanges nothing."""
+
+    def program(mesh, params):
+        one = dbo.mesh(1, devices=[mesh.devices.flat[0]])
+        return case(mesh, params)._replace(alone=case(one, params))
+
+    return program
+
+
+def with_state_alone(case: Callable) -> Callable:
+    """Count all work of a method as a part of its exchanges."""
+
+    def program(mesh, params):
+        found = case(mesh, params)
+        alone = Program(lambda key, state, batch: state, found.args, donated=(1,))
+        return found._replace(alone=alone)
+
+    return program
+
+
+def chunk(make: Callable, averaged: int, steps: int = 50) -> Callable:
     """One chunk of `dbo.run`, which records the metrics of all steps."""
 
     def program(mesh, params):
-        one = method(make, with_metrics=True)(mesh, params)
+        one = method(make, averaged, with_metrics=True)(mesh, params)
         key, state, batch = one.args
         leaves, structure = jax.tree.flatten(state)
         placement = tuple(leaf.sharding for leaf in leaves)
@@ -158,7 +187,8 @@ def chunk(make: Callable, steps: int = 50) -> Callable:
             compiled = loop._jitted(jax.NamedSharding(mesh, jax.P()), placement)
             return compiled(*settings, leaves, arrays, key, batch, first)
 
-        return Program(run, (leaves, key, batch), one.traffic * steps, (0,))
+        sums = {"averaged": steps * one.averaged, "metrics": steps * one.metrics}
+        return Program(run, (leaves, key, batch), one.traffic * steps, (0,), **sums)
 
     return program
 
@@ -193,11 +223,15 @@ def training(backward: bool) -> Callable:
         rows = jax.ShapeDtypeStruct((1,), jnp.int32), sampled(params, 1, size)
         rows = dbo.place(rows, mesh, size, axis=1)
         x, state = copied((WEIGHTS, jax.eval_shape(start, WEIGHTS, params)), mesh)
+        gradient = _trees.nbytes(params)
         if not backward:
-            return Program(advance, (x, state, rows))
+            return Program(advance, (x, state, rows), averaged=gradient)
         moving = _derivatives.split(state)[0]
         cotangents = copied([a.update(shape=(1, *a.shape)) for a in moving], mesh)
-        return Program(pull, (x, state, rows, cotangents, state[0]), donated=(3,))
+        args = x, state, rows, cotangents, state[0]
+        # Devices add up the gradient, and its products with second derivatives.
+        averaged = 2 * gradient + _trees.nbytes(x)
+        return Program(pull, args, donated=(3,), averaged=averaged)
 
     return program
 
@@ -261,7 +295,7 @@ def fg2u(n: int, params: Tree) -> dbo.Algorithm:
 def rabo(n: int, params: Tree) -> dbo.Algorithm:
     labels = jax.tree.map(lambda leaf: " ".join(leaf.ndim * ["hidden"]), params)
     layout = dbo.federated.layout(params, params, (labels, labels))
-    fleet = dbo.federated.fleet(layout, n // 2 * [1.0, 0.5])
+    fleet = dbo.federated.fleet(layout, [0.5 if i % 2 else 1.0 for i in range(n)])
     return dbo.federated.rabo(PROBLEM, channel=dbo.federated.channel(fleet), **STEPS)
 
 
@@ -290,6 +324,10 @@ COMPRESSORS = {
     "chunked_top_k(1/64)": co.chunked_top_k(1 / 64, chunk=4096),
     "top_k(0.01)": co.top_k(0.01),
     "dct(top_k(1/32))": co.dct(co.top_k(1 / 32)),
+    "scaled(qsgd(7))": co.scaled(co.qsgd(7)),
+    "composed, SparseLoCo": SPARSE,
+    "per_leaf(top_k(0.1))": co.per_leaf(co.top_k(0.1)),
+    "multi_step(random_k(0.01), 2)": co.multi_step(co.random_k(0.01), 2),
 }
 
 PROGRAMS = {
@@ -315,13 +353,13 @@ PROGRAMS = {
         lambda n: ch.choco(ring(n), co.block_top_k(0.1), gamma=0.2)
     ),
     "cd_adam, sign": optimiser(functools.partial(dbo.optim.cd_adam, 1e-3, co.sign())),
-    "soba, server": method(soba),
-    "ef_soba, random_k(0.01)": method(ef_soba),
-    "fg2u, 4 directions": method(fg2u),
-    "rabo": method(rabo),
-    "c2dfb, ring": method(c2dfb),
+    "soba, server": with_state_alone(method(soba, averaged=3)),
+    "ef_soba, random_k(0.01)": with_state_alone(method(ef_soba, averaged=3)),
+    "fg2u, 4 directions": with_one_node(method(fg2u)),
+    "rabo": with_one_node(method(rabo, averaged=1)),
+    "c2dfb, ring": with_state_alone(method(c2dfb)),
     "c2dfb, ring, with metrics": method(c2dfb, with_metrics=True),
-    "run, 50 steps of soba with metrics": chunk(soba),
+    "run, 50 steps of soba with metrics": chunk(soba, averaged=3),
     "training, one step": training(backward=False),
     "training, one step back": training(backward=True),
     "hypergradient, reverse": estimator(hy.reverse),

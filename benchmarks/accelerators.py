@@ -10,6 +10,10 @@ time that the compiler predicts (TPU only), and the time of the compilation.
     python3 -m venv /tmp/gpu && /tmp/gpu/bin/pip install "jax[cuda13]" -e .  # 4.4 GB
     /tmp/gpu/bin/python benchmarks/accelerators.py h100:8 h100:64
 
+On a machine with GPUs or TPUs, the target ``here`` also runs and times the programs:
+
+    python benchmarks/accelerators.py here
+
 A short check that messages alone cross the links, with the environment for TPUs:
 
     /tmp/tpu/bin/python benchmarks/accelerators.py v5e:2x2 --check
@@ -32,75 +36,26 @@ import importlib.util
 import os
 import re
 import sys
-import tempfile
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-# The compilers must not look for devices, and must not time kernels on them.
-os.environ["JAX_PLATFORMS"] = "cpu"
-os.environ.setdefault("TPU_SKIP_MDS_QUERY", "1")
-os.environ.setdefault("TPU_ACCELERATOR_TYPE", "v5litepod-16")
-os.environ.setdefault("TPU_WORKER_HOSTNAMES", "localhost")
 os.environ.setdefault("TPU_MIN_LOG_LEVEL", "3")
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
-GPU_FLAGS = "--xla_gpu_autotune_level=0 --xla_gpu_enable_triton_gemm=false"
-
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import jax
-from jax.experimental import topologies
 
 import dbojax as dbo
+from benchmarks import accelerator_targets as targets
 from benchmarks.accelerator_cases import PROGRAMS, Program, shapes
 from benchmarks.report import insert, table
 from tests import wire
 
 RESULTS = Path(__file__).parent / "results" / "accelerators.md"
-H100 = """
-gpu_device_info {
-  threads_per_block_limit: 1024
-  threads_per_warp: 32
-  shared_memory_per_block: 49152
-  shared_memory_per_core: 233472
-  threads_per_core_limit: 2048
-  core_count: 132
-  fpus_per_core: 128
-  block_dim_limit_x: 2147483647
-  block_dim_limit_y: 65535
-  block_dim_limit_z: 65535
-  memory_bandwidth: 3352320000000
-  l2_cache_size: 52428800
-  clock_rate_ghz: 1.98
-  device_memory_size: 84929347584
-  shared_memory_per_block_optin: 232448
-  cuda_compute_capability { major: 9 }
-  registers_per_core_limit: 65536
-  registers_per_block_limit: 65536
-}
-platform_name: "CUDA"
-dnn_version_info { major: 9 minor: 29 }
-runtime_version { major: 13 minor: 0 patch: 0 }
-device_description_str: "NVIDIA H100 80GB HBM3"
-"""
-
-
-def devices(target: str) -> list[Any]:
-    """Return descriptions of devices, e.g. of ``h100:64`` or ``v5e:4x4``."""
-    kind, _, size = target.partition(":")
-    if kind != "h100":
-        return topologies.get_topology_desc(
-            platform="tpu", topology_name=target
-        ).devices
-    hosts = -(-int(size) // 8)
-    return topologies.get_topology_desc(
-        platform="cuda",
-        topology=f"1x{hosts}x{int(size) // hosts}",
-        target_config=H100,
-    ).devices
-
-
+SIZE = 84e6  # parameters
+DENSE = "communicate, dense"
+UNKNOWN = "UNEXPLAINED"
 SMALL = (
     "communicate",
     "local_updates, dense",
@@ -111,83 +66,64 @@ SMALL = (
 )
 
 
-def compiled(program: Program, target: str, folder: str):
-    """Compile a program for the devices of its arguments, with reports in a folder."""
-    traced = jax.jit(program.step, donate_argnums=program.donated).trace(*program.args)
-    platform = "cuda" if target.startswith("h100") else "tpu"
-    options = {"xla_dump_to": folder, "xla_dump_hlo_as_text": True}
-    lowered = traced.lower(lowering_platforms=(platform,))
-    return lowered.compile(compiler_options=options)
-
-
-def instructions(text: str) -> dict[str, float]:
-    """Return the predicted seconds of each instruction of a TPU program.
-
-    The compiler estimates cycles, of which there are 1.5e9 per second. Where it does
-    not, an instruction reads and writes its result once at the speed of the memory,
-    819 GB/s, which is too little for a sort or a scatter. The links between devices are
-    not included.
-    """
-    found = {}
-    for line, trips in wire.executed(text):
-        if not (parts := _INSTRUCTION.match(line)):
-            continue
-        name, result, kind = parts.groups()
-        if cycles := re.search(r'estimated_cycles":"(\d+)"', line):
-            time = int(cycles.group(1)) / 1.5e9
-        elif kind in {"fusion", "reshape", "copy", "concatenate", "sort", "scatter"}:
-            time = 2 * wire.nbytes(result) / 819e9
-        else:
-            continue
-        origin = re.search(r'op_name="([^"]*)"', line)
-        name = f"{name} {origin.group(1) if origin else kind}"
-        found[name] = found.get(name, 0) + trips * time
-    return found
-
-
-_INSTRUCTION = re.compile(r"\s*(?:ROOT )?%([\w.-]+) = (\(.*?\)|\S+) ([a-z][\w-]*)\(")
-
-
 class Row(NamedTuple):
     """What the compiler says of a program, for one device."""
 
     arguments: int  # bytes, with the state
     further: int  # bytes, of results and temporaries
+    allowed: float | None  # bytes of further memory
     sent: float  # bytes, to other devices
     reported: float | None  # bytes, by `Traffic`
-    most: float | None  # bytes that a server's messages take if there is no server
-    seconds: float | None  # predicted
+    rule: str  # name of the rule that gives `sent`
     compilation: float  # seconds
-    allowed: float | None = None  # bytes of further memory
+    predicted: float | None  # seconds
+    measured: float | None  # seconds
 
 
-def measure(program: Program, target: str, n: int) -> tuple[Row, Any]:
-    """Return what the compiler says, and the compiled program."""
-    with tempfile.TemporaryDirectory() as folder:
-        begin = time.perf_counter()
-        done = compiled(program, target, folder)
-        took = time.perf_counter() - begin
-        # The compiler refuses programs by this figure. That of `memory_analysis` is
-        # larger for TPUs, since it counts memory on the chip, too.
-        [report] = Path(folder).glob("*memory-usage-report.txt")
-        memory = int(re.findall(r"Total bytes: (\d+)", report.read_text())[0])
-    arguments = done.memory_analysis().argument_size_in_bytes
-    traffic = program.traffic
+def measure(program: Program, target: str, n: int) -> tuple[Row, str]:
+    """Return what the compiler says, and the text of the compiled program."""
+    done, memory, compilation = targets.compiled(program, target)
+    text, arguments = done.as_text(), done.memory_analysis().argument_size_in_bytes
+    sent = sum(wire.wire(done).values()) / n
+    allowed = predicted = None
+    if program.alone:
+        alone, without, _ = targets.compiled(program.alone, target)
+        without -= alone.memory_analysis().argument_size_in_bytes
+        allowed = without + arguments + sent
+    if targets.platform(target) == "tpu":
+        predicted = sum(targets.instructions(text).values())
     row = Row(
         arguments=arguments,
         further=memory - arguments,
-        sent=sum(wire.wire(done).values()) / n,
-        reported=traffic and traffic.total / n,
-        most=traffic and max(traffic.total / n, (n - 1) * traffic.message),
-        seconds=None,
-        compilation=took,
+        allowed=allowed,
+        sent=sent,
+        reported=program.traffic and program.traffic.total / n,
+        rule=rule(program, sent, n),
+        compilation=compilation,
+        predicted=predicted,
+        measured=targets.timed(program, done) if target == targets.HERE else None,
     )
-    if not target.startswith("h100"):
-        row = row._replace(seconds=sum(instructions(done.as_text()).values()))
-    if program.alone:
-        alone, _ = measure(program._replace(step=program.alone, alone=None), target, n)
-        row = row._replace(allowed=alone.further + arguments + row.sent)
-    return row, done
+    return row, text
+
+
+def rule(program: Program, sent: float, n: int) -> str:
+    """Return the name of the rule that gives the bytes of a device within 1 %."""
+    traffic, ring = program.traffic, 2 * (n - 1) / n
+    if traffic is None and not program.averaged:
+        return ""
+    ways = {"dense sums": ring * program.averaged}
+    if traffic is not None:
+        ways["messages to all"] = (n - 1) * traffic.message
+    shortest = min(ways, key=ways.get)
+    rules = {shortest: ways[shortest]}
+    if traffic is not None:
+        rules["Traffic"] = traffic.total / n
+    # The last term allows for single numbers, e.g. the mean loss.
+    errors = {name: abs(sent - ring * program.metrics - b) for name, b in rules.items()}
+    name = min(errors, key=errors.get)
+    if errors[name] > 0.01 * sent + 16 * n:
+        return UNKNOWN
+    return f"{name}, metrics" if program.metrics else name
 
 
 def cells(name: str, row: Row) -> dict[str, str]:
@@ -196,20 +132,35 @@ def cells(name: str, row: Row) -> dict[str, str]:
     def shown(value, unit, digits=1):
         return "" if value is None else f"{value / unit:.{digits}f}"
 
-    found = {
+    times = {"predicted, ms": row.predicted, "measured, ms": row.measured}
+    return {
         "program": name,
         "arguments, GB": shown(row.arguments, 1e9, 2),
         "further memory, GB": shown(row.further, 1e9, 2),
         "allowed, GB": shown(row.allowed, 1e9, 2),
         "sent, MB": shown(row.sent, 1e6),
         "reported, MB": shown(row.reported, 1e6),
+        "sent as": row.rule,
         "compilation, s": shown(row.compilation, 1),
-    }
-    return (
-        found
-        if row.seconds is None
-        else found | {"predicted, ms": shown(row.seconds, 1e-3)}
-    )
+    } | {title: shown(time, 1e-3) for title, time in times.items() if time is not None}
+
+
+def faults(rows: dict[str, Row], full_size: bool) -> Iterator[str]:
+    """Yield the limits that programs exceed.
+
+    In small programs, work space of a fixed size exceeds those of memory and time.
+    """
+    dense = rows[DENSE].predicted if DENSE in rows else None
+    for name, row in rows.items():
+        if row.rule == UNKNOWN:
+            yield f"{name}: no rule explains the {row.sent:.0f} bytes that are sent"
+        if full_size and row.allowed and row.further > row.allowed:
+            yield f"{name}: {row.further} bytes of further memory"
+        if full_size and dense and name.startswith("message"):
+            if row.predicted > 3 * dense:
+                yield f"{name}: {row.predicted / dense:.2f} times a dense average"
+            if row.compilation > 20:
+                yield f"{name}: {row.compilation:.0f} s to compile"
 
 
 def own(path: Path) -> Callable:
@@ -223,7 +174,7 @@ def own(path: Path) -> Callable:
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("targets", nargs="*", default=["v5e:4x4"])
-    parser.add_argument("--size", type=float, default=84e6, help="parameters")
+    parser.add_argument("--size", type=float, default=SIZE, help="parameters")
     parser.add_argument("--only", default="", help="programs whose names contain this")
     parser.add_argument("--own", type=Path, help="file with a function `program(mesh)`")
     parser.add_argument("--text", type=Path, help="folder for the compiled programs")
@@ -233,8 +184,13 @@ def main():
     options = parser.parse_args()
     if options.check:
         options.size = 2.6e5
-    if any(target.startswith("h100") for target in options.targets):
-        os.environ["XLA_FLAGS"] = f"{os.environ.get('XLA_FLAGS', '')} {GPU_FLAGS}"
+    whole = options.size == SIZE and not (options.own or options.only)
+    if options.save and (not whole or targets.HERE in options.targets):
+        parser.error("the page has all programs at the default size, and no `here`")
+    if targets.HERE not in options.targets:
+        targets.without_devices(options.targets)
+    elif len(options.targets) > 1:
+        parser.error("name `here` without other targets")
     programs = PROGRAMS
     if options.own:
         programs = {options.own.stem: own(options.own)}
@@ -242,23 +198,20 @@ def main():
         programs = {name: PROGRAMS[name] for name in PROGRAMS if name.startswith(SMALL)}
     params, wrong = shapes(int(options.size)), []
     for target in options.targets:
-        found, lines = devices(target), []
+        found, rows = targets.devices(target), {}
         mesh = dbo.mesh(len(found), devices=found)
         for name in (name for name in programs if options.only in name):
             if len(found) > 16 and name.startswith("message"):
                 continue  # the same as with fewer devices
-            row, done = measure(programs[name](mesh, params), target, len(found))
-            lines.append(cells(name, row))
-            print(target, *lines[-1].values(), sep=" | ", file=sys.stderr, flush=True)
-            report(done.as_text(), f"{target} {name}", options)
-            if options.check and row.most and row.sent > 1.01 * row.most + 1000:
-                wrong.append(f"{target}, {name}: {row.sent:.0f} bytes are sent")
-            # In small programs, work space of a fixed size is larger than the state.
-            if options.save and row.allowed and row.further > row.allowed:
-                wrong.append(f"{target}, {name}: {row.further} bytes of further memory")
-        print("", *table(lines), sep="\n", flush=True)
+            rows[name], text = measure(programs[name](mesh, params), target, len(found))
+            line = cells(name, rows[name]).values()
+            print(target, *line, sep=" | ", file=sys.stderr, flush=True)
+            report(text, f"{target} {name}", options)
+        lines = table([cells(*each) for each in rows.items()])
+        print("", *lines, sep="\n", flush=True)
+        wrong += [f"{target}, {fault}" for fault in faults(rows, options.save)]
         if options.save:
-            page = [f"jax {jax.__version__}.", "", *table(lines)]
+            page = [f"jax {jax.__version__}.", "", *lines]
             insert(RESULTS, "Will it fit on GPUs and TPUs?", page, target)
     if wrong:
         raise SystemExit("\n".join(wrong))
@@ -269,7 +222,7 @@ def report(text: str, name: str, options):
     if options.text:
         options.text.mkdir(parents=True, exist_ok=True)
         (options.text / (re.sub(r"\W+", "_", name) + ".txt")).write_text(text)
-    times = instructions(text)
+    times = targets.instructions(text)
     for slow in sorted(times, key=times.get, reverse=True)[: options.worst]:
         print(f"    {1e3 * times[slow]:8.2f} ms  {slow[-100:]}", file=sys.stderr)
 
