@@ -33,6 +33,7 @@ lowcomm:
 # Every table that needs nothing but this checkout. benchmarks/README.md says how long each takes.
 results:
 	$(PYTHON) benchmarks/speed.py --save
+	$(PYTHON) benchmarks/release.py --save
 	$(PYTHON) benchmarks/demo.py --save
 	for name in lowcomm exchange influence mixture shares owners cleaning solve settings oracle_complexity training size fast \
 		reproduce/cdadam reproduce/csoba reproduce/rabo \

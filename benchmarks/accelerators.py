@@ -171,6 +171,16 @@ def own(path: Path) -> Callable:
     return lambda mesh, params: Program(*module.program(mesh))
 
 
+def chosen(options: argparse.Namespace) -> dict[str, Callable]:
+    """Return the programs that the options ask for."""
+    if options.own:
+        return {options.own.stem: own(options.own)}
+    names = [name for name in PROGRAMS if options.only in name]
+    if options.check:
+        names = [name for name in names if name.startswith(SMALL)]
+    return {name: PROGRAMS[name] for name in names}
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("targets", nargs="*", default=["v5e:4x4"])
@@ -191,16 +201,14 @@ def main():
         targets.without_devices(options.targets)
     elif len(options.targets) > 1:
         parser.error("name `here` without other targets")
-    programs = PROGRAMS
-    if options.own:
-        programs = {options.own.stem: own(options.own)}
-    elif options.check:
-        programs = {name: PROGRAMS[name] for name in PROGRAMS if name.startswith(SMALL)}
+    programs = chosen(options)
+    if not programs:
+        parser.error(f"no program has {options.only!r} in its name")
     params, wrong = shapes(int(options.size)), []
     for target in options.targets:
         found, rows = targets.devices(target), {}
         mesh = dbo.mesh(len(found), devices=found)
-        for name in (name for name in programs if options.only in name):
+        for name in programs:
             if len(found) > 16 and name.startswith("message"):
                 continue  # the same as with fewer devices
             rows[name], text = measure(programs[name](mesh, params), target, len(found))

@@ -13,6 +13,8 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
+from benchmarks import accelerators
+from benchmarks.accelerator_cases import Program
 from dbojax.nodes import routes
 
 C = dbo.compressors
@@ -107,13 +109,38 @@ def test_rows_arrive_bit_for_bit(way):
 )
 def test_programs_compile_for_a_tpu():
     """Small programs of 260,000 parameters send no more than their messages."""
+    benchmark("v5e:2x2", "--check")
+
+
+@pytest.mark.slow
+def test_programs_run_on_the_devices_at_hand():
+    printed = benchmark("here", "--size", "1e4", "--only", "communicate, sign")
+    names, _, row = (line.split(" | ") for line in printed.strip().splitlines())
+    row = dict(zip(names, row, strict=True))
+    assert row["sent as"] == "messages to all"
+    assert float(row["measured, ms |"].rstrip("|")) > 0
+
+
+def benchmark(*arguments):
     root = Path(__file__).parents[1]
-    script = root / "benchmarks" / "accelerators.py"
     done = subprocess.run(
-        [sys.executable, script, "v5e:2x2", "--check"],
-        env=os.environ | {"PYTHONPATH": str(root)},
+        [sys.executable, root / "benchmarks" / "accelerators.py", *arguments],
+        env=os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "4"},
         capture_output=True,
         text=True,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
+    return done.stdout
+
+
+def test_a_rule_must_explain_the_bytes_that_are_sent():
+    """Eight workers send 1 MB each for 32 MB of values."""
+    traffic = dbo.Traffic(10**6, 8 * 33 * 10**6, 2, 32 * 10**6)
+    program = Program(None, (), traffic, averaged=32 * 10**6)
+    assert accelerators.rule(program, 7.05e6, 8) == "messages to all"
+    for sent in (7.1e6, 14e6, 56e6):  # dense sums would be the longer way
+        assert accelerators.rule(program, sent, 8) == accelerators.UNKNOWN
+    assert accelerators.rule(program._replace(traffic=None), 56e6, 8) == "dense sums"
+    measured = program._replace(metrics=32 * 10**6)
+    assert accelerators.rule(measured, 63e6, 8) == "messages to all, metrics"
