@@ -6,6 +6,8 @@
 
 Each version has a process of its own, and both run on the same core. The speed of a
 shared machine changes within seconds, so figures of separate runs cannot be compared.
+The same step can also take a third longer in one process than in the next, so all is
+repeated in several pairs of processes.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from environment import ensure
 ensure(["peers"])
 
 import argparse
+import collections
 import contextlib
 import functools
 import os
@@ -25,12 +28,13 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import numpy as np
 from report import ROOT, header, insert, quartiles, table
 from speed_cases import CASES
 from timing import in_turns, prepare
 
 RELEASE = "0c96a62"
-TURNS = 45
+TURNS = 9  # in each pair of processes
 
 
 def serve() -> None:
@@ -62,16 +66,21 @@ def version(folder: Path) -> Iterator[Callable[[int], tuple[str, float]]]:
         yield timed
 
 
-def compared(case: int, now: Callable, before: Callable) -> dict[str, str]:
-    """Return a row of the table."""
+def compared(case: int, now: Callable, before: Callable) -> tuple[str, np.ndarray]:
+    """Return the label of a case, and the seconds of both versions: (2, turns)."""
     (label, _), _ = now(case), before(case)  # compiles
     timers = {"now": lambda: now(case)[1], "before": lambda: before(case)[1]}
-    seconds = in_turns(timers, TURNS)
+    return label, np.stack([*in_turns(timers, TURNS).values()])
+
+
+def row(label: str, seconds: list[np.ndarray]) -> dict[str, str]:
+    """Return a row of the table, given the seconds in each pair of processes."""
+    now, before = np.hstack(seconds)
     return {
         "what": label,
-        "ms": quartiles(1e3 * seconds["now"]),
-        "before, ms": quartiles(1e3 * seconds["before"]),
-        "ratio": quartiles(seconds["now"] / seconds["before"], 2),
+        "ms": quartiles(1e3 * now),
+        "before, ms": quartiles(1e3 * before),
+        "ratio": quartiles(now / before, 2),
     }
 
 
@@ -79,6 +88,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("commit", nargs="?", default=RELEASE)
     parser.add_argument("--only", type=int, nargs="+", help="numbers of rows, from 0")
+    parser.add_argument("--pairs", type=int, default=5, help="of processes")
     parser.add_argument("--save", action="store_true", help="write the page")
     parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -86,15 +96,19 @@ def main() -> None:
     if options.serve:
         serve()
         return
+    found = collections.defaultdict(list)
     with tempfile.TemporaryDirectory() as folder:
         archive = Path(folder, "package.zip")
         command = ["git", "archive", f"--output={archive}", options.commit, "dbojax"]
         if subprocess.run(command, cwd=ROOT, check=False).returncode:
             raise SystemExit(f"This needs a clone with the commit {options.commit}.")
         shutil.unpack_archive(archive, folder)
-        with version(ROOT) as now, version(Path(folder)) as before:
-            cases = options.only or range(len(CASES))
-            lines = table([compared(case, now, before) for case in cases])
+        for _ in range(options.pairs):
+            with version(ROOT) as now, version(Path(folder)) as before:
+                for case in options.only or range(len(CASES)):
+                    label, seconds = compared(case, now, before)
+                    found[label].append(seconds)
+    lines = table([row(*each) for each in found.items()])
     print(*lines, sep="\n")
     if options.save:
         text = [*lines, "", f"Beside {options.commit}, on one core. {header()}."]
