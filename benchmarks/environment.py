@@ -118,6 +118,8 @@ def _is_met(line):
             return False
         if relation == "==" and found != _numbers(bound):
             return False
+        if relation == "!=" and found == _numbers(bound):
+            return False
     return True
 
 
