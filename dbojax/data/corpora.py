@@ -30,6 +30,7 @@ def read(
     Each record of a JSON, JSON Lines, CSV, TSV or Parquet file is a document; see
     :func:`dbojax.data.text_files.load`. Any other file is one document. In a directory,
     hidden files are ignored, and files that are not text are skipped with a warning.
+    Line endings are unified; spaces and accents are kept as they are.
 
     Args:
         path: a file of at most 64 MiB, or a directory of at most 1 GiB.
@@ -49,6 +50,8 @@ def read(
         try:
             documents += _documents(file, column, encoding)
         except ValueError as error:
+            if file == root:
+                raise
             faults.append(error)
     reason = f" {faults[0]}" if faults else ""
     _check.that(documents, f"{root} holds no text.{reason}")

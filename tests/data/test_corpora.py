@@ -28,8 +28,11 @@ def test_a_directory_has_texts_and_records_and_says_what_it_skips(tmp_path):
         (tmp_path / name).write_bytes(content)
     with pytest.warns(UserWarning, match=r"Skipped 1 of 4 files .*image\.png"):
         assert corpora.read(tmp_path) == ["one", "two | 2", "three"]
-    with pytest.raises(ValueError, match=r"holds no text\. .*image\.png"):
+    with pytest.raises(ValueError, match=r"image\.png is not UTF-8"):
         corpora.read(tmp_path / "image.png")
+    (tmp_path / "sub/b.jsonl").write_bytes(b"{")
+    with pytest.raises(ValueError, match=r"sub holds no text\. .*b\.jsonl"):
+        corpora.read(tmp_path / "sub")
     with pytest.raises(ValueError, match="neither a file nor a directory"):
         corpora.read(tmp_path / "missing")
 
