@@ -37,11 +37,13 @@ SOBA_CALLS = _PRODUCT, Calls(gradients=1), _PRODUCT
 
 
 def zeros(x: Tree, y: Tree) -> tuple[Tree, State]:
+    """Start z at zero, with no state."""
     del x
     return jax.tree.map(jnp.zeros_like, y), ()
 
 
 def upper_terms(problem: Problem, x: Tree, y: Tree, batch: Tree) -> UpperTerms:
+    """Return the gradients of f in x and in y."""
     return UpperTerms(*jax.grad(problem.upper, (0, 1))(x, y, batch))
 
 
