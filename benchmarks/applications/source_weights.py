@@ -1,11 +1,11 @@
 """Source weighting at 1 % of the bytes, on cached features of distilgpt2.
 
-    python -m benchmarks.applications.source_weights    # about 12 minutes on one core
+    python -m benchmarks.applications.source_weights    # about 25 minutes on one core
 
-Eight nodes on a ring take 240 steps of 16 tokens each. Every row gets four tries of
-step sizes on the first draw of texts. The loss on tuning files of the target chooses
-among them; no method trains on those files. The test files are a third set. Finished
-runs are kept in results/source_weights: delete it after changing the code.
+Eight nodes on a ring take 240 steps of 16 tokens each. Every row gets eight tries of
+hyperparameters on the first draw of texts. The loss on tuning files of the target
+chooses among them; no method trains on those files. The test files are a third set.
+Finished runs are kept in results/source_weights: delete it after changing the code.
 """
 
 import functools
@@ -27,12 +27,10 @@ DRAWS, VALIDATION_TOKENS = 3, 1000
 TRAINING = sources.Training(dbo.topology.ring(8), steps=240, batch_size=16)
 
 
-def validation_alone(task, training, rate):
+def validation_alone(task, training, rate, b1):
     """Train on the validation sample, which needs no messages."""
-    problem = dbo.Problem(task.problem.upper, task.problem.upper)
-    method = sources.dense_uniform(
-        task._replace(problem=problem), training, rate
-    ).method
+    task = task._replace(problem=dbo.Problem(task.problem.upper, task.problem.upper))
+    method = sources.dense_uniform(task, training, rate, b1).method
 
     def step(key, state, batch):
         state, metrics = method.step(key, state, batch.upper)
@@ -77,42 +75,68 @@ def muon(task, training, rate, upper_step):
     return sources.relay_learned(task, training, rate, upper_step, lower_step=local)
 
 
-def grid(*axes):
-    return list(itertools.product(*axes))
+def adam_on_logits(task, training, rate, upper_step):
+    return sources.relay_learned(task, training, rate, optax.adam(upper_step, b1=0.5))
 
 
-LOCAL = grid((3.5e-3, 5e-3), (0.1, 0.15))
-# label -> recipe, and its tries of (learning rate,) or (learning rate, upper step)
+def no_local_steps(task, training, rate, upper_step):
+    training = training._replace(local_steps=1)
+    return sources.relay_learned(task, training, rate, upper_step)
+
+
+def grid(**axes):
+    tries = itertools.product(*axes.values())
+    return [dict(zip(axes, values, strict=True)) for values in tries]
+
+
+RATES, MOMENTA = (2.5e-3, 3.5e-3, 5e-3, 7e-3), (0.5, 0.9)
+LOCAL = grid(rate=RATES, upper_step=(2, 4))
+SGD = grid(rate=(0.15, 0.3, 0.5, 0.8), upper_step=(0.02, 0.05))
+# label -> recipe, and its tries
 ROWS = {
-    "dense, uniform": (sources.dense_uniform, grid((2e-3, 3e-3, 4.5e-3, 7e-3))),
-    "dense, learned": (sources.dense_learned, grid((2e-3, 3.5e-3), (0.02, 0.05))),
+    "dense, uniform": (sources.dense_uniform, grid(rate=RATES, b1=MOMENTA)),
+    "dense, learned": (
+        sources.dense_learned,
+        grid(rate=(2.5e-3, 4e-3), upper_step=(0.01, 0.02), b1=MOMENTA),
+    ),
     "relay, learned": (sources.relay_learned, LOCAL),
-    "relay, uniform": (sources.relay_uniform, grid((3e-3, 4.5e-3, 7e-3, 1e-2))),
-    "validation text alone": (validation_alone, grid((1e-4, 2e-4, 4e-4, 8e-4))),
+    "relay, uniform": (
+        sources.relay_uniform,
+        grid(rate=(3.5e-3, 5e-3, 7e-3, 1e-2), outer_step=(1.4, 2)),
+    ),
+    "validation text alone": (
+        validation_alone,
+        grid(rate=(1e-4, 2e-4, 4e-4, 8e-4), b1=MOMENTA),
+    ),
 }
 LEVERS = {
-    "penalty: two models, gradients relayed in every step, SGD": (
-        penalty,
-        grid((0.3, 0.8), (0.02, 0.05)),
-    ),
-    "the same, with y − z in place of y, in a fifth of the bytes": (
+    "penalty method: two models, gradients relayed in every step, SGD": (penalty, SGD),
+    "with y − z in place of y, in a fifth of the bytes": (
         functools.partial(penalty, difference=True),
-        grid((0.3, 0.8), (0.02, 0.05)),
+        SGD,
     ),
-    "two models, Adam after the relay": (
+    "with Adam after the relay": (
         functools.partial(penalty, adam=True),
-        grid((2e-3, 4e-3), (0.02, 0.05)),
+        grid(rate=(1e-3, 2e-3, 3e-3, 4e-3), upper_step=(0.02, 0.05)),
     ),
-    "one model, 8 local steps of Adam, weights in the average": ROWS["relay, learned"],
-    "the same, `keep_unsent=0`": (
+    "`source_weighting`: one model, 8 local steps of Adam": ROWS["relay, learned"],
+    "with 1 local step": (no_local_steps, LOCAL),
+    "with `keep_unsent=0`": (
         functools.partial(sources.relay_learned, keep_unsent=0.0),
         LOCAL,
     ),
-    "the same, uncompressed": (
+    "without compression": (
         functools.partial(sources.relay_learned, compressor=None),
         LOCAL,
     ),
-    "the same, Muon in place of Adam": (muon, grid((5e-3, 9e-3), (0.1, 0.15))),
+    "with Adam on the logits": (
+        adam_on_logits,
+        grid(rate=RATES, upper_step=(0.1, 0.15)),
+    ),
+    "with Muon for the local steps": (
+        muon,
+        grid(rate=(5e-3, 9e-3, 1.4e-2, 2e-2), upper_step=(2, 4)),
+    ),
 }
 
 
@@ -136,10 +160,10 @@ def problem(draw):
     return task, list(texts), score
 
 
-def run(make, sizes, draw):
+def run(make, choice, draw):
     def compute():
         task, _, score = problem(draw)
-        recipe = make(task, TRAINING, *map(jnp.float32, sizes))
+        recipe = make(task, TRAINING, **jax.tree.map(jnp.float32, choice))
         try:
             trained = sources.train(task, TRAINING, recipe, seed=draw)
         except dbo.DivergedError:
@@ -149,20 +173,20 @@ def run(make, sizes, draw):
 
     name = getattr(make, "func", make).__name__, getattr(make, "keywords", {})
     out = Path("results/source_weights")
-    result = store.remembered(out, [name, sizes, draw], compute, resume=True)
-    print(*name, sizes, f"draw {draw}: tuning loss {result['tuning']:.3f}", flush=True)
+    result = store.remembered(out, [name, choice, draw], compute, resume=True)
+    print(*name, choice, f"draw {draw}: tuning loss {result['tuning']:.3f}", flush=True)
     return result
 
 
 def tuned(make, tries, draws):
-    """Return the best step sizes on the first draw, and their runs on all draws."""
-    sizes = min(tries, key=lambda sizes: run(make, sizes, 0)["tuning"])
-    return sizes, [run(make, sizes, draw) for draw in range(draws)]
+    """Return the best try on the first draw, and its runs on all draws."""
+    choice = min(tries, key=lambda choice: run(make, choice, 0)["tuning"])
+    return choice, [run(make, choice, draw) for draw in range(draws)]
 
 
 def rows(results, uniform, learned):
     """Yield the lines of a table; `uniform` and `learned` are the dense runs."""
-    for label, (sizes, runs) in results.items():
+    for label, (choice, runs) in results.items():
         ours, worse, better = (
             np.array([each["test"] for each in row[: len(runs)]])
             for row in (runs, uniform, learned)
@@ -172,7 +196,7 @@ def rows(results, uniform, learned):
         each_draw = f" ({', '.join(f'{k:.0f}' for k in kept)})" * (len(runs) > 1)
         yield {
             "method": label,
-            "step sizes": ", ".join(f"{size:g}" for size in sizes),
+            "best try": ", ".join(f"`{k}={v:g}`" for k, v in choice.items()),
             "MB per link": f"{runs[0]['bytes'] / 1e6:.3f}",
             "bytes, %": f"{100 * runs[0]['bytes'] / uniform[0]['bytes']:.2f}",
             "test loss": ", ".join(f"{loss:.3f}" for loss in ours),

@@ -67,10 +67,14 @@ def source_weighting(
     normalizes its gradients, such as Adam, cannot erase them. The score
     :math:`s_i = \beta \langle c_i, \nabla_y f(y) \rangle` is the derivative of the new
     validation loss in :math:`p_i`. Each node scores all messages on its own validation
-    batch. The mean scores give a hypergradient through one round, which needs neither a
-    second model nor second derivatives:
+    batch. The mean scores are a hypergradient through one round, which needs neither a
+    second model nor second derivatives. A step size :math:`\eta` gives exponentiated
+    gradient descent on the weights:
 
-    .. math:: d_x = p \odot (s - \langle p, s \rangle)
+    .. math:: x \leftarrow x - \eta\, (s - \langle p, s \rangle)
+
+    Up to a constant, a logit is then :math:`-\eta` times the sum of its source's
+    scores, so the weights rank the sources by their effect on the validation loss.
 
     This hypergradient is truncated: it favors the sources that help in the present
     round. For the solution of the bilevel problem use :func:`dbojax.oracles.penalty`.
@@ -80,8 +84,10 @@ def source_weighting(
             with x = 0, where ``lower`` must be the node's unweighted loss.
         graph: a connected graph, e.g. ``dbo.topology.ring(8)``.
         compressor: C, a contraction; by default nothing is compressed.
-        upper_step: step size, schedule or optax transform of x. For R rounds, start
-            with ``optax.adam(4 / R, b1=0.5)``: weights that move faster end worse.
+        upper_step: eta, a schedule or an optax transform of x. Start with 2 for a
+            cross-entropy in nats. For a loss of unknown scale and R rounds, start with
+            ``optax.adam(4 / R, b1=0.5)``. Adam scales each logit separately, so its
+            small weights do not tell a harmful source from a useless one.
             ``optax.set_to_zero()`` keeps the initial weights.
         lower_step: local step size, schedule or optax transform, e.g.
             ``optax.adam(1e-3)``. A schedule gets the number of local steps.
@@ -159,12 +165,13 @@ def source_weighting(
         return y, value, (outer_step * scores).astype(state.x.dtype)
 
     def reweight(state, scores):
-        """Update the logits of one node; return its state and the hypergradient."""
+        """Update the logits of one node; return its state and the gradient in x."""
         weights = jax.nn.softmax(state.x)
-        d_x = weights * (scores - weights @ scores)
-        updates, upper = x_opt.update(d_x, state.optimizers.x, state.x)
+        centered = scores - weights @ scores
+        updates, upper = x_opt.update(centered, state.optimizers.x, state.x)
         x = optax.apply_updates(state.x, updates)
-        return state._replace(x=x, optimizers=state.optimizers._replace(x=upper)), d_x
+        optimizers = state.optimizers._replace(x=upper)
+        return state._replace(x=x, optimizers=optimizers), weights * centered
 
     @nodes.on_blocks
     def combine_all(state, batch, *, messages):

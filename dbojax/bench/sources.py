@@ -25,7 +25,8 @@ from dbojax.tasks import Task
 __all__ = ["METHODS", "Recipe", "Trained", "Training", "train", "within_budget"]
 
 _PENALTY = 10.0
-_TRAVEL = 4.5  # by default, Adam can move a logit this far in a run
+_MOMENTUM = 0.5  # of Adam; in runs of a few hundred steps 0.9 is worse for all methods
+_TRAVEL = 4.5  # by default, the penalty method's Adam can move a logit this far
 _CHUNKS = 10  # of a run; each ends with a checkpoint
 
 
@@ -45,7 +46,7 @@ class Training(NamedTuple):
         return lambda t: peak * jnp.minimum((t + 1) / rise, (self.steps - t) / fall)
 
     def adam(
-        self, peak: float | jax.Array, b1: float = 0.9
+        self, peak: float | jax.Array, b1: float = _MOMENTUM
     ) -> optax.GradientTransformation:
         """Return the optimizer of the model."""
         return optax.adam(self.schedule(peak), b1, b2=0.99)
@@ -69,7 +70,9 @@ class Trained(NamedTuple):
     losses: dict[str, float]  # from the task's `evaluate`
 
 
-def dense_uniform(task: Task, training: Training, rate: Any) -> Recipe:
+def dense_uniform(
+    task: Task, training: Training, rate: Any, b1: float = _MOMENTUM
+) -> Recipe:
     """Data-parallel training: all-reduce the gradients, then apply Adam."""
 
     def directions(key, x, y, z, memory, batch):
@@ -78,17 +81,21 @@ def dense_uniform(task: Task, training: Training, rate: Any) -> Recipe:
 
     calls = Calls(), Calls(gradients=1), Calls()
     oracle = Oracle(lambda x, y: (jnp.zeros(()), ()), directions, calls)
-    move = allreduce(channels.server(chunks=True), training.adam(rate))
+    move = allreduce(channels.server(chunks=True), training.adam(rate, b1))
     phase = Phase(x=local_update(), y=move, z=local_update())
     return Recipe(compose(task.problem, oracle, phase))
 
 
 def dense_learned(
-    task: Task, training: Training, rate: Any, upper_step: Any = None
+    task: Task,
+    training: Training,
+    rate: Any,
+    upper_step: Any = None,
+    b1: float = _MOMENTUM,
 ) -> Recipe:
     """The penalty method: two models, each with all-reduce and then Adam."""
     channel = channels.server(chunks=True)
-    move = allreduce(channel, training.adam(rate))
+    move = allreduce(channel, training.adam(rate, b1))
     upper_step = _TRAVEL / training.steps if upper_step is None else upper_step
     phase = Phase(x=allreduce(channel, optax.adam(upper_step)), y=move, z=move)
     oracle = oracles.penalty(task.problem, _PENALTY)
@@ -96,26 +103,23 @@ def dense_learned(
 
 
 def relay_learned(
-    task: Task, training: Training, rate: Any, upper_step: Any = None, **changes: Any
+    task: Task, training: Training, rate: Any, upper_step: Any = 2.0, **changes: Any
 ) -> Recipe:
     """`source_weighting` within the budget; ``changes`` replace its arguments."""
-    if upper_step is None:
-        upper_step = _TRAVEL * training.local_steps / training.steps
     arguments: dict[str, Any] = {
         "graph": training.graph,
         "compressor": within_budget(task.y0, training),
-        "upper_step": optax.adam(upper_step, b1=0.5),
-        # Momentum is stale after a round, and an average of noisy steps is short.
-        "lower_step": training.adam(rate, b1=0.5),
-        "outer_step": 1.4,
+        "upper_step": upper_step,
+        "lower_step": training.adam(rate),
+        "outer_step": 1.4,  # an average of noisy steps is shorter than each of them
     }
     method = source_weighting(task.problem, **arguments | changes)
     return Recipe(method, training.local_steps)
 
 
-def relay_uniform(task: Task, training: Training, rate: Any) -> Recipe:
+def relay_uniform(task: Task, training: Training, rate: Any, **changes: Any) -> Recipe:
     """The same messages with fixed, uniform weights."""
-    return relay_learned(task, training, rate, upper_step=jnp.zeros(()))
+    return relay_learned(task, training, rate, optax.set_to_zero(), **changes)
 
 
 # (task, training, peak learning rate) -> recipe

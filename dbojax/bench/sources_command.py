@@ -43,8 +43,7 @@ _OWN: dict[str, tuple[Any, Any, str]] = {
     "length": (32, int, "tokens per sequence"),
     "local_steps": (4, int, "steps per round of the relayed methods"),
     "budget": (0.01, float, "their bytes per link, relative to dense all-reduce"),
-    "learning_rate": (2e-3, float, "peak of Adam in the dense methods"),
-    "local_learning_rate": (3e-3, float, "peak of Adam in the relayed methods"),
+    "learning_rate": (3e-3, float, "peak learning rate of Adam"),
 }
 
 
@@ -96,9 +95,8 @@ def main(flags: argparse.Namespace) -> int:
         graph, options.steps, options.batch_size, options.local_steps, options.budget
     )
     task = _task(options, texts, validation, test)
-    rates = {"dense": options.learning_rate, "relay": options.local_learning_rate}
     recipes = {
-        name: sources.METHODS[name](task, training, rates[name.partition("_")[0]])
+        name: sources.METHODS[name](task, training, options.learning_rate)
         for name in options.methods
     }
     mesh, results = nodes.mesh(task.n), {}
@@ -203,7 +201,8 @@ def _task(
         found = len(rows["tokens"])
         _check.that(found, f"{name} has no text of two tokens or more.")
         shortage = f"; a run could use {count}" * (found < count)
-        line = f"{name}: {found} sequences from {len(documents)} documents{shortage}"
+        line = f"{name}: {found} sequences from {len(documents)} documents{shortage}."
+        line += f" The first begins {documents[0][:30]!r}"
         print(_text.for_terminal(line), file=sys.stderr)
         return rows
 

@@ -47,15 +47,18 @@ def test_it_is_the_numpy_loop(key):
     start = jax.jit(method.init)(*dbo.replicate((task.x0, task.y0), 4))
     state, history = dbo.run(method, key, start, in_rounds(task.batch, 3), 5)
     means = np.stack([rows.mean(0) for rows in sources])
-    x, y, unsent = np.zeros(4), np.zeros(6), np.zeros((4, 6))
+    weights, y, unsent = np.full(4, 0.25), np.zeros(6), np.zeros((4, 6))
     for _ in range(5):
         change = unsent + (1 - 0.9**3) * (means - y - 0.5 * unsent)
         sent = np.where(abs(change) >= np.sort(abs(change))[:, -2:-1], change, 0)
-        weights = np.exp(x) / np.exp(x).sum()
         unsent, y = change - sent, y + 1.2 * weights @ sent
-        jacobian = 1.2 * (np.diag(weights) - np.outer(weights, weights)) @ sent
-        x = x - 0.7 * jacobian @ (y - validation.mean(0))
-    np.testing.assert_allclose(state.x, np.tile(x, (4, 1)), atol=1e-12)
+        gradient = 1.2 * sent @ (y - validation.mean(0))  # in the weights
+        in_logits = (np.diag(weights) - np.outer(weights, weights)) @ gradient
+        weights *= np.exp(-0.7 * gradient)
+        weights /= weights.sum()
+    np.testing.assert_allclose(jax.nn.softmax(state.x), [weights] * 4, atol=1e-12)
+    last = history["hypergrad_norm"][-1]
+    np.testing.assert_allclose(last, np.linalg.norm(in_logits), rtol=1e-10)
     np.testing.assert_allclose(state.y, np.tile(y, (4, 1)), atol=1e-12)
     np.testing.assert_allclose(state.unsent, unsent, atol=1e-12)
     # Two values with their indices, then four scores; a ring of 4 has diameter 2.

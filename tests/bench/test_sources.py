@@ -64,7 +64,7 @@ def test_the_source_like_the_target_wins(tmp_path, monkeypatch, capsys):
     flags = (
         "bench --sources unlike $like$ other --target target --model ./model --out out "
         "--length 8 --steps 40 --local-steps 4 --budget 0.05 "
-        "--local-learning-rate 0.02 --methods dense_uniform,relay_learned"
+        "--learning-rate 0.02 --methods dense_uniform,relay_learned"
     )
     assert main(flags.split()) == 0
     lines = capsys.readouterr().out.splitlines()
