@@ -75,10 +75,6 @@ def muon(task, training, rate, upper_step):
     return sources.relay_learned(task, training, rate, upper_step, lower_step=local)
 
 
-def adam_on_logits(task, training, rate, upper_step):
-    return sources.relay_learned(task, training, rate, optax.adam(upper_step, b1=0.5))
-
-
 def no_local_steps(task, training, rate, upper_step):
     training = training._replace(local_steps=1)
     return sources.relay_learned(task, training, rate, upper_step)
@@ -90,7 +86,7 @@ def grid(**axes):
 
 
 RATES, MOMENTA = (2.5e-3, 3.5e-3, 5e-3, 7e-3), (0.5, 0.9)
-LOCAL = grid(rate=RATES, upper_step=(2, 4))
+LOCAL = grid(rate=RATES, upper_step=(0.25, 0.4))
 SGD = grid(rate=(0.15, 0.3, 0.5, 0.8), upper_step=(0.02, 0.05))
 # label -> recipe, and its tries
 ROWS = {
@@ -125,17 +121,17 @@ LEVERS = {
         functools.partial(sources.relay_learned, keep_unsent=0.0),
         LOCAL,
     ),
+    "with `standalone=0`": (
+        functools.partial(sources.relay_learned, standalone=0.0),
+        LOCAL,
+    ),
     "without compression": (
         functools.partial(sources.relay_learned, compressor=None),
         LOCAL,
     ),
-    "with Adam on the logits": (
-        adam_on_logits,
-        grid(rate=RATES, upper_step=(0.1, 0.15)),
-    ),
     "with Muon for the local steps": (
         muon,
-        grid(rate=(5e-3, 9e-3, 1.4e-2, 2e-2), upper_step=(2, 4)),
+        grid(rate=(5e-3, 9e-3, 1.4e-2, 2e-2), upper_step=(0.25, 0.4)),
     ),
 }
 

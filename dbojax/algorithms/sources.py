@@ -51,6 +51,7 @@ def source_weighting(
     lower_step: Step,
     outer_step: float | jax.Array = 1.0,
     keep_unsent: float = 0.5,
+    standalone: float = 0.1,
 ) -> Algorithm:
     r"""Train one model on the nodes' data, and learn how much each node should count.
 
@@ -64,35 +65,39 @@ def source_weighting(
         y \leftarrow y + \beta \textstyle\sum_i p_i c_i
 
     The weights enter the average and not the local losses, so a local optimizer that
-    normalizes its gradients, such as Adam, cannot erase them. The score
-    :math:`s_i = \beta \langle c_i, \nabla_y f(y) \rangle` is the derivative of the new
-    validation loss in :math:`p_i`. Each node scores all messages on its own validation
-    batch. The mean scores are a hypergradient through one round, which needs neither a
-    second model nor second derivatives. A step size :math:`\eta` gives exponentiated
-    gradient descent on the weights:
+    normalizes its gradients, such as Adam, cannot erase them. Each source then gets a
+    score, and a step size :math:`\eta` gives exponentiated gradient descent:
 
-    .. math:: x \leftarrow x - \eta\, (s - \langle p, s \rangle)
+    .. math::
+        s_i = \beta \langle c_i, \nabla_y f(y) \rangle + \mu\, (f(y_i) - f(y)), \qquad
+        x \leftarrow x - \eta\, (s - \langle p, s \rangle)
 
-    Up to a constant, a logit is then :math:`-\eta` times the sum of its source's
-    scores, so the weights rank the sources by their effect on the validation loss.
+    The first term is the derivative of the new validation loss in :math:`p_i`, averaged
+    over the nodes' validation batches. It is a hypergradient through one round, and
+    needs neither a second model nor second derivatives. It favors the sources that help
+    in the present round; for the solution of the bilevel problem use
+    :func:`dbojax.oracles.penalty`.
 
-    This hypergradient is truncated: it favors the sources that help in the present
-    round. For the solution of the bilevel problem use :func:`dbojax.oracles.penalty`.
+    The first term alone cannot tell a damaged source from an irrelevant one: at a small
+    weight, both do little harm. The second term can, because :math:`y_i` is node i's
+    model after its local steps. It costs a forward pass per round, and no bytes.
 
     Args:
         problem: e.g. of :func:`dbojax.tasks.source_weights`. Both objectives are called
             with x = 0, where ``lower`` must be the node's unweighted loss.
         graph: a connected graph, e.g. ``dbo.topology.ring(8)``.
         compressor: C, a contraction; by default nothing is compressed.
-        upper_step: eta, a schedule or an optax transform of x. Start with 2 for a
-            cross-entropy in nats. For a loss of unknown scale and R rounds, start with
-            ``optax.adam(4 / R, b1=0.5)``. Adam scales each logit separately, so its
-            small weights do not tell a harmful source from a useless one.
+        upper_step: eta, a schedule or an optax transform of x. For n nodes and R
+            rounds, start with ``optax.novograd(4 * n**0.5 / R, b1=0, b2=0.9)``. It
+            divides all scores by one number, so the scale of the loss does not matter.
+            Adam divides each by its own, and loses which source is the worst.
             ``optax.set_to_zero()`` keeps the initial weights.
         lower_step: local step size, schedule or optax transform, e.g.
             ``optax.adam(1e-3)``. A schedule gets the number of local steps.
         outer_step: beta, the factor of the weighted average.
         keep_unsent: kappa in [0, 1].
+        standalone: mu in [0, 1]. Large values favor sources that change the model
+            little, and undervalue those that help only in a mixture.
 
     Returns:
         An algorithm whose step is one round. It takes a batch for each local step:
@@ -104,7 +109,7 @@ def source_weighting(
         >>> sources = [jnp.full(8, value) for value in (1.0, -3.0, -5.0)]
         >>> task = dbo.tasks.source_weights(losses, jnp.zeros(()), sources, jnp.ones(8))
         >>> method = source_weighting(task.problem, graph=dbo.topology.ring(3),
-        ...                           upper_step=optax.adam(0.2),
+        ...                           upper_step=optax.novograd(0.2, b1=0, b2=0.9),
         ...                           lower_step=optax.adam(0.05))
         >>> state = method.init(*dbo.replicate((task.x0, task.y0), 3))
         >>> batches = dbo.data.samplers.fresh_rounds(task.sampler(4), 5)
@@ -119,9 +124,8 @@ def source_weighting(
     """
     _check.kind(problem, Problem, "problem", "dbo.tasks.source_weights(...).problem")
     _check.positive(outer_step, "outer_step")
-    _check.that(
-        0 <= keep_unsent <= 1, f"`keep_unsent` must be in [0, 1], got {keep_unsent}."
-    )
+    for name, value in {"keep_unsent": keep_unsent, "standalone": standalone}.items():
+        _check.that(0 <= value <= 1, f"`{name}` must be in [0, 1], got {value}.")
     plan, x_opt, y_opt = flooding(graph), *map(as_optimizer, (upper_step, lower_step))
     codec = _check.contraction(compressor or compressors.identity(), "source_weighting")
 
@@ -138,17 +142,21 @@ def source_weighting(
         # As in `compose`: a donated state must not share arrays or have weak types.
         return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
 
-    def train(key, state, batches):
-        """Take the local steps of one node; return its message and its new state."""
+    def validate(state, y, batch):
+        return problem.upper(jnp.zeros_like(state.x), y, by_level(batch)[0])
+
+    def train(key, state, batch):
+        """Return one node's message, its new state, and f after its local steps."""
         start = optax.tree.add_scale(state.y, keep_unsent, state.unsent)
         loss = functools.partial(problem.lower, jnp.zeros_like(state.x))
-        samples = by_level(batches)[1]
+        samples = by_level(batch.inner)[1]
         end, local = _local_steps(loss, y_opt, start, state.optimizers.y, samples)
         change = optax.tree.add(state.unsent, optax.tree.sub(end, start))
         message = codec.compress(key, change)
         unsent = optax.tree.sub(change, codec.decompress(message, change))
         optimizers = state.optimizers._replace(y=local)
-        return message, state._replace(unsent=unsent, optimizers=optimizers)
+        state = state._replace(unsent=unsent, optimizers=optimizers)
+        return message, state, validate(state, end, batch.outer)
 
     def combine(messages, state, batch):
         """Return one node's new model, its validation loss, and all scores."""
@@ -159,8 +167,7 @@ def source_weighting(
 
         weights = outer_step * jax.nn.softmax(state.x)
         y = _add_weighted(state.y, weights, messages, decode)
-        loss = functools.partial(problem.upper, jnp.zeros_like(state.x))
-        value, gradient = jax.value_and_grad(loss)(y, by_level(batch)[0])
+        value, gradient = jax.value_and_grad(validate, 1)(state, y, batch)
         scores = jax.lax.map(lambda m: optax.tree.vdot(decode(m), gradient), messages)
         return y, value, (outer_step * scores).astype(state.x.dtype)
 
@@ -183,17 +190,20 @@ def source_weighting(
         example = "dbo.data.samplers.fresh_rounds(sampler, 8)"
         _check.kind(batch, InnerBatches, "batch", example)
         _check.stacked(batch.inner, "batch.inner", plan.n, axis=1)
-        keys, inner = nodes.keys(key, state.x), by_node(batch).inner
-        message, state = nodes.vmap(train)(keys, state, inner)
+        keys = nodes.keys(key, state.x)
+        message, state, alone = nodes.vmap(train)(keys, state, by_node(batch))
         with forwarding(plan):
             messages = nodes.gather(message)
         y, losses, scores = combine_all(state, batch.outer, messages=messages)
+        # Only node i knows f(y_i), and the mean divides its entry by n.
+        gaps = (plan.n * standalone * (alone - losses)).astype(scores.dtype)
+        scores += gaps[:, None] * jnp.eye(plan.n, dtype=scores.dtype)
         with forwarding(plan):
             mean = jnp.broadcast_to(nodes.mean(scores), scores.shape)
         state, d_x = nodes.vmap(reweight)(state._replace(y=y), mean)
 
         first, second = (_trees.nbytes(nodes.one(sent)) for sent in (message, scores))
-        local_steps = jax.tree.leaves(inner)[0].shape[1]
+        local_steps = len(jax.tree.leaves(batch.inner)[0])
         upper = nodes.node_mean(losses)
         metrics = Metrics(
             upper,

@@ -26,7 +26,7 @@ __all__ = ["METHODS", "Recipe", "Trained", "Training", "train", "within_budget"]
 
 _PENALTY = 10.0
 _MOMENTUM = 0.5  # of Adam; in runs of a few hundred steps 0.9 is worse for all methods
-_TRAVEL = 4.5  # by default, the penalty method's Adam can move a logit this far
+_TRAVEL = 4.5  # by default, a run can move a typical logit this far
 _CHUNKS = 10  # of a run; each ends with a checkpoint
 
 
@@ -103,13 +103,15 @@ def dense_learned(
 
 
 def relay_learned(
-    task: Task, training: Training, rate: Any, upper_step: Any = 2.0, **changes: Any
+    task: Task, training: Training, rate: Any, upper_step: Any = None, **changes: Any
 ) -> Recipe:
     """`source_weighting` within the budget; ``changes`` replace its arguments."""
+    if upper_step is None:  # NovoGrad normalizes the whole vector of n scores
+        upper_step = _TRAVEL * task.n**0.5 * training.local_steps / training.steps
     arguments: dict[str, Any] = {
         "graph": training.graph,
         "compressor": within_budget(task.y0, training),
-        "upper_step": upper_step,
+        "upper_step": optax.novograd(upper_step, b1=0, b2=0.9),
         "lower_step": training.adam(rate),
         "outer_step": 1.4,  # an average of noisy steps is shorter than each of them
     }
@@ -119,7 +121,7 @@ def relay_learned(
 
 def relay_uniform(task: Task, training: Training, rate: Any, **changes: Any) -> Recipe:
     """The same messages with fixed, uniform weights."""
-    return relay_learned(task, training, rate, optax.set_to_zero(), **changes)
+    return relay_learned(task, training, rate, jnp.zeros(()), **changes)
 
 
 # (task, training, peak learning rate) -> recipe
