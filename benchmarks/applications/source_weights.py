@@ -116,7 +116,7 @@ LEVERS = {
         grid(rate=(1e-3, 2e-3, 3e-3, 4e-3), upper_step=(0.02, 0.05)),
     ),
     "`source_weighting`: one model, 8 local steps of Adam": ROWS["relay, learned"],
-    "with 1 local step": (no_local_steps, LOCAL),
+    "with 1 local step": (no_local_steps, grid(rate=RATES, upper_step=(0.03, 0.05))),
     "with `keep_unsent=0`": (
         functools.partial(sources.relay_learned, keep_unsent=0.0),
         LOCAL,
