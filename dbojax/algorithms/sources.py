@@ -90,7 +90,6 @@ def source_weighting(
         upper_step: eta, a schedule or an optax transform of x. For n nodes and R
             rounds, start with ``optax.novograd(4 * n**0.5 / R, b1=0, b2=0.9)``. It
             divides all scores by one number, so the scale of the loss does not matter.
-            Adam divides each by its own, and loses which source is the worst.
             ``optax.set_to_zero()`` keeps the initial weights.
         lower_step: local step size, schedule or optax transform, e.g.
             ``optax.adam(1e-3)``. A schedule gets the number of local steps.

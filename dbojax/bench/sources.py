@@ -25,7 +25,7 @@ from dbojax.tasks import Task
 __all__ = ["METHODS", "Recipe", "Trained", "Training", "train", "within_budget"]
 
 _PENALTY = 10.0
-_MOMENTUM = 0.5  # of Adam; in runs of a few hundred steps 0.9 is worse for all methods
+_MOMENTUM = 0.5  # of Adam; with 0.9 the dense baselines end worse in 240 steps
 _TRAVEL = 4.5  # by default, a run can move a typical logit this far
 _CHUNKS = 10  # of a run; each ends with a checkpoint
 
