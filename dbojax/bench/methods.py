@@ -33,7 +33,7 @@ _UNROLLED_STEPS, _DIRECTIONS = 10, 16  # of (FG)²U
 
 @dataclasses.dataclass(frozen=True)
 class Setting:
-    """What a method is built from. The step sizes are traced scalars."""
+    """The inputs of a method's builder. The step sizes are traced scalars."""
 
     problem: Problem  # the objectives of one node
     nodes: int

@@ -31,7 +31,7 @@ _CHUNKS = 10  # of a run; each ends with a checkpoint
 
 
 class Training(NamedTuple):
-    """What all methods have in common. Steps are gradient steps of each node."""
+    """Options common to all methods. Steps are gradient steps of each node."""
 
     graph: Any
     steps: int

@@ -123,7 +123,7 @@ def _message_bytes(link: Link, v: Tree, memory: Tree) -> int:
 
 
 class _Uploads(NamedTuple):
-    """What the workers have sent."""
+    """The messages that the workers have sent."""
 
     mean: Tree  # the sum of the decoded messages, divided by n
     share: float | jax.Array  # of the workers whose messages count

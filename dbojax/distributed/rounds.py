@@ -46,7 +46,7 @@ class Report(NamedTuple):
 
 
 class _Ledger(NamedTuple):
-    """What the server saves after each round."""
+    """The server's checkpoint after each round."""
 
     state: State
     job: int  # random; names the clients' directories
@@ -170,7 +170,7 @@ class Server:
 
 
 class _Kept(NamedTuple):
-    """What a client saves before it answers: its state before and after the round."""
+    """A client's checkpoint before it answers: its state before and after the round."""
 
     tags: np.ndarray  # (2,)
     states: tuple[State, State]

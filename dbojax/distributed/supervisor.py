@@ -37,7 +37,7 @@ _TRIES = 3  # starts of the same hosts without a save in between
 
 
 class _Plan(NamedTuple):
-    """Which hosts take part; all supervisors follow the greatest plan that they see."""
+    """The participating hosts; each supervisor follows the greatest plan it sees."""
 
     number: int = 0
     leader: int = 0  # host that made it

@@ -46,7 +46,7 @@ class Shared(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """What a client has computed. Only the payloads leave it."""
+    """The results of a client. Only the payloads leave it."""
 
     payloads: dict[str, Payload]  # moves of the shared variables
     own: Tree  # personal y and z at full width, or ()

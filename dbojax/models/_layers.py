@@ -1,4 +1,4 @@
-"""What linen and nnx have in common: layers whose widths can be pruned."""
+"""Layers whose widths can be pruned, common to linen and nnx."""
 
 from __future__ import annotations
 

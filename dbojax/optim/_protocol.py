@@ -18,7 +18,7 @@ from dbojax.optim._sides import chain, sides_of
 
 
 class _Replica(NamedTuple):
-    """What the server and all clients hold, and update from the same broadcasts."""
+    """State that the server and all clients update from the same broadcasts."""
 
     params: Tree
     optimizer: optax.OptState

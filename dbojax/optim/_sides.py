@@ -1,4 +1,4 @@
-"""What a transform with a server does at a worker, and what it does with the mean."""
+"""The two sides of a transform with a server: at a worker, and after the mean."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the module of a paper declares: the parts to run, and what to report of them."""
+"""The declaration of a paper: the parts to run, and their reports."""
 
 from __future__ import annotations
 

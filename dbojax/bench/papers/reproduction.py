@@ -1,4 +1,4 @@
-"""What the experiments of a paper gave, as text and as files."""
+"""The results of a paper's experiments, as text and as files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why CD-Adam depends on its learning rate: the error of the decoded gradient."""
+"""CD-Adam's sensitivity to its learning rate: the error of the decoded gradient."""
 
 from __future__ import annotations
 
