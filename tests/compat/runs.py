@@ -1,6 +1,6 @@
 """Runs that are interrupted, and the calls that continue them.
 
-In a checkout of the release, this writes the folders that `test_released.py` opens:
+In a checkout of the release, this writes the folders that `test_stored_data.py` opens:
 
     PYTHONPATH=. python runs.py runs.zip
 """
@@ -108,6 +108,13 @@ def stop(state, history):
         raise KeyboardInterrupt
 
 
+def pack(top, path):
+    """Write a directory as a zip file that does not name it."""
+    for file in Path(top).rglob("commit_success.txt"):
+        file.write_text(file.read_text().replace(top, ""))
+    shutil.make_archive(str(Path(path).with_suffix("")), "zip", top)
+
+
 def main(path):
     """Write the folders, and beside them the results of whole runs."""
     with tempfile.TemporaryDirectory() as top:
@@ -121,9 +128,7 @@ def main(path):
         whole["training"] = jax.tree.map(np.asarray, train())
         interrupted(train, Path(top, "training"), interrupt=True)
         Path(top, "whole").write_bytes(pickle.dumps(whole))
-        for file in Path(top).rglob("commit_success.txt"):  # names the folder
-            file.write_text(file.read_text().replace(top, ""))
-        shutil.make_archive(str(Path(path).with_suffix("")), "zip", top)
+        pack(top, path)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
 """Runs whose batches come from the package's samplers, of small and of large data.
 
-In a checkout of 3b87925, this writes the folders that `test_stored_data.py` opens:
+In a checkout of the release, this writes the folders that `test_stored_data.py` opens:
 
     PYTHONPATH=. python sampled.py sampled.zip
 """
 
-import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -16,6 +15,7 @@ from dbojax.tasks.data import Samples
 
 import dbojax as dbo
 from dbojax.tasks import samplers
+from tests.compat import runs
 
 STEPS, SIZES = 4, {"small": 20, "large": 400}
 
@@ -42,6 +42,4 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as top:
         for name in SIZES:
             solve(name, STEPS, checkpoint=Path(top, name))
-        for file in Path(top).rglob("commit_success.txt"):  # names the folder
-            file.write_text(file.read_text().replace(top, ""))
-        shutil.make_archive(str(Path(sys.argv[1]).with_suffix("")), "zip", top)
+        runs.pack(top, sys.argv[1])

@@ -7,7 +7,6 @@ In a checkout of the release, this writes the directories that the tests open:
 
 import contextlib
 import os
-import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -19,6 +18,7 @@ import optax
 from flax import nnx
 
 import dbojax as dbo
+from tests.compat import runs
 
 STEPS, EVERY, LAST = 12, 4, 8  # of the last checkpoint before an interruption
 ROWS = np.cos(np.arange(1.0, 1 + 4 * 9 * 3)).reshape(4, 9, 3)
@@ -118,10 +118,7 @@ def main(path):
         with contextlib.suppress(KeyboardInterrupt):
             gradient(top / "backward", [], interrupt=True)
         assert dbo.processes.launch([__file__, "--host", name], 2, devices=2) == 0
-        for file in top.rglob("*"):  # no paths or host names of the writer
-            if file.name == "commit_success.txt":
-                file.write_text(file.read_text().replace(name, ""))
-        shutil.make_archive(str(Path(path).with_suffix("")), "zip", top)
+        runs.pack(name, path)
 
 
 if __name__ == "__main__":

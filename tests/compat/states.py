@@ -1,6 +1,6 @@
 """States of all parts after some steps, and the step that comes next.
 
-In a checkout of the release, this writes the states that `test_released.py` reads:
+In a checkout of the release, this writes the states that `test_stored_data.py` reads:
 
     PYTHONPATH=. python states.py states.zip
 """
@@ -38,6 +38,7 @@ def channels():
         "ef21": C.ef21(TOP, TOP),
         "diana": C.diana(R.random_k(2), TOP),
         "smoothed": C.smoothed(C.ef21(TOP), 0.3),
+        "relay": C.relay(RING, TOP),
     }
 
 
@@ -85,6 +86,13 @@ def methods():
             inner_steps=2,
             **exact,
             **steps,
+        ),
+        "c2dfb, step_rule": A.c2dfb(
+            problem, graph=RING, inner_steps=2, step_rule=A.AdaptiveSteps(9), **steps
+        ),
+        "moreau": A.soba(problem, oracle=O.moreau(problem, 10, 0.5), **server, **steps),
+        "source_weighting": A.source_weighting(
+            problem, graph=RING, compressor=TOP, **steps
         ),
         "gdsbo": A.gdsbo(problem, smoothness=5.0, terms=2, **exact, **steps),
         "saba": A.saba(sampled, num_upper=1, num_lower=1, **server, **steps),
@@ -188,12 +196,15 @@ def solving(name, method):
         indices, sizes = jnp.zeros((N, 1), int), jnp.ones(N, int)
         batch = dbo.IndexedBatch(indices, batch[:, None], sizes)
         batch = dbo.Batch(batch, batch)
+    if name == "source_weighting":
+        batch = dbo.InnerBatches(batch, jnp.stack([batch, batch]))
     rows = 1 if name == "rafbo" else N
+    x = jnp.ones((rows, N if name == "source_weighting" else DX))
 
     def step(key, state):
         return method.step(key, state, batch)[0]
 
-    return lambda: method.init(jnp.ones((rows, DX)), jnp.ones((rows, DY))), step
+    return lambda: method.init(x, jnp.ones((rows, DY))), step
 
 
 def training(optimiser, shared):

@@ -1,4 +1,4 @@
-"""Data stored by a release open whole: format 1 (v0_1) and format 2 (v0_2)."""
+"""Data stored by a release open whole: formats 1 (v0_1), 2 (v0_2) and 3 (v0_3)."""
 
 import gc
 import pickle
@@ -13,13 +13,19 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from tests.compat import ends, runs, sampled, saves, states
+from tests.compat import ends, payloads, resumed, runs, sampled, saves, states
 
 DATA = Path(__file__).parent
 WRITTEN_WITH = "0.10.2"  # version of JAX that wrote the data
-RELEASES = "v0_1", "v0_2"
-with zipfile.ZipFile(DATA / "v0_1/states.zip") as archive:
-    NAMES = sorted(set(archive.namelist()) - {"history", "result"})
+RELEASES = "v0_1", "v0_2", "v0_3"
+
+
+def names_in(release):
+    with zipfile.ZipFile(DATA / release / "states.zip") as archive:
+        return set(archive.namelist()) - {"history", "result"}
+
+
+NAMES = {release: names_in(release) for release in RELEASES}
 
 
 def saved(release, name):
@@ -36,10 +42,10 @@ def assert_agrees(new, old):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", sorted(set().union(*NAMES.values())))
 def test_a_saved_state_continues(name):
     step = jax.jit(states.walks()[name][1])
-    for release in RELEASES:
+    for release in (each for each in RELEASES if name in NAMES[each]):
         state, after = saved(release, name)
         assert_agrees(step(jax.random.key(states.STEPS), state), after)
 
@@ -96,10 +102,10 @@ def test_a_folder_of_a_training_continues(folders):
     assert jax.__version__ != WRITTEN_WITH or not list(folder.iterdir())
 
 
-@pytest.fixture
-def stored(tmp_path):
-    """Directories that only format 2 has."""
-    shutil.unpack_archive(DATA / "v0_2/saves.zip", tmp_path)
+@pytest.fixture(params=RELEASES[1:])
+def stored(request, tmp_path):
+    """Directories that format 1 does not have."""
+    shutil.unpack_archive(DATA / request.param / "saves.zip", tmp_path)
     return tmp_path
 
 
@@ -156,24 +162,86 @@ def test_an_interrupted_backward_pass_continues(stored):
 @pytest.mark.parametrize("name", ends.names())
 def test_a_method_ends_where_it_did(name):
     leaves = ends.end(name)
-    with np.load(DATA / "v0_2/ends.npz") as before:
-        paths = [path for path in before if path.startswith(f"{name}.")]
-        assert paths
-        for path in paths:
-            np.testing.assert_allclose(leaves[path], before[path], 0, 1e-12, True, path)
+    for release in RELEASES[1:]:
+        with np.load(DATA / release / "ends.npz") as file:
+            before = {path: file[path] for path in file if path.startswith(f"{name}.")}
+        assert before
+        for path, leaf in before.items():
+            np.testing.assert_allclose(leaves[path], leaf, 0, 1e-12, True, path)
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(jax.__version__ != WRITTEN_WITH, reason="the runs would have moved")
 @pytest.mark.parametrize("name", sampled.SIZES)
-def test_a_run_with_a_sampler_continues(name, tmp_path):
-    """Without a warning, although large data are drawn in a new order."""
-    shutil.unpack_archive(DATA / "v0_2/sampled.zip", tmp_path)
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_a_run_with_a_sampler_continues(release, name, tmp_path):
+    """Without a warning, although v0_2 drew large data in another order."""
+    shutil.unpack_archive(DATA / release / "sampled.zip", tmp_path)
     folder, steps = tmp_path / name, sampled.STEPS
     with pytest.raises(ValueError, match="other data"):
         sampled.solve(name, steps, shift=1.0, checkpoint=folder)
     end, _ = sampled.solve(name, steps, checkpoint=folder)
     total, history = sampled.solve(name, 2 * steps, checkpoint=folder)
     assert history["total"][steps] == end < total
-    if name == "small":
+    if (release, name) != ("v0_2", "large"):
         assert total == sampled.solve(name, 2 * steps)[0]
+
+
+@pytest.fixture
+def interrupted(tmp_path):
+    """Directories that only format 3 has, and the results of uninterrupted runs."""
+    shutil.unpack_archive(DATA / "v0_3/resumed.zip", tmp_path)
+    return tmp_path, pickle.loads((tmp_path / "whole").read_bytes())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", resumed.RECIPES)
+def test_source_weighting_continues(name, interrupted):
+    (top, whole), seen = interrupted, []
+    trained = resumed.train(
+        name, checkpoint=top / name, callbacks=[lambda _, rows: seen.append(len(rows))]
+    )
+    assert_agrees(trained, whole[name])
+    assert min(seen) >= resumed.LAST  # no step before the checkpoint is repeated
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", resumed.PROTOCOLS)
+def test_a_server_and_its_clients_continue(name, interrupted):
+    top, whole = interrupted
+    reports, end = resumed.serve(name, top / name, resumed.ROUNDS)
+    assert [report.round for report in reports] == [2, 3]
+    assert [report.counted for report in reports] == [(0, 1), (0, 1)]
+    assert_agrees(end, whole[name])
+
+
+@pytest.fixture(params=payloads.DTYPES)
+def dtype(request):
+    with jax.enable_x64(request.param == "float64"):
+        yield request.param
+
+
+def released_payload(name, dtype):
+    with zipfile.ZipFile(DATA / "v0_3/payloads.zip") as archive:
+        return pickle.loads(archive.read(f"{name}, {dtype}"))
+
+
+@pytest.mark.parametrize("name", payloads.COMPRESSORS)
+def test_a_payload_has_the_same_layout(name, dtype):
+    def layout(leaves):
+        return [(path, leaf.dtype, leaf.shape) for path, leaf in leaves.items()]
+
+    today = payloads.by_path(payloads.shapes(name, dtype))
+    assert layout(today) == layout(released_payload(name, dtype)[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", payloads.COMPRESSORS)
+def test_a_payload_decodes_to_the_same_values(name, dtype):
+    leaves, values = released_payload(name, dtype)
+    structure = jax.tree.structure(payloads.shapes(name, dtype))
+    decoded = payloads.decode(name, dtype, structure.unflatten(leaves.values()))
+    error = 8 * float(jax.numpy.finfo(dtype).eps)
+    chex.assert_trees_all_equal_shapes_and_dtypes(decoded, values)
+    for new, old in zip(*map(jax.tree.leaves, (decoded, values)), strict=True):
+        np.testing.assert_allclose(new, old, error, error)
