@@ -1,55 +1,64 @@
 """List the public interface of dbojax as text.
 
-In a checkout of the release, this writes the list that `test_released.py` reads:
+In a checkout of the release, this writes the list that `test_api.py` reads:
 
     PYTHONPATH=. python interface.py interface.json
 
-A module path without an underscore is public, and so are the names that it defines or
-exports. Inside the packages of `run`, `solve` and `training`, these are what the
-package exports, and the types that its functions return.
+A module path without an underscore is public, and so is a name in an `__all__` or in
+the API reference. The lists v0_1 and v0_2 have all names that public modules define.
 """
 
-import ast
 import contextlib
+import dataclasses
+import functools
 import importlib
 import inspect
 import io
 import json
+import os
 import re
 import sys
 from pathlib import Path
 from types import ModuleType
-from typing import (
-    NotRequired,
-    ParamSpec,
-    Required,
-    TypeVar,
-    Unpack,
-    get_args,
-    get_origin,
-    get_type_hints,
-)
+from typing import NotRequired, Required, Unpack, get_args, get_origin, get_type_hints
+from unittest import mock
 
 import dbojax
+import dbojax.bench.papers
+import dbojax.bench.sources
 import dbojax.cli
+from docs import public
 
-COMMANDS = "launch", "influence", "solve"
-HIDDEN = "dbojax.run", "dbojax.solve", "dbojax.training"  # by functions of their names
-RETURNED = "Cost", "FromHost", "Shuffled", "Training"
+COMMANDS = "", "bench", "reproduce", "launch", "influence", "solve"
+SIZES = "short", "default", "full"
 
 
 def interface():
-    """Return the texts of `described` by name, for each public module."""
-    found = {}
+    """Return the texts of `described` by name, for each public module.
+
+    An object is described at its first public path. Its other paths refer to that one,
+    so that the module of its definition is free to change.
+    """
+    found, first, documented = {}, {}, reference()
     for module in modules():
-        package = module.__name__.rpartition(".")[0]
-        exports = found.get(package, {})
-        found[module.__name__] = {
-            path: text
-            for name, value in values(module).items()
-            if package not in HIDDEN or name in exports or name in RETURNED
-            for path, text in described(name, value, module.__name__).items()
-        }
+        texts = found[module.__name__] = {}
+        exported = getattr(module, "__all__", ())
+        for name in sorted({*exported, *documented.get(module.__name__, ())}):
+            value, path = getattr(module, name), f"{module.__name__}.{name}"
+            own = described(name, value)
+            is_plain = own[name] in ("module", "value")
+            home = path if is_plain else first.setdefault(id(value), path)
+            texts |= own if home == path else {name: f"= {home}"}
+    return found
+
+
+def reference():
+    """Return the names in the API reference by module, with its type aliases."""
+    found = {}
+    for module, names in public.modules().items():
+        pairs = [(name.path.rpartition(".")[2], module) for name in names]
+        for name, where in [*pairs, *public._types_in(names).items()]:
+            found.setdefault(where, set()).add(name)
     return found
 
 
@@ -63,42 +72,28 @@ def modules():
             yield importlib.import_module(path)
 
 
-def values(module):
-    """Return what a module defines, and what it exports as `from a import b as b`."""
-    names = []
-    for node in ast.parse(inspect.getsource(module)).body:
-        if isinstance(node, ast.ImportFrom):
-            names += [each.name for each in node.names if each.name == each.asname]
-        elif isinstance(node, ast.FunctionDef | ast.ClassDef):
-            names += [node.name]
-        elif isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
-            names += [node.targets[0].id]
-    found = {name: getattr(module, name) for name in names if name[0] != "_"}
-    return {k: v for k, v in found.items() if not isinstance(v, TypeVar | ParamSpec)}
-
-
-def described(name, value, module=None):
-    """Return the parameters or fields of a value, and of its public methods, by name.
-
-    A value from another public module than ``module`` has the path of its definition.
-    """
+def described(name, value):
+    """Return the parameters or fields of a value and of its public methods, by name."""
     if isinstance(value, ModuleType):
         return {name: "module"}
-    home = str(getattr(value, "__module__", ""))
-    if not home.startswith("dbojax") or not hasattr(value, "__qualname__"):
+    if not is_ours(value) or not hasattr(value, "__qualname__"):
         return {name: "value"}
-    if module not in (None, home) and "._" not in home:
-        return {name: f"= {home}.{value.__qualname__}"}
-    has_fields = hasattr(value, "_fields") or value is dbojax.Traffic
-    kind = "fields: " if has_fields else ""
+    has_fields = hasattr(value, "_fields") or dataclasses.is_dataclass(value)
+    kind = "fields: " if has_fields or value is dbojax.Traffic else ""
     found = {name: kind + ", ".join(parameters(value))}
-    if inspect.isclass(value):
-        for key, part in vars(value).items():
-            if inspect.isfunction(part) and key[0] != "_":
-                found[f"{name}.{key}"] = ", ".join(parameters(part))
-            elif isinstance(part, property):
+    for base in filter(is_ours, reversed(getattr(value, "__mro__", ()))):
+        for key, part in vars(base).items():
+            if key[0] == "_":
+                continue
+            if inspect.isfunction(part) or isinstance(part, classmethod | staticmethod):
+                found[f"{name}.{key}"] = ", ".join(parameters(getattr(value, key)))
+            elif isinstance(part, property | functools.cached_property):
                 found[f"{name}.{key}"] = "value"
     return found
+
+
+def is_ours(value):
+    return str(getattr(value, "__module__", "")).startswith("dbojax")
 
 
 def parameters(function):
@@ -151,18 +146,61 @@ def plain(default):
     return repr(default).replace(", ", ",") if simple else "..."
 
 
+def printed(*arguments):
+    """Return the output of a command, on a terminal too wide to wrap its help."""
+    with (
+        mock.patch.dict(os.environ, COLUMNS="1000"),
+        contextlib.redirect_stdout(io.StringIO()) as text,
+        contextlib.suppress(SystemExit),
+    ):
+        dbojax.cli.main(list(arguments))
+    return text.getvalue()
+
+
 def commands():
-    """Return the options of each command, with the names of their values."""
+    """Return the options of each command; `VALUE` follows those that take one."""
     found = {}
     for command in COMMANDS:
-        text = io.StringIO()
-        with contextlib.redirect_stdout(text), contextlib.suppress(SystemExit):
-            dbojax.cli.main([command, "--help"])
-        options = re.findall(r"^  (-\S+(?: [A-Z]+)?|[a-z]+)  ", text.getvalue(), re.M)
-        found[f"dbojax {command}"] = options
+        options = found[f"dbojax {command}".strip()] = []
+        text = printed(*command.split(), "--help")
+        for forms in re.findall(r"^  (-.+?|[a-z]+)(?:  |$)", text, re.M):
+            forms = forms.split(", ")
+            options += [f.split()[0] + " VALUE" * (" " in forms[-1]) for f in forms]
     return found
 
 
+def words(text):
+    """Return the names in a list such as `ring[:HOPS], top_k:K, c2dfb (top_k:0.2)`."""
+    return re.findall(r"(?<![^\s,])\w+(?![^\s,:\[])", text)
+
+
+def names():
+    """Return the names that the commands take, by where they are listed."""
+    papers = dbojax.bench.papers.PAPERS
+    return {
+        "dbojax bench --list": words(printed("bench", "--list")),
+        "bench.METHODS": list(dbojax.bench.METHODS),
+        "bench.sources.METHODS": list(dbojax.bench.sources.METHODS),
+        "bench.papers.PAPERS": list(papers),
+        "data.names()": list(dbojax.data.names()),
+        **{
+            f"parts of {name}, {size}": list(paper.parts(size))
+            for name, paper in papers.items()
+            for size in SIZES
+        },
+    }
+
+
+def components():
+    """Return the names of `dbojax bench --list` without its headings and its advice."""
+    text = printed("bench", "--list").partition("your own:")[0]
+    return words(" ".join(re.findall(r"^  .*", text, re.M)))
+
+
 if __name__ == "__main__":
-    text = json.dumps({"modules": interface(), "commands": commands()}, indent=1)
-    Path(sys.argv[1]).write_text(f"{text}\n", "utf-8")
+    listed = {
+        "modules": interface(),
+        "commands": commands(),
+        "names": names() | {"dbojax bench --list": components()},
+    }
+    Path(sys.argv[1]).write_text(f"{json.dumps(listed, indent=1)}\n", "utf-8")

@@ -1,34 +1,39 @@
-"""Programs written against a release keep working: 0c96a62 (v0_1), 3b87925 (v0_2)."""
+"""Programs written against a release keep working.
+
+The releases are 0c96a62 (v0_1), 3b87925 (v0_2) and 2be1587 (v0_3).
+"""
 
 import functools
 import importlib
 import json
+import re
 from itertools import takewhile
 from pathlib import Path
 from typing import NotRequired, TypedDict, Unpack
 
 import pytest
 
-from tests.compat import program
-from tests.compat.interface import commands, described, parameters
+from tests.compat import bench_program, program
+from tests.compat.interface import commands, described, names, parameters, words
 
 DATA = Path(__file__).parent
+RELEASES = "v0_1", "v0_2", "v0_3"
 # Its default showed a loss that methods lower without coming nearer to a solution.
-CORRECTED = {"dbojax.plots.curves"}
+CORRECTED = {("v0_1", "dbojax.plots.curves"), ("v0_2", "dbojax.plots.curves")}
 
 
-@pytest.fixture(params=["v0_1", "v0_2"])
-def listed(request):
-    return json.loads((DATA / request.param / "interface.json").read_text("utf-8"))
+def recorded(release):
+    return json.loads((DATA / release / "interface.json").read_text("utf-8"))
 
 
-def test_every_public_name_is_still_there_and_takes_the_same_arguments(listed):
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_public_name_is_still_there_and_takes_the_same_arguments(release):
     broken = {}
-    for path, names in listed["modules"].items():
+    for path, texts in recorded(release)["modules"].items():
         module = importlib.import_module(path)
-        for name, old in names.items():
+        for name, old in texts.items():
             new = now(module, name, old)
-            if not fits(old, new) and f"{path}.{name}" not in CORRECTED:
+            if not fits(old, new) and (release, f"{path}.{name}") not in CORRECTED:
                 broken[f"{path}.{name}"] = old, new
     assert not broken
 
@@ -100,13 +105,28 @@ def test_new_parameters_must_not_disturb_old_calls():
     assert not fits("problem, *, step=0.1, clip", today)
 
 
-def test_commands_take_the_same_options(listed):
+@pytest.mark.parametrize("release", RELEASES)
+def test_commands_take_the_same_options(release):
     today = commands()
-    for command, options in listed["commands"].items():
-        assert set(options) <= set(today[command]), command
+    for command, options in recorded(release)["commands"].items():
+        released = {re.sub(" .*", " VALUE", option) for option in options}
+        assert released <= set(today[command]), command
+
+
+def test_commands_take_the_same_names():
+    today = names()
+    for place, released in recorded("v0_3")["names"].items():
+        assert set(released) <= set(today[place]), place
+
+
+def test_a_list_of_names_is_read_without_arguments_and_defaults():
+    text = "ring[:HOPS], top_k:K,20newsgroups\n  c2dfb (sign), mlp[:WIDTH...] a.py:b"
+    assert words(text) == ["ring", "top_k", "20newsgroups", "c2dfb", "mlp"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", program.PARTS, ids=lambda part: part.__name__)
+@pytest.mark.parametrize(
+    "part", program.PARTS + bench_program.PARTS, ids=lambda part: part.__name__
+)
 def test_a_program_still_runs(part, tmp_path):
     part(*[tmp_path] * part.__code__.co_argcount)
