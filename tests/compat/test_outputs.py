@@ -1,0 +1,95 @@
+"""Output directories of 2be1587 (v0_3): their runs are kept, but computed again."""
+
+import json
+import math
+import shutil
+from pathlib import Path
+
+import pytest
+
+import dbojax.cli
+from dbojax import bench
+from dbojax.bench import papers
+from tests.compat import bench_program, outputs
+
+POISON = 0.4321  # a valid loss and accuracy that no run gives
+
+
+@pytest.fixture
+def top(tmp_path):
+    shutil.unpack_archive(Path(__file__).parent / "v0_3/outputs.zip", tmp_path)
+    return tmp_path
+
+
+def poison(out):
+    """Replace the scores of all stored runs; return the bytes of each file."""
+    files = sorted(out.rglob("finished/*"))
+    assert files
+    for file in files:
+        stored = json.loads(file.read_bytes())
+        for name, value in stored.items():
+            if name.endswith(("loss", "accuracy", "square")):
+                stored[name] = [POISON] * len(value) if type(value) is list else POISON
+        file.write_text(json.dumps(stored), "utf-8")
+        assert str(POISON) in file.read_text("utf-8")
+    return {file: file.read_bytes() for file in files}
+
+
+def emptied(file):
+    """Return the rows of a table, and empty it so that it has to be written again."""
+    rows = outputs.rows(file)
+    file.write_bytes(b"")
+    return rows
+
+
+def assert_computed_again(new, old):
+    """Compare the columns and the runs of two tables; the scores may differ."""
+
+    def runs(rows):
+        return {(r["experiment"], r["method"], r["seed"], r["step"]) for r in rows}
+
+    assert set(old[0]) <= set(new[0])
+    assert runs(old) <= runs(new)
+    for row in new:
+        assert str(POISON) not in row.values()
+        assert math.isfinite(float(row["validation_loss"]))
+
+
+def test_experiment_files_are_read(top):
+    [single] = bench.read(top / "single/experiment.toml")
+    assert (single.task, single.model, single.seeds) == ("classification", "linear", 2)
+    assert list(single.step_sizes["amsgrad"]) == [0, 0.05]
+    tuned, given = bench.read(top / "several/experiment.toml")
+    assert (tuned.title, tuned.tune, tuned.batch_size) == ("Tuned", 2, 8)
+    assert (list(given.methods), given.graph) == (["d_soba"], "complete")
+    assert set(given.step_sizes) == {"d_soba", "frozen d_soba"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", outputs.FILES)
+def test_an_experiment_file_runs_in_its_output_directory(name, top):
+    out = top / name
+    stored, released = poison(out), emptied(out / "results.csv")
+    arguments = ["bench", str(out / "experiment.toml"), "--out", str(out)]
+    assert dbojax.cli.main(arguments) == 0
+    assert {file: file.read_bytes() for file in stored} == stored
+    assert_computed_again(outputs.rows(out / "results.csv"), released)
+    for trial in outputs.rows(out / "tuning.csv"):
+        assert str(POISON) not in trial.values()
+
+
+@pytest.mark.slow
+def test_a_paper_is_reproduced_in_its_output_directory(top):
+    out = top / "paper"
+    stored, released = poison(out), emptied(out / "linear/results.csv")
+    found = papers.reproduce(bench_program.PAPER, out=out)
+    assert {file: file.read_bytes() for file in stored} == stored
+    assert found.results["square"] == {"square": 9}
+    assert_computed_again(outputs.rows(out / "linear/results.csv"), released)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", outputs.TASKS.split())
+def test_a_task_has_the_same_columns(task, top):
+    released = json.loads((top / "columns.json").read_text("utf-8"))[task]
+    assert set(released) <= set(outputs.columns(task, top))
