@@ -12,6 +12,7 @@ oracle defines, e.g. the solution of the hypergradient's linear system.
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -111,6 +112,45 @@ class Algorithm(NamedTuple):
     init: Callable[[Tree, Tree], State]  # stacked (x, y) -> state
     # (key, state, batch) -> (state, metrics)
     step: Callable[[jax.Array, State, Tree], tuple[State, Metrics]]
+
+    def solution(self, state: State) -> tuple[Tree, Tree]:
+        """Return the stacked x, and the method's stacked estimate of y*(x).
+
+        Score a method at these values. They are ``(state.x, state.y)`` unless
+        :meth:`with_solution` names others. C²DFB returns ``state.z``, because its y
+        also trains on the validation data.
+        """
+        for function in (self.step, self.init):
+            if named := getattr(function, "solution", None):
+                return named(state)
+        return state.x, state.y
+
+    def with_solution(
+        self, solution: Callable[[State], tuple[Tree, Tree]]
+    ) -> Algorithm:
+        """Return this method with another :meth:`solution`.
+
+        Both ``init`` and ``step`` carry it, so it survives a ``_replace`` of either.
+        If you replace both, call ``with_solution(method.solution)`` on the result. For
+        a sweep, name the solution of the method that ``build`` returns.
+
+        Args:
+            solution: function ``state -> (x, y)``, both stacked.
+
+        Examples:
+            >>> method = Algorithm(lambda x, y: {"upper": x, "model": y}, lambda *_: 0)
+            >>> method = method.with_solution(lambda s: (s["upper"], s["model"]))
+            >>> method.solution(method.init(1.0, 2.0))
+            (1.0, 2.0)
+        """
+
+        def carrying(function: Callable) -> Callable:
+            # A copy, since other methods may share the function.
+            copy = functools.wraps(function)(lambda *a, **k: function(*a, **k))
+            vars(copy)["solution"] = solution
+            return copy
+
+        return Algorithm(carrying(self.init), carrying(self.step))
 
 
 class Variables(NamedTuple):

@@ -171,7 +171,7 @@ def adaptive(
         moved = nodes.scale(jnp.minimum(1, (10 / growth) ** 2), moved)
         return new._replace(x=jax.tree.map(jnp.add, state.x, moved)), metrics
 
-    return Algorithm(method.init, step)
+    return Algorithm(method.init, step).with_solution(method.solution)
 
 
 def _smoothness(problem):

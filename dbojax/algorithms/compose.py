@@ -251,7 +251,12 @@ def compose(
         )
         return state, metrics
 
-    return Algorithm(init, step)
+    return Algorithm(init, step).with_solution(solution_of(oracle))
+
+
+def solution_of(oracle: Oracle) -> Callable[[State], tuple[Tree, Tree]]:
+    """Return the function that reads x and the oracle's estimate of y*(x)."""
+    return lambda state: (state.x, state.z if oracle.solution == "z" else state.y)
 
 
 def _metrics(problem, oracle, state, batch, hypergrad_norm, traffic, calls):

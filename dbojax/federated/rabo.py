@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _check, _trees, nodes
+from dbojax.algorithms.compose import solution_of
 from dbojax.base import Algorithm, Calls, Compressor, Oracle, Problem, Tree, by_level
 from dbojax.federated import submodels
 from dbojax.federated.rounds import federated
@@ -133,7 +134,8 @@ def rafbo(
         return for_shapes(state.x, state.y).step(key, state, batch, **mask)
 
     vars(step)["stages"] = lambda x, y: vars(for_shapes(x, y).step)["stages"](x, y)
-    return Algorithm(lambda x, y: for_shapes(x, y).init(x, y), step)
+    any_shapes = Algorithm(lambda x, y: for_shapes(x, y).init(x, y), step)
+    return any_shapes.with_solution(solution_of(oracle(problem)))
 
 
 def _layout(x: Tree, y: Tree, labels: tuple[Tree, Tree] | None) -> submodels.Layout:

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from dbojax import _check, _trees, nodes
-from dbojax.algorithms.compose import as_optimizer
+from dbojax.algorithms.compose import as_optimizer, solution_of
 from dbojax.algorithms.settings import Step
 from dbojax.base import (
     Algorithm,
@@ -364,4 +364,4 @@ def federated(
         return state, metrics._replace(hyperobjective=hyperobjective, **quality)
 
     vars(step)["stages"] = lambda x, y: method  # for `dbo.federated.protocol`
-    return Algorithm(init, step)
+    return Algorithm(init, step).with_solution(solution_of(whole_model))

@@ -27,9 +27,9 @@ def sweep(
             key.
 
     Returns:
-        A method whose variables, state and metrics have the runs on axis 0. Run ``i``
-        uses ``fold_in(dbo.nodes.threefry(key), i)``. Traffic and oracle calls are those
-        of one run.
+        A method whose variables, state, solution and metrics have the runs on axis 0.
+        Run ``i`` uses ``fold_in(dbo.nodes.threefry(key), i)``. Traffic and oracle calls
+        are those of one run.
 
     Examples:
         >>> def build(rate):
@@ -53,7 +53,9 @@ def sweep(
 
         return jax.vmap(one)(jnp.arange(runs), settings, x, y)
 
-    return Algorithm(init, SweepStep(build, settings, runs, batch_axis))
+    step = SweepStep(build, settings, runs, batch_axis)
+    # `run` recognizes the step by its type, so it must not be wrapped.
+    return Algorithm(init, step).with_solution(step.solution)._replace(step=step)
 
 
 class SweepStep(NamedTuple):
@@ -76,6 +78,11 @@ class SweepStep(NamedTuple):
         axes = 0, 0, 0, self.batch_axis
         numbers = jnp.arange(self.runs)
         return jax.vmap(one, axes)(numbers, self.settings, state, batch)
+
+    def solution(self, state: State) -> tuple[Tree, Tree]:
+        """Return x and the estimate of y*(x) of each run."""
+        each = jax.vmap(lambda row, state: self.build(row).solution(state))
+        return each(self.settings, state)
 
     def drawing(self, sampler: Callable) -> tuple[SweepStep, Callable]:
         """Return the step, and a sampler that draws a batch for each run."""

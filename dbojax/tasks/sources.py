@@ -58,7 +58,8 @@ def source_weights(
     Returns:
         A task whose x are the logits of the weights. ``evaluate`` returns
         ``validation_loss`` and ``test_loss`` of the state's y. With the penalty oracle
-        y also trains on the validation sample; evaluate ``state._replace(y=state.z)``.
+        y also trains on the validation sample; evaluate
+        ``state._replace(y=method.solution(state)[1])``.
 
     Examples:
         >>> def losses(mean, rows):
