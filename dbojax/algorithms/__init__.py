@@ -5,6 +5,7 @@ from dbojax.algorithms.c2dfb import c2dfb
 from dbojax.algorithms.compose import Phase, Shared, compose
 from dbojax.algorithms.dsbo import dsbo, gdsbo, ma_dsbo, mdbo
 from dbojax.algorithms.fg2u import fg2u, personal
+from dbojax.algorithms.single_level import single_level
 from dbojax.algorithms.single_loop import d_soba, single_loop, sparkle
 from dbojax.algorithms.soba import c_soba, cm_soba, ef_soba, ma_soba, saba, soba
 from dbojax.algorithms.sources import source_weighting
@@ -29,6 +30,7 @@ __all__ = [
     "mdbo",
     "personal",
     "saba",
+    "single_level",
     "single_loop",
     "soba",
     "source_weighting",

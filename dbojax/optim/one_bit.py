@@ -73,6 +73,11 @@ def one_bit_adam(
         weight_decay: lambda, as in AdamW.
         place: ``nodes``, ``mesh``, ``seed`` and ``axis_name`` of :func:`communicate`.
 
+    Returns:
+        An optax transform. ``update`` also takes ``on_traffic``, a function that it
+        calls with a traced flag "this step is uncompressed", ``warmup_traffic`` and
+        ``traffic``. :func:`~dbojax.algorithms.single_level` counts bytes with it.
+
     Examples:
         >>> tx = one_bit_adam(1e-2, freeze=1, nodes=4)
         >>> state = tx.init(jnp.ones(64, jnp.float32))
@@ -99,7 +104,7 @@ def one_bit_adam(
         mu, nu = moments(one), moments(one)
         return _OneBitState(zero, mu, nu, memory, zero, traffic, warmup)
 
-    def step(rows, state, mask, **extra):
+    def step(rows, state, mask, on_traffic=None, **extra):
         del extra
 
         def warm(memory):
@@ -119,6 +124,8 @@ def one_bit_adam(
             return (m / (jnp.sqrt(v) + jnp.asarray(eps, v.dtype))).astype(g.dtype)
 
         dense = state.steps < freeze
+        if on_traffic is not None:
+            on_traffic(dense, state.warmup_traffic, state.traffic)
         mu, nu, memory = jax.lax.cond(dense, warm, compressed, state.channel)
         updates = jax.tree.map(scaled, rows, mu, nu)
         finite = _trees.finite((mu, nu))  # false if all workers are skipped
