@@ -12,7 +12,8 @@ import optax
 
 from dbojax import _check, _trees, nodes, oracles
 from dbojax._derivatives import Curvature, measure, products, unmeasured
-from dbojax.algorithms.compose import Phase, Shared, clipped, compose
+from dbojax.algorithms.compose import Phase, Shared, clipped, compose, size_at
+from dbojax.algorithms.settings import Size
 from dbojax.algorithms.step_rule import AdaptiveSteps
 from dbojax.base import (
     Algorithm,
@@ -80,10 +81,10 @@ def adaptive(
     *,
     channel: Channel,
     lower_channel: Channel | None = None,
-    upper_step: float | jax.Array,
+    upper_step: Size,
     steps: int | jax.Array,
-    lower_step: float | jax.Array | None = None,
-    linear_step: float | jax.Array | None = None,
+    lower_step: Size | None = None,
+    linear_step: Size | None = None,
     oracle: Oracle | None = None,
     clip: float = math.inf,
     participants: int | None = None,
@@ -110,7 +111,8 @@ def adaptive(
         lower_channel: sends y and z; by default ``channel``.
         upper_step: step size of x. Each entry of x moves by about ``upper_step`` per
             step in the first half of the run. In the second half the step size decays
-            to zero, so that y reaches the lower solution.
+            to zero, so that y reaches the lower solution. This decay also multiplies a
+            schedule.
         steps: number of steps of the run.
         lower_step: step size of y in units of :math:`1 / \lambda`. The default is 1, or
             0.3 over compressed channels.
@@ -246,7 +248,8 @@ def _floored_adam(step_size, steps, decay) -> optax.GradientTransformation:
         size = _trees.norm(mean) / math.sqrt(max(1, _trees.size(mean)))
         largest = jnp.maximum(state.largest, size)
         done = state.step.astype(float)
-        rate = step_size * jnp.clip(2 * (steps - done) / steps, 0, 1)
+        rate = size_at(step_size, state.step)
+        rate = rate * jnp.clip(2 * (steps - done) / steps, 0, 1)
 
         def move(m, s):
             m = m / (1 - 0.9 ** (done + 1))

@@ -15,7 +15,7 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _check, _trees, channels, nodes
-from dbojax.algorithms.settings import Step
+from dbojax.algorithms.settings import Size, Step
 from dbojax.base import (
     Algorithm,
     Calls,
@@ -59,15 +59,20 @@ def as_optimizer(step: Step) -> optax.GradientTransformation:
             "A step size is a number, a schedule or an optax transform, e.g. `0.1` or "
             f"`optax.adam(1e-3)`; got {step!r}."
         )
-
-    def checked(size: Any):
-        # A negative step size leads uphill; NaN stops the run.
-        return jnp.where(size < 0, jnp.nan, size)
-
     if callable(step):
-        return optax.sgd(lambda count: checked(step(count)))
+        return optax.sgd(lambda count: size_at(step, count))
     _check.positive(step, "step size")
-    return optax.sgd(checked(step) if isinstance(step, Tracer) else step)
+    return optax.sgd(_downhill(step) if isinstance(step, Tracer) else step)
+
+
+def size_at(step: Size, count: Any) -> Any:
+    """Return the value of a schedule after ``count`` steps, or a constant unchanged."""
+    return _downhill(step(count)) if callable(step) else step
+
+
+def _downhill(size: Any) -> jax.Array:
+    # A negative step size leads uphill; NaN stops the run.
+    return jnp.where(size < 0, jnp.nan, size)
 
 
 def as_optimizers(upper: Step, lower: Step, linear: Step | None, *rounds: int) -> list:

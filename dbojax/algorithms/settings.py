@@ -18,7 +18,8 @@ __all__ = [
     "WithOracle",
 ]
 
-Step = float | jax.Array | optax.Schedule | optax.GradientTransformation
+Size = float | jax.Array | optax.Schedule
+Step = Size | optax.GradientTransformation
 
 
 class Lower(TypedDict, total=False):

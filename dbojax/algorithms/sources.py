@@ -122,6 +122,10 @@ def source_weighting(
         Advantageous, arXiv:2402.05050. The rule above is ours.
     """
     _check.kind(problem, Problem, "problem", "dbo.tasks.source_weights(...).problem")
+    _check.that(
+        not callable(outer_step),
+        "`outer_step` must be a number, got a schedule. Put it into `lower_step`.",
+    )
     _check.positive(outer_step, "outer_step")
     for name, value in {"keep_unsent": keep_unsent, "standalone": standalone}.items():
         _check.that(0 <= value <= 1, f"`{name}` must be in [0, 1], got {value}.")

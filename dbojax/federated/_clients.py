@@ -70,6 +70,7 @@ class Round(NamedTuple):
     key_draw: jax.Array  # for the choice of the participants
     key_local: jax.Array  # for the computation at the clients
     key_up: jax.Array  # for the compression of their answers
+    number: jax.Array | int = 0  # of the rounds before this one, for schedules
     drawn: Sequence[Drawn] = ()  # participants of each level
     slots: Sequence[Slots] = ()  # the same, arranged by device
     holders: Variables = Variables(None, None)  # participants that hold each entry
@@ -103,7 +104,7 @@ def with_participants(round_: Round, q: jax.Array, personal: bool) -> Round:
         for participants, level in zip(drawn, fleet.levels, strict=True)
     ]
     round_ = round_._replace(drawn=drawn, slots=slots, answers=fleet.participants)
-    return _with_holders(round_, jnp.ones(fleet.clients, bool))
+    return _with_holders(round_._replace(number=q), jnp.ones(fleet.clients, bool))
 
 
 def only(round_: Round, present: jax.Array) -> Round:

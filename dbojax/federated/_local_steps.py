@@ -10,20 +10,40 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _trees
+from dbojax.algorithms.compose import size_at
+from dbojax.algorithms.settings import Size
 from dbojax.base import Oracle, Problem, State, Tree, Variables, by_level
 from dbojax.federated._clients import Client
 from dbojax.oracles import Estimated
+
+
+class WithLowerStep(NamedTuple):
+    """A maker of directions that depend on the round's step size of y."""
+
+    make: Callable[[Problem, Size], Oracle]
+    lower_step: Size
+
+    def __call__(self, problem: Problem) -> Oracle:
+        return self.make(problem, self.lower_step)
 
 
 class LocalSettings(NamedTuple):
     """Options of the local steps."""
 
     oracle: Callable[[Problem], Oracle]
-    step_sizes: Variables
+    step_sizes: Variables  # numbers, or schedules of the round
     local_steps: tuple[int, ...]  # number of steps of x, y and z, for each level
     scales: tuple[float, ...]  # factors of `LocalResult.moves`, for each level
     inner_steps: int  # number of steps of y alone, which come first
     project: Callable[[Tree], Tree]  # applied to z after each step
+
+    def at(self, number: jax.Array | int) -> LocalSettings:
+        """Return the options of one round, in which all step sizes are numbers."""
+        sizes = Variables(*(size_at(size, number) for size in self.step_sizes))
+        oracle = self.oracle
+        if isinstance(oracle, WithLowerStep):
+            oracle = oracle._replace(lower_step=sizes.y)
+        return self._replace(oracle=oracle, step_sizes=sizes)
 
 
 class Quality(NamedTuple):

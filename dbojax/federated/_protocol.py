@@ -117,7 +117,7 @@ def protocol(method: Algorithm, x: Tree, y: Tree) -> RoundProtocol:
 
     @functools.partial(jax.jit, static_argnums=0)
     def answer_at(level: int, key, t, client, own, received: _Message, data: Tree):
-        round_, kept = opened(key, {}), received.kept
+        round_, kept = opened(key, {})._replace(number=t), received.kept
         if not sends_masks:
             kept = fleet.kept(fleet.levels[level], t, client, {})
         client = as_client(round_, level, client, kept, data)

@@ -91,7 +91,8 @@ def answer(
         first = {name: widened(name, part) for name, part in message.items()}
     personal = dict(zip("yz", own, strict=False))
     first |= {name: client.start(name, v) for name, v in personal.items()}
-    result = take_local_steps(method.settings, client, Variables(**first))
+    settings = method.settings.at(round_.number)
+    result = take_local_steps(settings, client, Variables(**first))
     payloads = {
         name: encode(round_, _key(round_, name), client, getattr(result.moves, name))
         for name in method.optimizers

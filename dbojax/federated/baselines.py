@@ -14,6 +14,8 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _check, _trees
+from dbojax.algorithms.compose import size_at
+from dbojax.algorithms.settings import Size
 from dbojax.base import Algorithm, Calls, Channel, Problem, Tree, by_level
 from dbojax.federated._clients import Local, Round, at_clients, collect
 from dbojax.federated._exchange import average, encode, part_bytes
@@ -112,9 +114,9 @@ def fednest(
     problem: Problem,
     *,
     channel: FederatedChannel,
-    upper_step: float | jax.Array,
-    lower_step: float | jax.Array,
-    linear_step: float | jax.Array | None = None,
+    upper_step: Size,
+    lower_step: Size,
+    linear_step: Size | None = None,
     clip: float = math.inf,
     inner_rounds: int = 1,
     inner_steps: int = 1,
@@ -142,7 +144,8 @@ def fednest(
         channel: clients and uplink, from ``dbo.federated.channel``. The uplink is a
             compressor or None. The same clients take part in the whole step. If they
             hold sub-models, each entry is averaged over the clients that hold it.
-        upper_step: alpha, the local step size of x.
+        upper_step: alpha, the local step size of x. All three step sizes may be
+            schedules of the number of steps.
         lower_step: beta, the local step size of y.
         linear_step: eta, at most 1 / (largest eigenvalue of the Hessian of g); by
             default ``lower_step``.
@@ -176,19 +179,20 @@ def fednest(
         raise ValueError(f"Numbers of steps must be >= 1, `terms` >= 0; got {counts}.")
     slopes = inner_rounds * (2 * inner_steps + 1 if reduced else inner_steps)
     calls = Calls(gradients=slopes + 2 + 2 * local_steps, products=terms + 1)
-    linear_step = step_sizes(upper_step, lower_step, linear_step).z
+    sizes = step_sizes(upper_step, lower_step, linear_step)
     local = Local(problem, sample, extracted)
 
     def step(key, state, batch):
         round_ = begin_round(channel, local, key, state, batch)
         keys = jax.random.split(round_.key_up, 3)
+        alpha, beta, eta = (size_at(size, state.round) for size in sizes)
         x, y = round_.server.x, round_.server.y
         rounds = inner_rounds, inner_steps, reduced
-        y = _solve_lower(round_, rounds, keys[0], lower_step, x, y)
-        z, rest = _sum_series(round_, terms, keys[1], linear_step, x, y)
+        y = _solve_lower(round_, rounds, keys[0], beta, x, y)
+        z, rest = _sum_series(round_, terms, keys[1], eta, x, y)
         rest = jnp.where(_trees.norm(z) > clip, 1, rest)  # z is scaled down below
         z = _trees.clip(clip)(z)
-        h, x = _move_upper(round_, local_steps, keys[2], upper_step, x, y, z)
+        h, x = _move_upper(round_, local_steps, keys[2], alpha, x, y, z)
 
         def loss(client, shared, own):
             del own

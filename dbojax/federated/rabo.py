@@ -17,8 +17,10 @@ import numpy as np
 
 from dbojax import _check, _trees, nodes
 from dbojax.algorithms.compose import solution_of
+from dbojax.algorithms.settings import Size
 from dbojax.base import Algorithm, Calls, Compressor, Oracle, Problem, Tree, by_level
 from dbojax.federated import submodels
+from dbojax.federated._local_steps import WithLowerStep
 from dbojax.federated.rounds import federated
 from dbojax.federated.settings import Rabo, Rafbo
 from dbojax.federated.submodels import FederatedChannel
@@ -34,8 +36,8 @@ def rafbo(
     labels: tuple[Tree, Tree] | None = None,
     participants: int | Mapping[float, int] | None = None,
     compressor: Compressor | None = None,
-    upper_step: float | jax.Array,
-    lower_step: float | jax.Array,
+    upper_step: Size,
+    lower_step: Size,
     channel: FederatedChannel | None = None,
     oracle: Callable[[Problem], Oracle] | None = None,
     estimator: str = "difference",
@@ -76,8 +78,8 @@ def rafbo(
             at full width.
         participants: number of clients in a round; by default all.
         compressor: of the clients' messages; by default nothing is compressed.
-        upper_step: local step size of x.
-        lower_step: local step size of y.
+        upper_step: local step size of x, or a schedule of the round number.
+        lower_step: the same for y.
         channel: instead of the first four keyword arguments, any fleet of clients:
             ``dbo.federated.channel(dbo.federated.fleet(layout, capacities, rule))``.
         oracle: function that makes local directions from the objectives, instead of
@@ -156,8 +158,8 @@ def rabo(
     *,
     capacities: Sequence[float] | np.ndarray | None = None,
     labels: tuple[Tree, Tree] | None = None,
-    upper_step: float | jax.Array,
-    lower_step: float | jax.Array,
+    upper_step: Size,
+    lower_step: Size,
     inner_steps: int = 1,
     personal: bool = True,
     **settings: Unpack[Rabo],
@@ -178,8 +180,8 @@ def rabo(
         capacities: for each client, the fraction in (0, 1] of each layer's units that
             it holds. At least one client needs capacity 1.
         labels: the groups of units in x and in y, as for :func:`rafbo`.
-        upper_step: local step size of x.
-        lower_step: local step size of y.
+        upper_step: local step size of x, or a schedule of the round number.
+        lower_step: the same for y.
         inner_steps: number of steps of y alone, which each client takes first.
         personal: give every client its own y and z. False shares them, as in
             :func:`rafbo`.
@@ -220,7 +222,9 @@ def _oracle(estimator, perturbation, lower_step) -> Callable[[Problem], Oracle]:
     """Return the function that makes the directions of this estimator."""
     makers = {
         "difference": lambda p: finite_difference(p, perturbation),
-        "one_step": lambda p: one_step(p, perturbation, lower_step),
+        "one_step": WithLowerStep(
+            lambda p, s: one_step(p, perturbation, s), lower_step
+        ),
         "perturbed": lambda p: perturbed(p, perturbation),
     }
     if estimator not in makers:

@@ -12,8 +12,8 @@ import numpy as np
 import optax
 
 from dbojax import _check, _trees, nodes
-from dbojax.algorithms.compose import as_optimizer, solution_of
-from dbojax.algorithms.settings import Step
+from dbojax.algorithms.compose import as_optimizer, size_at, solution_of
+from dbojax.algorithms.settings import Size, Step
 from dbojax.base import (
     Algorithm,
     Calls,
@@ -227,6 +227,7 @@ def step_sizes(upper_step, lower_step, linear_step) -> Variables:
     linear_step = lower_step if linear_step is None else linear_step
     for size in (upper_step, lower_step, linear_step):
         _check.positive(size, "step size")
+        as_optimizer(size)  # checks that a schedule returns numbers
     return Variables(upper_step, lower_step, linear_step)
 
 
@@ -247,9 +248,9 @@ def federated(
     problem: Problem,
     *,
     channel: FederatedChannel,
-    upper_step: float | jax.Array,
-    lower_step: float | jax.Array,
-    linear_step: float | jax.Array | None = None,
+    upper_step: Size,
+    lower_step: Size,
+    linear_step: Size | None = None,
     oracle: Callable[[Problem], Oracle] = soba,
     clip: float = math.inf,
     local_steps: int | Sequence[int] = 1,
@@ -283,9 +284,10 @@ def federated(
     Args:
         problem: objectives of one client.
         channel: clients, sub-models and uplink, from ``dbo.federated.channel``.
-        upper_step: local step size of x.
-        lower_step: local step size of y.
-        linear_step: local step size of z; by default ``lower_step``.
+        upper_step: local step size of x, or a schedule of the round number. In a round
+            where it is 0, the metric ``hypergrad_norm`` is 0.
+        lower_step: the same for y.
+        linear_step: the same for z; by default ``lower_step``.
         oracle: function that makes local directions from the objectives. The state of
             the oracle restarts in each round.
         clip: largest norm of z; a longer z is scaled down. It applies at the server, or
@@ -357,7 +359,8 @@ def federated(
         upper = collect(round_, [answer.upper for answer in answers]).mean()
         hyperobjective = collect(round_, [a.hyperobjective for a in answers]).mean()
         # A move is the sum of the directions in all local steps, times the step size.
-        hypergrad_norm = _trees.norm(move_x) / (upper_step * mean_steps)
+        length = size_at(upper_step, round_.number) * mean_steps
+        hypergrad_norm = _trees.norm(move_x) / jnp.where(length == 0, 1, length)
         down = np.sum([part_bytes(round_, name, dense=True) for name in sent], axis=0)
         metrics = report(counted, upper, hypergrad_norm, up, down, 2, calls)
         quality = _trust(round_, answers)

@@ -312,10 +312,11 @@ def common(start: Tree) -> Tree:
     remain. Traced values are not checked.
     """
     same = {"rtol": 1e-3, "atol": 1e-6, "equal_nan": True}
-    good = all(
-        isinstance(leaf, Tracer) or jnp.allclose(leaf, leaf[:1], **same)
-        for leaf in jax.tree.leaves(start)
-    )
+    with jax.ensure_compile_time_eval():  # `jit` may close over a concrete start
+        good = all(
+            isinstance(leaf, Tracer) or jnp.allclose(leaf, leaf[:1], **same)
+            for leaf in jax.tree.leaves(start)
+        )
     advice = "A server averages only directions. Use `dbo.replicate(value, n)`."
     _check.that(good, f"All nodes must start at the same x, y and z. {advice}")
     return start

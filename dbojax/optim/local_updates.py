@@ -527,13 +527,15 @@ def _check_start(params, n):
     if any(isinstance(leaf, Tracer) or not jnp.ndim(leaf) for leaf in leaves):
         return
     unequal = jax.jit(lambda leaves: jnp.array([(a != a[:1]).any() for a in leaves]))
+    with jax.ensure_compile_time_eval():  # `jit` may close over a concrete start
+        differ, nonzero = bool(unequal(leaves).any()), any(map(jnp.any, leaves))
     _check.that(
-        not unequal(leaves).any(),
+        not differ,
         "`local_updates` starts from one copy of the parameters per worker, all equal; "
         "got rows that differ. Write `dbo.replicate(params, n)` for n workers.",
     )
     _check.that(
-        n is not None or any(map(jnp.any, leaves)),
+        n is not None or nonzero,
         "All parameters are zero, so their rows may be those of one model. Give the "
         "number of workers: `local_updates(..., nodes=n)`.",
     )

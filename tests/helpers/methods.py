@@ -35,7 +35,7 @@ def batch(name):
     return dbo.Batch(*map(only, data))
 
 
-def _over_samples(objective):
+def over_samples(objective):
     return lambda x, y, rows: jax.vmap(objective, (None, None, 0))(x, y, rows).mean()
 
 
@@ -95,7 +95,7 @@ def _with_server(problem):
     top, codes = dbo.compressors.top_k(KEPT), dbo.compressors.qsgd(16)
     server, compressed = {"channel": C.server()}, {"channel": C.server(top)}
     feedback = {"channel": C.diana(top, rate=0.4), "average": 0.3}
-    sampled = dbo.Problem(*map(_over_samples, problem))
+    sampled = dbo.Problem(*map(over_samples, problem))
     units = F.coordinates(*toys.task()[1:3])
     fleet = F.fleet(units, [1.0] * 4 + [0.5] * 4, participants=5)
     clients = {"channel": F.channel(fleet, top), "extracted": False, **SIZES}
