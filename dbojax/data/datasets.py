@@ -11,7 +11,7 @@ import numpy as np
 from dbojax import _check
 from dbojax.data import tables
 from dbojax.data.padding import pad, weigh
-from dbojax.data.partitions import Partition, split, split_evenly
+from dbojax.data.partitions import Partition, split, split_evenly, two_levels
 from dbojax.data.sparse import SparseRows
 
 __all__ = ["Dataset", "Samples", "Shards", "digits", "distribute", "stack"]
@@ -158,6 +158,11 @@ def distribute(
 ) -> Shards:
     """Split a data set into training, validation and test data, and among the nodes.
 
+    A node's training and validation samples come from one population. The partition is
+    drawn once for both, and each node splits its samples by class; a node with samples
+    gets at least one of each kind. Only ``split_evenly`` and ``split_by_label`` are
+    drawn once for each kind, where that gives a node the same classes.
+
     Features are scaled to [0, 1] by the minimum and maximum of the training samples.
     Validation and test features may leave that interval. Sparse features are divided
     by their largest magnitude, and become :class:`SparseRows`.
@@ -203,11 +208,15 @@ def distribute(
         message = f"`test` must have {wanted[0]} features and {wanted[1]} classes, as "
         raise ValueError(f"{message}{dataset.name!r}; got {got[0]} and {got[1]}.")
     _check_complete(inputs, np.concatenate([train, validation]))
-    scale = _scaling(dataset.inputs[train]) if scaled else lambda rows: rows
+    train, validation = two_levels(
+        partition, dataset.labels, (train, validation), n, rng
+    )
+    scale = _scaling(dataset.inputs[np.concatenate(train)]) if scaled else lambda a: a
 
-    def distributed(part):
-        parts = partition(dataset.labels[part], n, rng=rng)
-        samples = stack(scale(dataset.inputs[part]), dataset.labels[part], parts)
+    def distributed(parts):
+        rows, ends = np.concatenate(parts), np.cumsum(list(map(len, parts)))
+        places = np.split(np.arange(len(rows)), ends[:-1])
+        samples = stack(scale(dataset.inputs[rows]), dataset.labels[rows], places)
         return weigh(samples, by_size)
 
     held_out = stack(scale(test.inputs), test.labels, [np.arange(len(test.labels))])

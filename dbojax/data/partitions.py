@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -101,12 +102,21 @@ def split_by_label(
     classes = list(_classes(labels, rng, h > 0))
     sizes = [len(part) for part in np.array_split(labels, n)]
     own, rest = _from_own_class(classes, sizes, h)
-    if 1 < n < len(classes) and sum(map(len, own)) < 0.9 * h * len(labels):
+    if _needs_groups(labels, n, h):
         groups = [rng.permutation(np.concatenate(classes[i::n])) for i in range(n)]
         own, rest = _from_own_class(groups, sizes, h)
     missing = [size - len(part) for size, part in zip(sizes, own, strict=True)]
     rest = np.split(rng.permutation(np.concatenate(rest)), np.cumsum(missing)[:-1])
     return [np.concatenate(pair) for pair in zip(own, rest, strict=True)]
+
+
+def _needs_groups(labels: np.ndarray, n: int, h: float) -> bool:
+    """Return whether one class is too small for a node of `split_by_label`."""
+    if h == 0:
+        return False
+    classes = [np.arange(k) for k in np.unique(labels, return_counts=True)[1]]
+    own, _ = _from_own_class(classes, list(map(len, np.array_split(labels, n))), h)
+    return 1 < n < len(classes) and sum(map(len, own)) < 0.9 * h * len(labels)
 
 
 def _from_own_class(
@@ -178,3 +188,78 @@ def split_evenly(
 ) -> list[np.ndarray]:
     """Distribute samples at random in equal shards (i.i.d. nodes)."""
     return split_by_label(labels, n, h=0.0, rng=rng)
+
+
+def two_levels(
+    partition: Partition,
+    labels: np.ndarray,
+    levels: tuple[np.ndarray, np.ndarray],
+    n: int,
+    rng: np.random.Generator,
+) -> list[list[np.ndarray]]:
+    """Distribute training and validation samples, so that a node is one population.
+
+    Args:
+        partition: distributes samples over the nodes.
+        labels: class of each sample, (m,).
+        levels: indices of the training and of the validation samples.
+        n: number of nodes.
+        rng: random generator.
+
+    Returns:
+        The training indices of each node, and the validation indices of each node.
+    """
+
+    def drawn(rows: np.ndarray) -> list[np.ndarray]:
+        parts = partition(labels[rows], n, rng=rng)
+        return [rows[part if len(part) else []] for part in map(list, parts)]
+
+    if _is_repeatable(partition, n, *(labels[rows] for rows in levels)):
+        return list(map(drawn, levels))
+    pooled = np.concatenate(levels)
+    parts = _without_singles(drawn(pooled), labels)
+    # One role for each sample, also if several nodes hold it.
+    trains = np.zeros(len(labels), bool)
+    for rows in filter(len, parts):
+        trains[rows] = _by_class(labels[rows], len(levels[0]) / len(pooled), rng)
+    return [[rows[trains[rows] == role] for rows in parts] for role in (True, False)]
+
+
+def _is_repeatable(partition: Partition, n: int, a: np.ndarray, b: np.ndarray) -> bool:
+    """Return whether draws for the labels a and b give each node the same classes."""
+    keywords = {}
+    if isinstance(partition, functools.partial):
+        partition, keywords = partition.func, partition.keywords
+    if partition is not split_by_label:
+        return partition is split_evenly
+    h = keywords.get("h", 0)
+    same_classes = np.array_equal(np.unique(a), np.unique(b))
+    return h == 0 or (same_classes and _needs_groups(a, n, h) == _needs_groups(b, n, h))
+
+
+def _without_singles(parts: list[np.ndarray], labels: np.ndarray) -> list[np.ndarray]:
+    """Give each node with one sample a second one, if possible of the same class."""
+    for node in [i for i, rows in enumerate(parts) if len(rows) == 1]:
+        donors = [i for i, rows in enumerate(parts) if len(rows) > 2]
+        _check.that(
+            donors,
+            f"`partition` gives node {node} one sample, and no node can spare another. "
+            "A node needs a training and a validation sample.",
+        )
+        alike = {i: labels[parts[i]] == labels[parts[node][0]] for i in donors}
+        donor = max(donors, key=lambda i: (alike[i].sum(), len(parts[i])))
+        place = alike[donor].argmax()
+        parts[node] = np.append(parts[node], parts[donor][place])
+        parts[donor] = np.delete(parts[donor], place)
+    return parts
+
+
+def _by_class(labels: np.ndarray, share: float, rng: np.random.Generator) -> np.ndarray:
+    """Select this share of each class, but neither all samples nor none."""
+    m = len(labels)
+    count = np.clip(round(share * m), 1, m - 1)
+    # Evenly spaced picks from the sorted samples miss a class's share by less than one.
+    picks = (np.arange(count) * m + rng.integers(m)) // count
+    selected = np.zeros(m, bool)
+    selected[np.concatenate(list(_classes(labels, rng)))[picks]] = True
+    return selected
