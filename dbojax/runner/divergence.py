@@ -11,8 +11,16 @@ import numpy as np
 
 from dbojax import _trees
 from dbojax._tracing.fingerprint import named
-from dbojax.base import State, Tree
+from dbojax.base import Metrics, State, Tree
 from dbojax.runner.history import History
+
+_STEP_SIZES = {
+    "x": "`upper_step`",
+    "y": "`lower_step`",
+    "z": "`linear_step` (by default `lower_step`)",
+}
+# Small, since a term such as exp(x) soon makes all variables overflow in the same step.
+_GROWN = 100
 
 
 class DivergedError(FloatingPointError):
@@ -37,6 +45,72 @@ def finite_since(before: State, state: State, metrics: Tree) -> jax.Array:
     return jnp.array(kept, bool).all() & _trees.finite(metrics)
 
 
+def magnitudes(state: State, metrics: Tree) -> dict[str, jax.Array]:
+    """Return the largest finite magnitude in x, y and z of a bilevel method's state.
+
+    Other steps, whose metrics are no `Metrics`, need not have the same step sizes.
+    """
+
+    def largest(variable: Tree) -> jax.Array:
+        leaves = (jnp.abs(leaf) for leaf in floats(variable).values())
+        each = [jnp.where(a < jnp.inf, a, 0).max(initial=0) for a in leaves]
+        return jnp.array([0.0, *each]).max()
+
+    names = _STEP_SIZES if isinstance(metrics, Metrics) else ()
+    return {n: largest(getattr(state, n)) for n in names if hasattr(state, n)}
+
+
+class Growth:
+    """The `magnitudes` of a run, which show the variable that grew first."""
+
+    def __init__(self) -> None:
+        self.steps: list[np.ndarray] = []
+        self.sizes: dict[str, list[np.ndarray]] = {}
+
+    def record(self, before: Tree, each: Tree, steps: np.ndarray, measure: int) -> None:
+        """Keep the magnitudes at the start, and after the measured steps of a chunk."""
+        if not self.steps:
+            self.steps = [steps[:1] - 1]
+            self.sizes = {name: [np.asarray(a)[None]] for name, a in before.items()}
+        measured = steps % measure == 0
+        self.steps.append(steps[measured])
+        for name, sizes in each.items():
+            self.sizes[name].append(np.asarray(sizes)[measured])
+
+    def advice(self, failed: int) -> str | None:
+        """Name the variables that grew first, unless the run singles out none."""
+        steps = np.concatenate(self.steps)
+        onsets = {
+            name: onset
+            for name, sizes in self.sizes.items()
+            if (onset := _onset(np.concatenate(sizes)[steps <= failed]))
+        }
+        row = min((at for at, _ in onsets.values()), default=0)
+        factors = {name: factor for name, (at, factor) in onsets.items() if at == row}
+        # Within one step, a variable that grows drags the others along.
+        first = [n for n in sorted(factors) if factors[n] > max(factors.values()) / 10]
+        if len(first) in (0, len(self.sizes)):
+            return None
+        names, sizes = " and ".join(first), " and ".join(_STEP_SIZES[n] for n in first)
+        return f"{names} grew first, {_GROWN}-fold by step {steps[row]}. Lower {sizes}."
+
+
+def _onset(sizes: np.ndarray) -> tuple[int, float] | None:
+    """Return the row from which a variable grew until the failure, and by how much.
+
+    Each size is compared with that after half as many steps. So a variable that has
+    settled at a large value does not count.
+    """
+    factors = sizes / np.maximum(1, sizes[np.arange(len(sizes)) // 2])
+    grown = factors > _GROWN
+    if not grown[-1]:  # the last row may have no finite entry
+        grown = grown[:-1]
+    if not grown[-1:].any():
+        return None
+    row = int(np.flatnonzero(~grown)[-1]) + 1
+    return row, float(factors[row])
+
+
 def is_stuck(rows: Mapping[str, np.ndarray]) -> bool:
     """Return whether all hypergradients of a chunk were replaced by zeros."""
     names = "ok", "error", "hypergrad_norm"
@@ -47,12 +121,12 @@ def is_stuck(rows: Mapping[str, np.ndarray]) -> bool:
 
 
 def diverged(
-    state: State, rows: dict[str, Any], history: History, measure: int, folder: Any
+    state: State, rows: dict[str, Any], history: History, growth: Growth, folder: Any
 ) -> DivergedError:
     """Return the error that names the first non-finite value of a chunk."""
     if is_stuck(rows):
         rows = rows | {"hypergrad_norm": np.full(len(rows["step"]), np.nan)}
-    measured, steps = rows["step"] % measure == 0, rows["step"]
+    measured, steps = rows["step"] % history.measure == 0, rows["step"]
     faults = [
         (int(step), name)
         for name, column in History(rows).to_dict().items()
@@ -67,16 +141,16 @@ def diverged(
         ]
     step, quantity = min(faults, key=lambda pair: pair[0])
     kept = f" The last checkpoint is in {folder.path}." if folder else ""
-    advice = "Lower"
+    advice = growth.advice(step)
+    advice = advice or "Lower the step sizes. A schedule below 0 gives NaN."
     if step == 1:
         advice = (
             "Check the start and the batches: a derivative of an objective may not be "
-            "finite there, like that of `jnp.sqrt` at 0. Then lower"
+            f"finite there, like that of `jnp.sqrt` at 0. {advice}"
         )
     error = DivergedError(
-        f"`{quantity}` is not finite from step {step} on.{kept} {advice} the step "
-        "sizes, then the channels' gamma; a larger penalty needs smaller steps. A "
-        "schedule below 0 gives NaN."
+        f"`{quantity}` is not finite from step {step} on.{kept} {advice} The page "
+        '"Troubleshooting" lists other causes.'
     )
     error.history, error.step, error.quantity = history, step, quantity
     return error

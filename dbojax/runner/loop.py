@@ -22,7 +22,13 @@ from dbojax.checkpoint.run_directory import opened
 from dbojax.checkpoint.run_identity import identity
 from dbojax.runner import batches as batching
 from dbojax.runner.callbacks import Watcher, call, scoring
-from dbojax.runner.divergence import diverged, finite_since, is_stuck
+from dbojax.runner.divergence import (
+    Growth,
+    diverged,
+    finite_since,
+    is_stuck,
+    magnitudes,
+)
 from dbojax.runner.history import History, columns_of
 from dbojax.runner.sweeps import SweepStep
 
@@ -146,7 +152,7 @@ def run(
             rows = columns_of(metrics, history, length, measure, seconds)
             history.append(rows)
             if stop_on_nonfinite and (not finite or is_stuck(rows)):
-                raise diverged(state, rows, history, measure, folder)
+                raise diverged(state, rows, history, steps.growth, folder)
             stopped = call(callbacks, state, history, set(rows))
             if folder is not None:
                 folder.save(state, history, done, stopped)
@@ -199,7 +205,7 @@ class _Steps:
 
     def __init__(self, step, source: batching.Source, replicated, history: History):
         self.step, self.source, self.replicated = step, source, replicated
-        self.history = history
+        self.history, self.growth = history, Growth()
         self.program: Any = None
         self.reader = batching.reader(replicated)
         self.arrays: list[jax.Array] = []  # that the step reads from elsewhere
@@ -230,9 +236,11 @@ class _Steps:
                 # New links between CPUs time out after 30 s; compiling may take longer.
                 multihost_utils.sync_global_devices("dbojax.run")
         begin = time.perf_counter()
-        leaves, metrics, finite = self.chunks[length](*given)
+        leaves, metrics, (finite, (before, sizes)) = self.chunks[length](*given)
         finite = bool(finite)  # waits for the device
         seconds = time.perf_counter() - begin
+        numbers = len(self.history) + 1 + np.arange(length)
+        self.growth.record(before, sizes, numbers, self.history.measure)
         return jax.tree.unflatten(structure, leaves), metrics, finite, seconds
 
     def _compiled(self, length, structure, leaves, *others):
@@ -292,10 +300,14 @@ def _chunk(
     first,
     placement,
 ):
-    """Scan steps; return the state's leaves, metrics, and whether all is finite."""
+    """Scan steps; return the state's leaves, metrics, and the signs of divergence.
+
+    These are whether all is finite, and the `magnitudes` before and after each step.
+    """
 
     def measured(state, t):
-        return program(arrays, t, key, state, _batch(on_host, data, t))
+        state, metrics = program(arrays, t, key, state, _batch(on_host, data, t))
+        return state, (metrics, magnitudes(state, metrics))
 
     def bare(state, t):
         # The compiler then removes the computation of the metrics.
@@ -316,5 +328,7 @@ def _chunk(
         return state, metrics
 
     steps = first + jnp.arange(length, dtype=jnp.int32)
-    state, metrics = jax.lax.scan(body, jax.tree.unflatten(structure, leaves), steps)
-    return jax.tree.leaves(state), metrics, finite_since(leaves, state, metrics)
+    before = jax.tree.unflatten(structure, leaves)
+    state, (metrics, sizes) = jax.lax.scan(body, before, steps)
+    signs = finite_since(leaves, state, metrics), (magnitudes(before, metrics), sizes)
+    return jax.tree.leaves(state), metrics, signs

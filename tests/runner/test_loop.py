@@ -294,9 +294,7 @@ def test_divergence_is_named_and_the_history_kept(key):
 
     state = (jnp.ones(2), 1.0, 0)
     for batch, quantity, at in ((0, "x[0]", 17), (1, "state[1]", 20)):
-        with pytest.raises(
-            dbo.DivergedError, match="Lower the step sizes, then"
-        ) as caught:
+        with pytest.raises(dbo.DivergedError, match="Lower the step sizes") as caught:
             dbo.run(step, key, state, batch, 100, every=10, evaluate=lambda state: {})
         error = pickle.loads(pickle.dumps(caught.value))
         assert (error.quantity, error.step, len(error.history)) == (quantity, at, 20)
