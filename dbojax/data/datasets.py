@@ -21,8 +21,8 @@ class Dataset(NamedTuple):
     """Labeled samples in NumPy."""
 
     inputs: Any  # (m, ...), an array of numbers or a sparse matrix of SciPy
-    labels: np.ndarray  # (m,), int, in 0 ... num_classes - 1
-    num_classes: int
+    labels: np.ndarray  # (m,), int, in 0 ... num_classes - 1; float for regression
+    num_classes: int  # 0 for a real-valued target
     name: str
 
 
@@ -44,7 +44,7 @@ class Shards(NamedTuple):
     train: Samples  # (n, m, ...), for the lower level
     validation: Samples  # (n, m', ...), for the upper level
     test: Samples  # (m'', ...), used by no node
-    num_classes: int
+    num_classes: int  # 0 for a real-valued target
     name: str
 
 
@@ -106,19 +106,51 @@ def _checked(dataset):
     """Check the labels of a data set; return it with NumPy arrays."""
     _check.kind(dataset, Dataset, "dataset", "Dataset(inputs, labels, classes, name)")
     labels, classes = tables.array(dataset.labels, "labels"), dataset.num_classes
-    wrong = np.argwhere(~np.isin(labels, np.arange(classes)))
-    if len(wrong):
-        row = tuple(wrong[0].tolist())
-        raise ValueError(
-            f"Labels must be 0 to {classes - 1}; got {labels[row]} in row {row[0]}. "
-            "Write `np.unique(labels, return_inverse=True)[1]`, or `stack` real ones."
-        )
+    labels = _class_labels(labels, classes) if classes else _real_labels(labels)
     tables.count_rows(
         [tables.part_of(getattr(dataset, n), n) for n in ("inputs", "labels")]
     )
     # Differences of bytes would wrap around below zero. Floats keep their dtype.
     inputs = _matrix(dataset.inputs) * 1.0
-    return dataset._replace(inputs=inputs, labels=labels.astype(np.int32))
+    return dataset._replace(inputs=inputs, labels=labels)
+
+
+def _class_labels(labels: np.ndarray, classes: int) -> np.ndarray:
+    wrong = np.argwhere(~np.isin(labels, np.arange(classes)))
+    if len(wrong):
+        row = tuple(wrong[0].tolist())
+        raise ValueError(
+            f"Labels must be 0 to {classes - 1}; got {labels[row]} in row {row[0]}. "
+            "Write `np.unique(labels, return_inverse=True)[1]`, or `num_classes=0` for "
+            "a real-valued target."
+        )
+    return labels.astype(np.int32)
+
+
+def _real_labels(labels: np.ndarray) -> np.ndarray:
+    _check.that(
+        labels.ndim == 1 and labels.dtype.kind in "biuf",
+        "A real-valued target needs one number per sample; got labels of shape "
+        f"{labels.shape} and dtype {labels.dtype}.",
+    )
+    if len(wrong := np.flatnonzero(~np.isfinite(labels))):
+        raise ValueError(
+            f"The target is {labels[wrong[0]]} in row {wrong[0]}. Leave out such rows."
+        )
+    return labels.astype(float)
+
+
+def _strata(dataset: Dataset, n: int) -> np.ndarray:
+    """Return the class of each sample, or its bin among n quantiles of the target."""
+    if dataset.num_classes:
+        return dataset.labels
+    _check.count(n, "n")
+    # Equal targets share their mean rank, so that a frequent value is a bin of its own.
+    _, value, counts = np.unique(
+        dataset.labels, return_inverse=True, return_counts=True
+    )
+    bins = ((np.cumsum(counts) - counts / 2) * n / len(value)).astype(int)
+    return np.unique(bins, return_inverse=True)[1][value]
 
 
 def _check_complete(inputs: tables.Part, rows: np.ndarray) -> None:
@@ -163,6 +195,9 @@ def distribute(
     gets at least one of each kind. Only ``split_evenly`` and ``split_by_label`` are
     drawn once for each kind, where that gives a node the same classes.
 
+    A real-valued target (``num_classes == 0``) stays in its own units. The split and
+    the partition get its n quantile bins in place of classes.
+
     Features are scaled to [0, 1] by the minimum and maximum of the training samples.
     Validation and test features may leave that interval. Sparse features are divided
     by their largest magnitude, and become :class:`SparseRows`.
@@ -192,7 +227,8 @@ def distribute(
     checked, rng = _checked(dataset), np.random.default_rng(seed)
     inputs = tables.Part(checked.inputs, "inputs", tables.titles(dataset.inputs))
     dataset = checked
-    train, validation, rest = split(dataset.labels, fractions, rng)
+    strata = _strata(dataset, n)
+    train, validation, rest = split(strata, fractions, rng)
     if (fewest := min(len(train), len(validation))) < n:
         raise ValueError(
             f"`n` must be at most {fewest}, since each node needs a training and a "
@@ -208,9 +244,7 @@ def distribute(
         message = f"`test` must have {wanted[0]} features and {wanted[1]} classes, as "
         raise ValueError(f"{message}{dataset.name!r}; got {got[0]} and {got[1]}.")
     _check_complete(inputs, np.concatenate([train, validation]))
-    train, validation = two_levels(
-        partition, dataset.labels, (train, validation), n, rng
-    )
+    train, validation = two_levels(partition, strata, (train, validation), n, rng)
     scale = _scaling(dataset.inputs[np.concatenate(train)]) if scaled else lambda a: a
 
     def distributed(parts):

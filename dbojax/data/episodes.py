@@ -56,6 +56,10 @@ def distribute(
         ((2, 14, 4, 3), (8, 4, 3))
     """
     _check.kind(dataset, Dataset, "dataset", "dbo.data.load('omniglot')[0]")
+    _check.that(
+        dataset.num_classes,
+        f"Episodes need classes, and {dataset.name} has a real-valued target.",
+    )
     _check.that(not hasattr(dataset.inputs, "tocsr"), "Episodes need dense inputs.")
     rng, labels = np.random.default_rng(seed), np.asarray(dataset.labels)
     members = [rng.permutation(np.flatnonzero(labels == c)) for c in np.unique(labels)]

@@ -119,7 +119,7 @@ def libsvm(path: Path) -> Labeled:
     except (ValueError, OverflowError) as error:
         raise ValueError(
             f"{path} is not in the LIBSVM format, `label index:value ...`: {error}. "
-            "For a table, name its column of classes with `label`."
+            "For a table, name its column of labels with `label`."
         ) from error
     _check.that(
         rows.shape[1] <= MOST_COLUMNS,

@@ -1,4 +1,4 @@
-"""Classification tasks: the lower level trains, the upper level validates."""
+"""Classification and regression: the lower level trains, the upper one validates."""
 
 from __future__ import annotations
 
@@ -49,19 +49,66 @@ def accuracy(logits: jax.Array, samples: Samples) -> jax.Array:
     return masked_mean(hits.astype(logits.dtype), samples.mask)
 
 
-def _task(logits: Callable, lower: Callable, x0, y0, shards, recovery=None) -> Task:
+def _squared_errors(outputs: jax.Array, samples: Samples) -> jax.Array:
+    return (outputs[..., 0] - samples.labels) ** 2
+
+
+def _losses_of(shards: Shards) -> Callable[[jax.Array, Samples], jax.Array]:
+    """Return the function ``(outputs, samples) -> loss of each sample``."""
+    return _losses if shards.num_classes else _squared_errors
+
+
+def _standardized(shards: Shards) -> tuple[Shards, float]:
+    """Standardize a real target by the training samples; also return its variance."""
+    if shards.num_classes:
+        return shards, 1.0
+    labels, mask = shards.train.labels, shards.train.mask != 0
+    _check.that(
+        labels.shape == mask.shape,
+        f"`shards` needs one target per sample, {mask.shape}; got {labels.shape}.",
+    )
+    mean = float(jnp.mean(labels, where=mask))
+    deviation = float(jnp.std(labels, where=mask)) or 1.0
+    train, validation, test = (
+        part._replace(labels=jnp.where(part.mask, (part.labels - mean) / deviation, 0))
+        for part in (shards.train, shards.validation, shards.test)
+    )
+    return shards._replace(train=train, validation=validation, test=test), deviation**2
+
+
+def _linear(shards: Shards) -> tuple[Tree, Callable, Callable]:
+    """Return a linear model's start, its outputs, and its regularized weights."""
+    if shards.num_classes:
+        y0 = jnp.zeros((shards.train.inputs.shape[-1], shards.num_classes))
+        return y0, lambda x, y, inputs: inputs @ y, lambda y: y
+    _, head, network = _network(shards, None, 0)
+    return head, lambda x, y, inputs: network((), y, inputs), lambda y: y["kernel"]
+
+
+def _penalized(head: Tree, classes: int) -> Tree:
+    """Return the regularized part of a head; the offset of a regression is free."""
+    return head if classes else head["kernel"]
+
+
+def _task(
+    logits: Callable, lower: Callable, x0, y0, shards, recovery=None, variance=1.0
+) -> Task:
+    losses, classes = _losses_of(shards), shards.num_classes
+
     def upper(x, y, batch):
-        return cross_entropy(logits(x, y, batch.inputs), batch)
+        return masked_mean(losses(logits(x, y, batch.inputs), batch), batch.mask)
 
     batch = Batch(upper=shards.validation, lower=shards.train)
 
     def score(x, y, batch, test):
         validation = jax.vmap(upper, (None, None, 0))(x, y, batch.upper)
-        return {
+        scores = {
             "validation_loss": jnp.mean(validation),
             "test_loss": upper(x, y, test),
-            "test_accuracy": accuracy(logits(x, y, test.inputs), test),
         }
+        if not classes:
+            return scores | {"test_mse": variance * scores["test_loss"]}
+        return scores | {"test_accuracy": accuracy(logits(x, y, test.inputs), test)}
 
     def measure(x, y):
         scores = score(x, y, batch, shards.test)
@@ -80,13 +127,19 @@ def _task(logits: Callable, lower: Callable, x0, y0, shards, recovery=None) -> T
     )
 
 
-def _distributed(shards, ridge):
+def _distributed(shards, ridge, regression: bool = False):
     """Check the arguments of all tasks; return the data of each node."""
     _check.positive(ridge, "ridge")
     dataset = data.digits() if shards is None else shards
     if isinstance(dataset, data.Dataset):
-        return data.distribute(dataset, n=10)
+        dataset = data.distribute(dataset, n=10)
     _check.kind(dataset, Shards, "shards", "dbo.data.distribute(dataset, n)")
+    _check.that(
+        regression or dataset.num_classes,
+        f"This task needs classes, and {dataset.name} has a real-valued target. For "
+        "regression, use `coefficient_tuning`, `hyper_cleaning`, "
+        "`hyper_representation` or `supervised`.",
+    )
     return dataset
 
 
@@ -105,6 +158,12 @@ def coefficient_tuning(
 
     with multinomial logistic regression without bias, x in R^d and y in R^{d x c}. CE
     is the mean cross-entropy over a node's samples, times the weight of the node.
+
+    With a real-valued target (``num_classes == 0``), the task is regression. The target
+    is standardized by the training samples, and the squared error replaces CE. y holds
+    a ``kernel`` (d, 1), and a ``bias`` that is not regularized. The losses are in
+    standardized units, and ``test_mse``, in the target's own, replaces the accuracy.
+    ``corruption`` draws the new targets from those of the training samples.
 
     Args:
         shards: the data, or a ``Dataset`` for ten nodes; by default scikit-learn's
@@ -130,16 +189,19 @@ def coefficient_tuning(
     References:
         Gao, Gu and Thai (2023), AISTATS, PMLR 206, equation (19).
     """
-    shards = _distributed(shards, ridge)
+    shards, variance = _standardized(_distributed(shards, ridge, regression=True))
     d, c = shards.train.inputs.shape[-1], shards.num_classes
     shards = shards._replace(train=_corrupted(shards.train, c, corruption, seed)[0])
+    (y0, logits, weights), losses = _linear(shards), _losses_of(shards)
 
     def lower(x, y, batch):
-        penalty = ridge / (c * d) * jnp.sum(jnp.exp(x)[:, None] * y**2)
-        return cross_entropy(batch.inputs @ y, batch) + penalty
+        penalty = (
+            ridge / (max(c, 1) * d) * jnp.sum(jnp.exp(x)[:, None] * weights(y) ** 2)
+        )
+        each = losses(logits(x, y, batch.inputs), batch)
+        return masked_mean(each, batch.mask) + penalty
 
-    x0, y0 = jnp.zeros(d), jnp.zeros((d, c))
-    return _task(lambda x, y, inputs: inputs @ y, lower, x0, y0, shards)
+    return _task(logits, lower, jnp.zeros(d), y0, shards, variance=variance)
 
 
 def _corrupted(samples, num_classes, corruption, seed):
@@ -150,9 +212,11 @@ def _corrupted(samples, num_classes, corruption, seed):
     mask, labels = np.asarray(samples.mask, bool), np.array(samples.labels)
     truth = labels[mask]
     replaced = rng.random(truth.size) < corruption
-    given = np.where(replaced, rng.integers(num_classes, size=truth.size), truth)
+    drawn = rng.integers(num_classes or truth.size, size=truth.size)
+    given = np.where(replaced, drawn if num_classes else truth[drawn], truth)
     labels[mask] = given
-    return samples._replace(labels=jnp.asarray(labels, jnp.int32)), given != truth
+    dtype = jnp.int32 if num_classes else None
+    return samples._replace(labels=jnp.asarray(labels, dtype)), given != truth
 
 
 def auc(low: jax.Array, high: jax.Array) -> jax.Array:
@@ -188,6 +252,8 @@ def hyper_cleaning(
     function :math:`\sigma`. x has one entry for each training sample of all nodes; the
     gradient of :math:`g_i` is zero in the entries of other nodes' samples.
 
+    A real-valued target gives regression, as in :func:`coefficient_tuning`.
+
     Args:
         shards: the data, or a ``Dataset`` for ten nodes; by default scikit-learn's
             digits.
@@ -216,23 +282,22 @@ def hyper_cleaning(
         arXiv:2201.13409, with the mean of the nodes' means instead of the mean over
         all samples.
     """
-    shards = _distributed(shards, ridge)
-    d, c = shards.train.inputs.shape[-1], shards.num_classes
-    train, wrong = _corrupted(shards.train, c, corruption, seed)
+    shards, variance = _standardized(_distributed(shards, ridge, regression=True))
+    (y0, logits, weights), losses = _linear(shards), _losses_of(shards)
+    train, wrong = _corrupted(shards.train, shards.num_classes, corruption, seed)
     mask = np.asarray(train.mask, bool)  # samples are numbered node by node
     ids = jnp.asarray((np.cumsum(mask).reshape(mask.shape) - 1) * mask, jnp.int32)
     shards = shards._replace(train=train._replace(ids=ids))
     wrong_ids, true_ids = np.flatnonzero(wrong), np.flatnonzero(~wrong)
 
     def lower(x, y, batch):
-        losses = jax.nn.sigmoid(x[batch.ids]) * _losses(batch.inputs @ y, batch)
-        return masked_mean(losses, batch.mask) + ridge * jnp.sum(y**2)
+        each = jax.nn.sigmoid(x[batch.ids]) * losses(logits(x, y, batch.inputs), batch)
+        return masked_mean(each, batch.mask) + ridge * jnp.sum(weights(y) ** 2)
 
     def recovery(x):
         return auc(x[wrong_ids], x[true_ids])
 
-    x0, y0 = jnp.zeros(wrong.size), jnp.zeros((d, c))
-    return _task(lambda x, y, inputs: inputs @ y, lower, x0, y0, shards, recovery)
+    return _task(logits, lower, jnp.zeros(wrong.size), y0, shards, recovery, variance)
 
 
 def hyper_representation(
@@ -249,6 +314,7 @@ def hyper_representation(
         + \frac\mu2 \|y\|^2
 
     where x are the parameters of the backbone :math:`\phi` and y is the linear head.
+    A real-valued target gives regression, as in :func:`coefficient_tuning`.
 
     Args:
         shards: the data, or a ``Dataset`` for ten nodes; by default scikit-learn's
@@ -272,14 +338,17 @@ def hyper_representation(
     References:
         Franceschi, Frasconi, Salzo, Grazzi and Pontil (2018), arXiv:1806.04910.
     """
-    shards = _distributed(shards, ridge)
+    shards, variance = _standardized(_distributed(shards, ridge, regression=True))
     x0, y0, logits = _network(shards, mlp() if backbone is None else backbone, seed)
+    losses, classes = _losses_of(shards), shards.num_classes
 
     def lower(x, y, batch):
-        penalty = 0.5 * ridge * sum(jnp.sum(leaf**2) for leaf in jax.tree.leaves(y))
-        return cross_entropy(logits(x, y, batch.inputs), batch) + penalty
+        weights = jax.tree.leaves(_penalized(y, classes))
+        penalty = 0.5 * ridge * sum(jnp.sum(leaf**2) for leaf in weights)
+        each = losses(logits(x, y, batch.inputs), batch)
+        return masked_mean(each, batch.mask) + penalty
 
-    return _task(logits, lower, x0, y0, shards)
+    return _task(logits, lower, x0, y0, shards, variance=variance)
 
 
 def supervised(
@@ -291,6 +360,8 @@ def supervised(
     r"""Train a classifier: the lower level alone, for single-level methods.
 
     .. math:: g_i(y) = \mathrm{CE}(y; \text{training}_i) + \frac\mu2 \|y\|^2
+
+    A real-valued target gives regression, as in :func:`coefficient_tuning`.
 
     Args:
         shards: the data, or a ``Dataset`` for ten nodes; by default scikit-learn's
@@ -307,22 +378,26 @@ def supervised(
         >>> jax.tree.map(jnp.shape, supervised().y0)
         {'backbone': (), 'head': {'bias': (10,), 'kernel': (64, 10)}}
     """
-    shards = _distributed(shards, ridge)
+    shards, variance = _standardized(_distributed(shards, ridge, regression=True))
     params, head, network = _network(shards, backbone, seed)
+    losses, classes = _losses_of(shards), shards.num_classes
 
     def logits(x, y, inputs):
         return network(y["backbone"], y["head"], inputs)
 
     def lower(x, y, batch):
-        penalty = 0.5 * ridge * optax.tree.norm(y, squared=True)
-        return cross_entropy(logits(x, y, batch.inputs), batch) + penalty
+        weights = y["backbone"], _penalized(y["head"], classes)
+        penalty = 0.5 * ridge * optax.tree.norm(weights, squared=True)
+        each = losses(logits(x, y, batch.inputs), batch)
+        return masked_mean(each, batch.mask) + penalty
 
-    return _task(logits, lower, (), {"backbone": params, "head": head}, shards)
+    y0 = {"backbone": params, "head": head}
+    return _task(logits, lower, (), y0, shards, variance=variance)
 
 
 def _network(shards: Shards, backbone: Any, seed: int) -> tuple[Tree, Tree, Callable]:
     """Return a backbone's parameters, a head of zeros, and the function of both."""
-    shape, c = shards.train.inputs.shape[2:], shards.num_classes
+    shape, c = shards.train.inputs.shape[2:], shards.num_classes or 1
     if backbone is None:
         params, apply, width = (), None, shape[-1]
     else:

@@ -38,7 +38,6 @@ FAULTS = {
     "no column 'kind'.*'class'": CLEAN.replace("kind", "class"),
     "several columns named": CLEAN.replace("color", "size"),
     "Exclude it with `ignore`": "name,kind\nann,a\nbob,a\ncy,b\ndi,b\n",
-    "must be classes": "size,kind\n1,0.5\n2,0.5\n3,1.5\n4,1.5\n",
 }
 
 
