@@ -13,7 +13,7 @@ import optax
 from dbojax import _check, _trees, nodes, oracles
 from dbojax._derivatives import Curvature, measure, products, unmeasured
 from dbojax.algorithms.compose import Phase, Shared, clipped, compose, size_at
-from dbojax.algorithms.settings import Size
+from dbojax.algorithms.settings import StepSize
 from dbojax.algorithms.step_rule import AdaptiveSteps
 from dbojax.base import (
     Algorithm,
@@ -81,10 +81,10 @@ def adaptive(
     *,
     channel: Channel,
     lower_channel: Channel | None = None,
-    upper_step: Size,
+    upper_step: StepSize,
     steps: int | jax.Array,
-    lower_step: Size | None = None,
-    linear_step: Size | None = None,
+    lower_step: StepSize | None = None,
+    linear_step: StepSize | None = None,
     oracle: Oracle | None = None,
     clip: float = math.inf,
     participants: int | None = None,

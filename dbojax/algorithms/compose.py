@@ -15,7 +15,7 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _check, _trees, channels, nodes
-from dbojax.algorithms.settings import Size, Step
+from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
     Algorithm,
     Calls,
@@ -65,7 +65,7 @@ def as_optimizer(step: Step) -> optax.GradientTransformation:
     return optax.sgd(_downhill(step) if isinstance(step, Tracer) else step)
 
 
-def size_at(step: Size, count: Any) -> Any:
+def size_at(step: StepSize, count: Any) -> Any:
     """Return the value of a schedule after ``count`` steps, or a constant unchanged."""
     return _downhill(step(count)) if callable(step) else step
 

@@ -18,8 +18,8 @@ __all__ = [
     "WithOracle",
 ]
 
-Size = float | jax.Array | optax.Schedule
-Step = Size | optax.GradientTransformation
+StepSize = float | jax.Array | optax.Schedule
+Step = StepSize | optax.GradientTransformation
 
 
 class Lower(TypedDict, total=False):

@@ -11,7 +11,7 @@ import optax
 
 from dbojax import _trees
 from dbojax.algorithms.compose import size_at
-from dbojax.algorithms.settings import Size
+from dbojax.algorithms.settings import StepSize
 from dbojax.base import Oracle, Problem, State, Tree, Variables, by_level
 from dbojax.federated._clients import Client
 from dbojax.oracles import Estimated
@@ -20,8 +20,8 @@ from dbojax.oracles import Estimated
 class WithLowerStep(NamedTuple):
     """A maker of directions that depend on the round's step size of y."""
 
-    make: Callable[[Problem, Size], Oracle]
-    lower_step: Size
+    make: Callable[[Problem, StepSize], Oracle]
+    lower_step: StepSize
 
     def __call__(self, problem: Problem) -> Oracle:
         return self.make(problem, self.lower_step)

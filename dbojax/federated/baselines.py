@@ -15,7 +15,7 @@ import optax
 
 from dbojax import _check, _trees
 from dbojax.algorithms.compose import size_at
-from dbojax.algorithms.settings import Size
+from dbojax.algorithms.settings import StepSize
 from dbojax.base import Algorithm, Calls, Channel, Problem, Tree, by_level
 from dbojax.federated._clients import Local, Round, at_clients, collect
 from dbojax.federated._exchange import average, encode, part_bytes
@@ -114,9 +114,9 @@ def fednest(
     problem: Problem,
     *,
     channel: FederatedChannel,
-    upper_step: Size,
-    lower_step: Size,
-    linear_step: Size | None = None,
+    upper_step: StepSize,
+    lower_step: StepSize,
+    linear_step: StepSize | None = None,
     clip: float = math.inf,
     inner_rounds: int = 1,
     inner_steps: int = 1,

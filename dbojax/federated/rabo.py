@@ -17,7 +17,7 @@ import numpy as np
 
 from dbojax import _check, _trees, nodes
 from dbojax.algorithms.compose import solution_of
-from dbojax.algorithms.settings import Size
+from dbojax.algorithms.settings import StepSize
 from dbojax.base import Algorithm, Calls, Compressor, Oracle, Problem, Tree, by_level
 from dbojax.federated import submodels
 from dbojax.federated._local_steps import WithLowerStep
@@ -36,8 +36,8 @@ def rafbo(
     labels: tuple[Tree, Tree] | None = None,
     participants: int | Mapping[float, int] | None = None,
     compressor: Compressor | None = None,
-    upper_step: Size,
-    lower_step: Size,
+    upper_step: StepSize,
+    lower_step: StepSize,
     channel: FederatedChannel | None = None,
     oracle: Callable[[Problem], Oracle] | None = None,
     estimator: str = "difference",
@@ -158,8 +158,8 @@ def rabo(
     *,
     capacities: Sequence[float] | np.ndarray | None = None,
     labels: tuple[Tree, Tree] | None = None,
-    upper_step: Size,
-    lower_step: Size,
+    upper_step: StepSize,
+    lower_step: StepSize,
     inner_steps: int = 1,
     personal: bool = True,
     **settings: Unpack[Rabo],

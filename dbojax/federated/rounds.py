@@ -13,7 +13,7 @@ import optax
 
 from dbojax import _check, _trees, nodes
 from dbojax.algorithms.compose import as_optimizer, size_at, solution_of
-from dbojax.algorithms.settings import Size, Step
+from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
     Algorithm,
     Calls,
@@ -248,9 +248,9 @@ def federated(
     problem: Problem,
     *,
     channel: FederatedChannel,
-    upper_step: Size,
-    lower_step: Size,
-    linear_step: Size | None = None,
+    upper_step: StepSize,
+    lower_step: StepSize,
+    linear_step: StepSize | None = None,
     oracle: Callable[[Problem], Oracle] = soba,
     clip: float = math.inf,
     local_steps: int | Sequence[int] = 1,

@@ -5,7 +5,7 @@ from typing import Required, TypedDict
 
 import jax
 
-from dbojax.algorithms.settings import Size, Step
+from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Compressor, Oracle, Problem, Tree
 from dbojax.federated.submodels import FederatedChannel
 
@@ -27,7 +27,7 @@ Sample = Callable[[jax.Array, Tree], Tree]  # (key, one client's data) -> its ba
 class _Options(TypedDict, total=False):
     """Optional arguments of `federated` that all methods of this package accept."""
 
-    linear_step: Size | None
+    linear_step: StepSize | None
     clip: float
     server_steps: tuple[Step, Step, Step]
     sample: Sample | None
@@ -40,13 +40,13 @@ class Rounds(_Options, total=False):
     """Arguments of `federated` that all methods of this package accept."""
 
     channel: Required[FederatedChannel]
-    upper_step: Required[Size]
+    upper_step: Required[StepSize]
 
 
 class Shared(Rounds, total=False):
     """`Rounds`, and arguments for the directions and for y."""
 
-    lower_step: Required[Size]
+    lower_step: Required[StepSize]
     oracle: Directions
     inner_steps: int
     personal: bool
