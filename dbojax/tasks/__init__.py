@@ -14,7 +14,7 @@ from dbojax.tasks.meta_learning import few_shot
 from dbojax.tasks.quadratic import quadratic, worker_quadratic
 from dbojax.tasks.representation import mlp
 from dbojax.tasks.sources import source_weights
-from dbojax.tasks.task import ClosedForm, Task, at_mean
+from dbojax.tasks.task import ClosedForm, Task, at_mean, from_problem
 
 __all__ = [
     "ClosedForm",
@@ -24,6 +24,7 @@ __all__ = [
     "coefficient_tuning",
     "condensation",
     "few_shot",
+    "from_problem",
     "hyper_cleaning",
     "hyper_representation",
     "loss_tuning",

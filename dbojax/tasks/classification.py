@@ -124,6 +124,7 @@ def _task(
         n=shards.train.mask.shape[0],
         score=score,
         test=shards.test,
+        main_score=None if classes else "test_mse",
     )
 
 

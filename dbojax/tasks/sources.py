@@ -106,16 +106,21 @@ def source_weights(
 
         return jax.lax.map(loss, examples, batch_size=evaluation_batch).mean()
 
-    def evaluate(state) -> dict[str, jax.Array]:
+    def score(x: Tree, y: Tree, batch: Tree, test: Tree) -> dict[str, jax.Array]:
+        del x, batch  # all nodes hold the same validation sample
         sets = {"validation_loss": validation, "test_loss": test}
-        y = node_mean(state.y)
         return {name: mean_loss(y, s) for name, s in sets.items() if s is not None}
+
+    def evaluate(state) -> dict[str, jax.Array]:
+        return score(None, node_mean(state.y), batch, test)
 
     def sampler(batch_size: int) -> samplers.Sampler:
         return samplers.minibatches(batch, batch_size)
 
     problem = Problem(upper, lower)
-    return Task(problem, jnp.zeros(n), params, batch, sampler, evaluate, n, test=test)
+    return Task(
+        problem, jnp.zeros(n), params, batch, sampler, evaluate, n, None, score, test
+    )
 
 
 def _count(examples: Tree, name: str) -> int:

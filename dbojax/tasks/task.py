@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import functools
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 
-from dbojax.base import Batch, Problem, Tree
-from dbojax.data.samplers import Sampler
+from dbojax import _check
+from dbojax.base import Batch, Problem, Tree, by_level
+from dbojax.data.samplers import Sampler, minibatches
+from dbojax.hypergradients.inner import Inner
 from dbojax.nodes import node_mean
 
-__all__ = ["ClosedForm", "Task", "at_mean"]
+__all__ = ["ClosedForm", "Task", "at_mean", "from_problem"]
 
 
 class ClosedForm(NamedTuple):
@@ -42,6 +46,88 @@ class Task(NamedTuple):
     # the data as arguments, so that one executable can score many tasks.
     score: Callable[[Tree, Tree, Batch, Tree], dict[str, jax.Array]] | None = None
     test: Tree = None  # data that no node trains on
+    # The score that tables show. By default `test_accuracy`, or the first `test_...`.
+    main_score: str | None = None
+    # Whether more of it is better. By default it is if the name ends in accuracy, auc,
+    # f1, precision, recall, recovery or r2.
+    maximize: bool | None = None
+    tuning_score: str = "validation_loss"  # what tuning minimizes; never of test data
+    # (step size, steps) -> the solver that defines y(x) for methods that unroll it. By
+    # default they take gradient steps from the last y.
+    inner: Callable[[Any, int], Inner] | None = None
+
+
+def from_problem(
+    problem: Problem,
+    x0: Tree,
+    y0: Tree,
+    batch: Tree,
+    test: Tree = None,
+    *,
+    score: Callable[[Tree, Tree, Tree], Mapping[str, Any]] | None = None,
+    maximize: bool | None = None,
+) -> Task:
+    """Make a task of your own objectives and data, e.g. for ``dbo.bench``.
+
+    Args:
+        problem: objectives of one node.
+        x0: the start of one node.
+        y0: the start of one node.
+        batch: the data of all nodes, usually ``dbo.Batch(upper=validation,
+            lower=training)``. Leaves are ``(nodes, examples, ...)``.
+        test: examples without a node axis, as ``problem.upper`` takes them.
+        score: ``(x, y, test) -> dict`` of further scores. Tables show the first.
+        maximize: whether more of that score is better.
+
+    Returns:
+        A task that scores ``validation_loss`` and ``test_loss`` by the upper objective.
+
+    Examples:
+        >>> loss = lambda x, y, rows: jnp.mean((y - rows) ** 2)
+        >>> problem = dbo.Problem(loss, lambda x, y, rows: loss(x, y, rows) + x * y**2)
+        >>> task = from_problem(problem, 1.0, 0.0, jnp.ones((4, 9)), jnp.full(5, 2.0))
+        >>> task.n, float(task.score(1.0, 0.0, task.batch, task.test)["test_loss"])
+        (4, 4.0)
+    """
+    _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    x0, y0, batch, test = jax.tree.map(jnp.asarray, (x0, y0, batch, test))
+    n, losses, main = _check.stacked(batch, "batch"), upper_losses(problem), None
+    if score is not None:
+        _check.function(score, "score", "x", "y", "test")
+        first = score(x0, y0, test)
+        message = "`score` must return a dict, e.g. `{'test_mae': ...}`."
+        _check.that(isinstance(first, Mapping) and first, message)
+        main = next(iter(first))
+        message = "`score` gets test data, so it must not return `validation_loss`."
+        _check.that("validation_loss" not in first, message)
+
+    def scores(x: Tree, y: Tree, batch: Tree, test: Tree) -> dict[str, jax.Array]:
+        return losses(x, y, batch, test) | dict(score(x, y, test) if score else {})
+
+    return Task(
+        problem,
+        x0,
+        y0,
+        batch,
+        sampler=functools.partial(minibatches, batch),
+        evaluate=at_mean(lambda x, y: scores(x, y, batch, test)),
+        n=n,
+        score=scores,
+        test=test,
+        main_score=main,
+        maximize=maximize,
+    )
+
+
+def upper_losses(problem: Problem) -> Callable[..., dict[str, jax.Array]]:
+    """Return a ``score``: the upper objective on the nodes' data and on test data."""
+
+    def score(x: Tree, y: Tree, batch: Tree, test: Tree) -> dict[str, jax.Array]:
+        own = jax.vmap(problem.upper, (None, None, 0))(x, y, by_level(batch)[0])
+        tested = {} if test is None else {"test_loss": problem.upper(x, y, test)}
+        return {"validation_loss": own.mean()} | tested
+
+    return score
 
 
 def at_mean(measure: Callable[[Tree, Tree], dict]) -> Callable[[Any], dict]:
