@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import jax
 import tqdm
+
+_LINE = "{desc}{n_fmt}/{total_fmt} {unit}s [{elapsed}<{remaining}{postfix}]"
 
 
 def bar(
@@ -15,9 +18,31 @@ def bar(
     unit: str = "step",
     leave: bool = True,
 ) -> Any:
-    """Return a tqdm bar, which only the first process shows."""
+    """Return a tqdm bar, which only the first process shows.
+
+    A log file gets a line every half minute, instead of a bar that is drawn again.
+    """
     if not shown or jax.process_index():
         return tqdm.tqdm(total=total, initial=initial, disable=True)
     from tqdm import auto  # warns in a notebook without ipywidgets
 
-    return auto.tqdm(total=total, initial=initial, unit=unit, leave=leave)
+    options: dict[str, Any] = {"initial": initial, "unit": unit, "leave": leave}
+    if sys.stderr.isatty() or "ipykernel" in sys.modules:
+        return auto.tqdm(total=total, **options)
+    return _Lines(total=total, mininterval=30, bar_format=_LINE, **options)
+
+
+class _Lines(tqdm.tqdm):
+    """Progress as lines of text."""
+
+    monitor_interval = 0  # its thread would shorten the interval
+
+    def display(self, msg: str | None = None, pos: int | None = None) -> None:
+        if msg is None:
+            print(self, file=self.fp, flush=True)
+
+    def close(self) -> None:
+        if not self.disable and self.leave:
+            self.display()
+        self.leave = False
+        super().close()
