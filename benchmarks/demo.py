@@ -19,7 +19,7 @@ import shutil
 
 from benchmarks.common.report import insert
 from dbojax import cli
-from dbojax.bench import presets, store
+from dbojax.bench import directory, report
 
 
 def main():
@@ -30,10 +30,11 @@ def main():
     parser.add_argument("--save", action="store_true", help="write results/demo.md")
     parser.add_argument("--out", type=Path, default=Path("results/demo"))
     options = parser.parse_args()
-    out, tune = options.out, presets.TRIES if options.tune else None
+    out, tune = options.out, "auto" if options.tune else None
     flags = {"steps": options.steps, "seeds": options.seeds, "tune": tune, "out": out}
-    if (out / "table.md").exists():  # this script wrote the directory
-        (out / store.DIRECTORY).mkdir(exist_ok=True)
+    if (out / "table.md").exists() and not (out / directory.RUNS).exists():
+        with directory.claimed(out) as claimed:  # this script wrote it, without a list
+            claimed.adopt(name for name in report.FILES if (out / name).exists())
     given = [f"--{name}={value}" for name, value in flags.items() if value is not None]
     if status := cli.main(["bench", "--fresh", *given]):
         sys.exit(status)

@@ -8,10 +8,11 @@ like formulas. Pass every name, label or text of a user through these functions.
 from __future__ import annotations
 
 import csv
+import io
 import os
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import IO, Any
 
 # Control characters, line separators, overrides of the writing direction, and lone
 # surrogates, which no encoding can write.
@@ -67,4 +68,14 @@ def write_csv(
     with open(
         path, mode, newline="", encoding=encoding, errors="backslashreplace"
     ) as file:
-        csv.writer(file).writerows(map(for_cell, row) for row in rows)
+        _write_rows(file, rows)
+
+
+def csv_bytes(rows: Iterable[Iterable[Any]]) -> bytes:
+    """Return the content of the file that `write_csv` writes."""
+    _write_rows(text := io.StringIO(newline=""), rows)
+    return text.getvalue().encode(errors="backslashreplace")
+
+
+def _write_rows(file: IO[str], rows: Iterable[Iterable[Any]]) -> None:
+    csv.writer(file).writerows(map(for_cell, row) for row in rows)

@@ -110,6 +110,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         message = "\n".join([str(error), *notes])
         print(f"dbojax: {for_terminal(message, multiline=True)}", file=sys.stderr)
         return 2
+    except KeyboardInterrupt:
+        resumes = options.run in (command.main, papers_command.main)
+        advice = " Finished runs are kept; start it again without --fresh to resume."
+        print(f"dbojax: interrupted.{advice * resumes}", file=sys.stderr)
+        return 130
 
 
 def _influence(options: argparse.Namespace) -> int:

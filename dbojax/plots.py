@@ -80,7 +80,8 @@ def curves(
     lines = {label: _line(group, x, y) for label, group in groups.items()}
     ax = _subplots()[1] if ax is None else ax
     for number, (label, line) in enumerate(lines.items()):
-        _draw(ax, number, for_figure(label), *line)
+        marker = {"marker": "o" if len(line[0]) == 1 else None}
+        band(ax, *line, for_figure(label), line_style(number) | marker)
     if logx:
         ax.set_xscale("log", nonpositive="mask")  # skips rows before the first message
     else:
@@ -180,10 +181,16 @@ def _pair(history: Columns, x: str, y: str):
     return np.asarray(history[x], float)[rows] * x_scale, ys[rows]
 
 
-def _draw(ax, number: int, label: str, xs, median, low, high) -> None:
-    color = _COLOURS[number % len(_COLOURS)]
+def line_style(number: int) -> dict[str, Any]:
+    """Return the color and the dashes of a figure's line."""
     dash = _DASHES[number // len(_COLOURS) % len(_DASHES)]
-    marker = "o" if len(xs) == 1 else None
-    ax.plot(xs, median, dash, color=color, marker=marker, label=label or None)
+    return {"color": _COLOURS[number % len(_COLOURS)], "linestyle": dash}
+
+
+def band(
+    ax: Any, xs: Any, median: Any, low: Any, high: Any, label: str, style: dict
+) -> None:
+    """Draw a line, and a band around it where the runs differ."""
+    ax.plot(xs, median, label=label or None, **style)
     if (low != high).any():
-        ax.fill_between(xs, low, high, color=color, alpha=0.2, linewidth=0)
+        ax.fill_between(xs, low, high, color=style["color"], alpha=0.2, linewidth=0)

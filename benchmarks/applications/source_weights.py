@@ -169,7 +169,7 @@ def run(make, choice, draw):
 
     name = getattr(make, "func", make).__name__, getattr(make, "keywords", {})
     out = Path("results/source_weights")
-    result = store.remembered(out, [name, choice, draw], compute, resume=True)
+    result = store.Store(out).remembered(name, [choice, draw], compute)
     print(*name, choice, f"draw {draw}: tuning loss {result['tuning']:.3f}", flush=True)
     return result
 

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import dbojax as dbo
 from benchmarks.performance.accelerator_cases import Program, copied
 from dbojax.bench.entries import Entry, entries_of
-from dbojax.bench.training import Trainer
+from dbojax.bench.training import Run, Trainer
 
 
 def program(experiment: dbo.bench.Experiment, entry: Entry, mesh, params) -> Program:
@@ -21,7 +21,7 @@ def program(experiment: dbo.bench.Experiment, entry: Entry, mesh, params) -> Pro
     n = 2 * mesh.size
     trainer = Trainer(dataclasses.replace(experiment, nodes=n))
     trainer.mesh = mesh  # the data stay on this machine, and only their shapes are used
-    task, method = trainer.problems.instance(0).task, trainer.program(entry, 0)
+    task, method = trainer.problems.instance(0).task, trainer.program(entry, Run(0, {}))
 
     def step(sizes, key, state, data):
         if experiment.batch_size is not None:
@@ -29,7 +29,7 @@ def program(experiment: dbo.bench.Experiment, entry: Entry, mesh, params) -> Pro
         return method.step(sizes, key, state, data)
 
     sizes, key = jax.eval_shape(lambda: (jnp.ones(2), jax.random.key(0)))
-    state = method.init.eval_shape(sizes, task.x0, task.y0)
+    state = jax.eval_shape(method.init, sizes, task.x0, task.y0)
     data = jax.eval_shape(lambda: task.batch)
     args = sizes, copied(key, mesh), *dbo.place((state, data), mesh, n)
     return Program(step, args, donated=(2,))

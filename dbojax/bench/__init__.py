@@ -1,6 +1,8 @@
 """Compare methods on one task at equal tuning: the library behind ``dbojax bench``."""
 
-from dbojax.bench.experiment import Experiment, read
+from dbojax.bench import statistics
+from dbojax.bench.experiment import Experiment
+from dbojax.bench.experiment_files import read
 from dbojax.bench.methods import METHODS, Method, Setting
 from dbojax.bench.presets import SYSTEMS
 from dbojax.bench.results import Comparison, Outcome, Results
@@ -17,4 +19,5 @@ __all__ = [
     "Setting",
     "read",
     "run",
+    "statistics",
 ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import sys
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -12,9 +11,18 @@ from typing import Any
 
 import jax
 
-from dbojax import _text, data, nodes
-from dbojax.bench import components, presets, problems, report, running, sources_command
-from dbojax.bench.experiment import Experiment, options, read
+from dbojax import _check, data
+from dbojax.bench import (
+    components,
+    families,
+    formats,
+    presets,
+    report,
+    running,
+    sources_command,
+)
+from dbojax.bench.experiment import Experiment, options
+from dbojax.bench.experiment_files import read
 from dbojax.bench.methods import METHODS
 from dbojax.data import downloads
 
@@ -24,7 +32,11 @@ DESCRIPTION = (
     "its baseline on digits. A killed run resumes when it is started again."
 )
 # These flags keep the default benchmark; any other describes a single experiment.
-_BUDGET = {"steps", "evaluations", "seeds", "tune"}
+_BUDGET = {"steps", "evaluations", "seeds", "tune", "controls", "jobs", "search"}
+_LISTS = {
+    "sweep": "compare at each value of an option or a keyword, e.g. graph=ring,torus",
+    "grid": "tune a keyword over these values, e.g. lower_step=0.1,0.3",
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -41,27 +53,56 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         shown = ",".join(map(str, default)) if isinstance(default, tuple) else default
         add(
             f"--{field.name.replace('_', '-')}",
-            type=_list_of(kind[0]) if isinstance(kind, list) else kind,
+            type=_parser_of(kind),
+            metavar="|".join(kind) if isinstance(kind, tuple) else None,
             default=argparse.SUPPRESS,
             help=field.metadata["help"] + (f" (default: {shown})" if shown else ""),
+        )
+    for name, description in _LISTS.items():
+        add(
+            f"--{name}",
+            action="append",
+            metavar="NAME=A,B",
+            help=f"{description}; repeat it for more names",
         )
     sources_command.add_arguments(parser)
 
 
-def _list_of(kind: type) -> Callable[[str], list[Any]]:
+def _parser_of(kind: Any) -> Callable[[str], Any]:
     def comma_separated(text: str) -> list[Any]:
-        return [kind(item.strip()) for item in text.split(",") if item.strip()]
+        return [kind[0](item.strip()) for item in text.split(",") if item.strip()]
 
-    return comma_separated
+    if isinstance(kind, list):
+        return comma_separated
+    return str if isinstance(kind, tuple) else kind
+
+
+def _lists(flag: str, texts: list[str]) -> dict[str, list[Any]]:
+    """Read the values of ``--sweep`` or ``--grid``."""
+    kinds, found = {f.name: f.metadata["kind"] for f in options()}, {}
+    for text in texts:
+        name, _, values = text.partition("=")
+        name = name.strip().replace("-", "_")
+        _check.that(values, f"Write `--{flag} NAME=A,B`, got {text!r}.")
+        _check.that(name not in found, f"`--{flag}` names `{name}` twice.")
+        parse = str if kinds.get(name) is str else components.value_of
+        found[name] = _parser_of([parse])(values)
+    return found
 
 
 def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
     """Return the experiments that a command line describes."""
     given = {f.name: getattr(flags, f.name) for f in options() if f.name in flags}
+    given |= {k: _lists(k, texts) for k in _LISTS if (texts := getattr(flags, k))}
+    for name in given.keys() & given.get("sweep", {}).keys():
+        raise ValueError(f"`{name}` is both given and swept. Leave out one.")
     if flags.file is not None:
         experiments = read(flags.file)
+    elif given.keys() <= _BUDGET:
+        experiments = presets.SYSTEMS
     else:
-        experiments = presets.SYSTEMS if given.keys() <= _BUDGET else [Experiment()]
+        family = families.TASKS.get(given.get("task", "").partition(":")[0])
+        experiments = [Experiment(**family.flags) if family else Experiment()]
     return [dataclasses.replace(each, **given) for each in experiments]
 
 
@@ -74,16 +115,12 @@ def main(flags: argparse.Namespace) -> int:
     if sources_command.is_requested(flags):
         return sources_command.main(flags)
     experiments = experiments_of(flags)
-    for n in sorted({experiment.nodes for experiment in experiments}):
-        devices = f"{nodes.mesh(n).size} of {jax.device_count()} devices"
-        print(
-            f"{n} nodes on {devices} ({jax.devices()[0].device_kind})", file=sys.stderr
-        )
     results = running.run(
         *experiments, out=flags.out, resume=not flags.fresh, progress=True
     )
-    print(report.as_text(results))
-    print(f"\nIn {_text.for_terminal(flags.out)}: {', '.join(report.FILES)}")
+    print(results)
+    files = ", ".join(n for n in report.FILES if (flags.out.expanduser() / n).exists())
+    print("", formats.paragraph(f"In {flags.out}: {files}"), sep="\n")
     return 0
 
 
@@ -105,9 +142,9 @@ def _names() -> str:
         ]
 
     groups = {
-        "tasks": [*problems.TASKS, sources_command.NAME],
+        "tasks": [*families.TASKS, sources_command.NAME],
         "data sets": data.names(),
-        "models": forms(problems.MODELS, 1),
+        "models": forms(families.MODELS, 1),
         "methods over a graph (default compressor)": methods("graph"),
         "methods with a server": methods("server"),
         "federated methods": methods("clients"),
@@ -115,6 +152,7 @@ def _names() -> str:
         "compressors": forms(components.COMPRESSORS),
         "graphs": forms(components.GRAPHS, 1),
         "partitions": forms(components.PARTITIONS),
+        "keywords": ["name:keyword=value; an unknown keyword lists those that exist"],
         "your own": ["file.py:name in place of any name; for data, a path"],
     }
     indent = {"initial_indent": "  ", "subsequent_indent": "  "}

@@ -1,22 +1,27 @@
-"""Components by name: ``top_k:0.3``, ``ring``, ``label:0.8``, ``my_file.py:name``."""
+"""Components by name: ``top_k:0.3``, ``c2dfb:penalty=100``, ``my_file.py:name``."""
 
 from __future__ import annotations
 
 import functools
+import hashlib
 import importlib.util
 import inspect
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, Unpack, get_args, get_origin
 
 import numpy as np
 
-from dbojax import _check, compressors, data, topology
+from dbojax import _check, compressors, data, mixing, topology
 from dbojax.base import Compressor
+from dbojax.mixing import Mix
 
 _IN_FILE = re.compile(r"(?P<path>.+?\.py):(?P<name>\w+)(:(?P<arguments>.*))?")
+_WORDS = {"true": True, "false": False, "none": None}
+# Annotations of the arguments that a text can give.
+_PLAIN = re.compile(r"\b(float|int|bool|str|StepSize|Step|Any)\b")
 
 SPARSIFIERS = {
     "top_k": compressors.top_k,
@@ -55,48 +60,153 @@ PARTITIONS: dict[str, Callable[..., data.Partition]] = {
 }
 
 
-def file_of(text: str) -> Path | None:
-    """Return the file that defines a component, if it is a user's own."""
-    match = _IN_FILE.fullmatch(text)
-    return Path(match["path"]).expanduser() if match else None
+class Named(NamedTuple):
+    """An object with its name in tables and figures."""
+
+    name: str
+    value: Any
 
 
-def short_name(text: str) -> str:
-    """Return the text of a component without the path of a user's file."""
-    match = _IN_FILE.fullmatch(text)
-    return text[match.start("name") :] if match else text
+class Found(NamedTuple):
+    """A component, and what its text says about it."""
+
+    name: str  # without a file's path, and without arguments
+    value: Any
+    numbers: list[float]
+    keywords: dict[str, Any]
+    code: str = ""  # digest of a user's file, as it was executed
 
 
-def look_up(kind: str, known: Mapping[str, Any], text: str) -> tuple[Any, list[Any]]:
-    """Return the component that a text names, and the numbers after its name."""
-    if match := _IN_FILE.fullmatch(text):
-        names = _execute(Path(match["path"]).expanduser())
+def name_of(given: Any, kind: str = "component") -> str:
+    """Return the text of a component without the path of a file, or name an object."""
+    if isinstance(given, str):
+        match = _IN_FILE.fullmatch(given)
+        return given[match.start("name") :] if match else given
+    if isinstance(given, functools.partial):
+        return name_of(given.func, kind) + written(given.keywords)
+    if isinstance(given, Named | data.Dataset):
+        return given.name
+    if inspect.isfunction(given):
+        return f"own {kind}" if given.__name__ == "<lambda>" else given.__name__
+    return type(given).__name__ if kind == "model" else f"own {kind}"
+
+
+def written(keywords: Mapping[str, Any]) -> str:
+    """Write keywords as they follow a name; objects among them are left out."""
+    plain = (k for k, v in keywords.items() if isinstance(v, int | float | str | None))
+    return "".join(f":{name}={keywords[name]}" for name in plain)
+
+
+def in_words(text: str) -> str:
+    """Write a compressor for readers: ``top_k:0.2`` becomes ``top 20 %``."""
+    name, _, size = text.partition(":")
+    amount = value_of(size)
+    if name not in SPARSIFIERS or not isinstance(amount, int | float):
+        return text
+    shown = amount if isinstance(amount, int) else f"{100 * amount:g} %"
+    return f"{name.removesuffix('_k').replace('_', ' ')} {shown}"
+
+
+def value_of(word: str) -> Any:
+    """Return the number, the truth value or the text that a word is."""
+    for kind in int, float:
+        try:
+            return kind(word)
+        except ValueError:
+            continue
+    return _WORDS.get(word.lower(), word)
+
+
+def look_up(kind: str, known: Mapping[str, Any], given: Any) -> Found:
+    """Return the component that a text names; an object stands for itself."""
+    if not isinstance(given, str):
+        value = given.value if isinstance(given, Named) else given
+        return Found(name_of(given, kind), value, [], {})
+    if match := _IN_FILE.fullmatch(given):
+        names, code = _execute(Path(match["path"]).expanduser())
         name, arguments = match["name"], match["arguments"]
         _check.that(name in names, f"{match['path']} does not define `{name}`.")
     else:
-        name, _, arguments = text.partition(":")
-        name, names = name.replace("-", "_"), known
+        name, _, arguments = given.partition(":")
+        name, names, code = name.replace("-", "_"), known, ""
         choices = f"Choose from {', '.join(known)}, or write `file.py:name`."
-        _check.that(name in known, f"There is no {kind} {text!r}. {choices}")
-    try:
-        words = arguments.split(":") if arguments else []
-        return names[name], [int(w) if w.isdigit() else float(w) for w in words]
-    except ValueError:
-        raise ValueError(f"The arguments of {text!r} must be numbers.") from None
+        _check.that(name in known, f"There is no {kind} {given!r}. {choices}")
+    numbers, keywords = [], {}
+    for word in arguments.split(":") if arguments else []:
+        key, is_keyword, value = word.rpartition("=")
+        key, value = key.replace("-", "_"), value_of(value)
+        if is_keyword:
+            _check.that(key not in keywords, f"{given!r} sets `{key}` twice.")
+            keywords[key] = value
+        else:
+            message = f"The arguments of {given!r} must be numbers, or `name=value`."
+            _check.that(type(value) in (int, float), message)
+            numbers.append(value)
+    return Found(name, names[name], numbers, keywords, code)
 
 
-def make(kind: str, known: Mapping[str, Callable], text: str, *first: Any) -> Any:
-    """Call the function that a text names, with ``first`` and the text's numbers."""
-    function, numbers = look_up(kind, known, text)
-    _check.that(callable(function), f"The {kind} {text!r} must be a function.")
-    try:
-        inspect.signature(function).bind(*first, *numbers)
-    except TypeError as error:
-        form = usage(
-            text if file_of(text) else text.split(":")[0], function, len(first)
+def make(kind: str, known: Mapping[str, Callable], given: Any, *first: Any) -> Any:
+    """Call the function that a text names, with ``first`` and the text's arguments.
+
+    An object is returned as it is.
+    """
+    name, function, numbers, keywords, _ = look_up(kind, known, given)
+    if not isinstance(given, str):
+        return function
+    _check.that(callable(function), f"The {kind} {given!r} must be a function.")
+    if keywords:
+        check_keywords(
+            f"The {kind} {name}", keywords, keywords_of(function, len(first))
         )
-        raise ValueError(f"The {kind} {text!r}: {error}. Write {form}.") from None
-    return function(*first, *numbers)
+    try:
+        inspect.signature(function).bind(*first, *numbers, **keywords)
+    except TypeError as error:
+        form = usage(name, function, len(first))
+        raise ValueError(f"The {kind} {given!r}: {error}. Write {form}.") from None
+    return function(*first, *numbers, **keywords)
+
+
+def mixer(graph: Any, n: int) -> Mix:
+    """Return gossip over a named graph, a function of n, or a graph of any kind."""
+    graph = make("graph", GRAPHS, "ring" if graph is None else graph, n)
+    if isinstance(graph, Mix):
+        return graph
+    return mixing.mixer(topology.metropolis(graph(n) if callable(graph) else graph))
+
+
+def keywords_of(function: Callable, given: int = 0) -> dict[str, Any]:
+    """Return the arguments that a text can set, with their defaults or None.
+
+    The keys of ``**settings: Unpack[Settings]`` count, too. The first ``given``
+    arguments do not.
+    """
+    found = {}
+    for each in list(inspect.signature(function).parameters.values())[given:]:
+        if each.kind is each.VAR_KEYWORD:
+            keys = _unpacked(each.annotation, function)
+            found |= {key: None for key, kind in keys.items() if _is_plain(kind)}
+        elif each.kind is not each.VAR_POSITIONAL and _is_plain(each.annotation):
+            found[each.name] = None if each.default is each.empty else each.default
+    return found
+
+
+def _unpacked(annotation: Any, function: Any) -> dict[str, Any]:
+    if isinstance(annotation, str) and annotation.startswith("Unpack["):
+        annotation = Unpack[inspect.unwrap(function).__globals__[annotation[7:-1]]]  # type: ignore
+    is_unpacked = get_origin(annotation) is Unpack
+    return get_args(annotation)[0].__annotations__ if is_unpacked else {}
+
+
+def _is_plain(annotation: Any) -> bool:
+    outermost = re.sub(r"\[.*\]", "", str(annotation))
+    return annotation is inspect.Parameter.empty or bool(_PLAIN.search(outermost))
+
+
+def check_keywords(whose: str, given: Collection[str], known: Collection[str]) -> None:
+    """Refuse an unknown keyword, and list those that exist."""
+    for name in given:
+        choices = f"It has {', '.join(known)}." if known else "It has none."
+        _check.that(name in known, f"{whose} has no keyword `{name}`. {choices}")
 
 
 def usage(name: str, function: Callable, given: int = 0) -> str:
@@ -115,17 +225,22 @@ def contraction(compressor: Compressor) -> Compressor:
     return compressor if compressor.delta else compressors.scaled(compressor)
 
 
-def _execute(path: Path) -> dict[str, Any]:
-    """Return the names that a file defines. It may import the files next to it."""
+def _execute(path: Path) -> tuple[dict[str, Any], str]:
+    """Return the names that a file defines, and the digest of what was executed.
+
+    The file may import the files next to it.
+    """
     name = f"_dbojax_bench_{path.stem}"
     spec = importlib.util.spec_from_file_location(name, path)
     if not (path.is_file() and spec and spec.loader):
         raise FileNotFoundError(f"There is no file {path}.")
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     sys.path.insert(0, directory := str(path.resolve().parent))
+    source = path.read_bytes()
+    vars(module)["__digest__"] = digest = hashlib.sha256(source).hexdigest()
     try:
         # Not the loader's bytecode cache, which misses edits within one second.
-        exec(compile(path.read_bytes(), path, "exec"), vars(module))
+        exec(compile(source, path, "exec"), vars(module))
     finally:
         sys.path.remove(directory)
-    return vars(module)
+    return vars(module), digest

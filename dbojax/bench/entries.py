@@ -1,10 +1,13 @@
-"""The rows of an experiment's table: its methods with their compressors."""
+"""The rows of an experiment's table: its methods with compressors and keywords."""
 
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import re
 from collections import Counter
+from collections.abc import Mapping
+from typing import Any
 
 from dbojax import _check
 from dbojax.base import Compressor
@@ -12,34 +15,59 @@ from dbojax.bench import components, problems
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.methods import METHODS, Method
 
-_WITH_COMPRESSOR = re.compile(r"(.+?\.py:\w+|[^+]*)(?:\+(.*))?", re.DOTALL)
+STEPS = "upper_step", "lower_step", "linear_step"  # traced; other keywords are static
+
+# A plus sign in a file's path or in an exponent does not begin the compressor.
+_WITH_COMPRESSOR = re.compile(
+    r"((?:[^:]*?(?::[\\/][^:]*?)?\.py:)?(?:\de\+\d|[^+])*)(?:\+(.*))?", re.DOTALL
+)
+# Arguments of factories that the experiment's options set.
+_OPTIONS = "nodes", "axis_name", "num_upper", "num_lower", "steps", "learning_rate"
 
 
 @dataclasses.dataclass(frozen=True)
 class Entry:
-    """A method with its compressor."""
+    """A method with its compressor and its keywords."""
 
     name: str  # as the experiment has it
-    source: str | None  # the name without a compressor; None for a `Method` object
     method: Method
     compression: str  # e.g. "top_k:0.3" or "none"
     compressor: Compressor | None
-    control: bool = False  # x is frozen, by an upper step size of zero
+    keywords: Mapping[str, Any]  # the row's own, and those of the experiment
+    written: str = ""  # the row's own keywords, e.g. ":penalty=100"
+    code: str = ""  # digest of a user's file
+    control: bool = False  # x is frozen
 
     @property
     def label(self) -> str:
+        """The name in the column ``method``."""
+        return self._called(self.compression, "=")
+
+    @property
+    def title(self) -> str:
         """The name in tables and figures."""
-        parts = [self.method.label]
+        return self._called(components.in_words(self.compression), " ")
+
+    def _called(self, compression: str, equals: str) -> str:
+        parts = [self.method.label, *self.written.replace("=", equals).split(":")[1:]]
+        if equals == " ":
+            parts[1:] = (part.replace("_", " ") for part in parts[1:])
         if self.compressor is not None:
-            parts.append(components.short_name(self.compression))
+            parts.append(compression)
         elif self.method.compressor not in (None, "none"):
             parts.append("dense")
         return ", ".join(parts + ["x frozen"] * self.control)
 
     @property
-    def moves_x(self) -> bool:
-        """True if there is an upper step size to tune."""
-        return self.method.bilevel and not self.control
+    def step_names(self) -> list[str]:
+        """The step sizes that this row has; it may have none."""
+        moves_x = self.method.bilevel and not self.control
+        return [name for name in self.method.tuned if moves_x or name != "upper_step"]
+
+    @property
+    def personal(self) -> bool:
+        """True if each node has its own y*."""
+        return bool(self.keywords.get("personal", self.method.personal))
 
     def consensus_step(self, size: int) -> float:
         """Return the default step of compressed gossip, for ``size`` entries."""
@@ -52,66 +80,98 @@ class Entry:
         return 0.3
 
 
+def keywords_of(method: Method) -> dict[str, Any]:
+    """Return the keywords of a method, with their defaults or None."""
+    found = components.keywords_of(method.build, 1)
+    parameters = inspect.signature(method.build).parameters.values()
+    if method.factory and any(each.kind is each.VAR_KEYWORD for each in parameters):
+        passed_on = components.keywords_of(method.factory, 1)
+        found = {k: v for k, v in passed_on.items() if k not in _OPTIONS} | found
+    steps = [name for name in method.tuned if method.bilevel or name != "upper_step"]
+    return dict.fromkeys(steps) | found
+
+
 def entries_of(experiment: Experiment) -> list[Entry]:
-    """Return the methods and the control; reject what does not fit together."""
-    family = problems.family_of(experiment)
-    given = experiment.methods or family.methods
-    entries = [_entry(method, experiment.compressor) for method in given]
+    """Return the methods and their controls; reject what does not fit together."""
+    e, recipe = experiment, problems.recipe_of(experiment)
+    entries = [_entry(method, e) for method in e.methods or recipe.family.methods]
+    _check.that(
+        e.graph is None or any(entry.method.network == "graph" for entry in entries),
+        f"{entries[0].name} uses a server, not a graph. Leave out `graph`, or choose "
+        f"from {_names(network='graph')}.",
+    )
     for entry in entries:
         _check.that(
-            entry.method.network == "graph" or experiment.graph is None,
-            f"{entry.name} uses a server, not a graph. Leave out `graph`, or choose "
-            f"from {_names(network='graph')}.",
-        )
-        _check.that(
-            family.bilevel or not entry.method.bilevel,
-            f"{entry.name} is a bilevel method, and the task {experiment.task} has one "
+            recipe.family.bilevel or not entry.method.bilevel,
+            f"{entry.name} is a bilevel method, and the task {recipe.name} has one "
             f"level. Choose from {_names(bilevel=False)}, or another task.",
         )
         _check.that(
-            not experiment.schedule or (entry.method.bilevel and not entry.method.adam),
+            not (e.schedule and entry.method.relative),
             f"{entry.name} sets its own step sizes over time. Leave out `schedule`.",
         )
+    common = components.name_of(e.compressor or "none", "compressor")
     _check.that(
-        experiment.compressor in (None, *(entry.compression for entry in entries)),
-        f"No method here uses `compressor`. Write e.g. ma_dsbo+{experiment.compressor} "
-        "to compress a baseline.",
+        e.compressor is None or common in (entry.compression for entry in entries),
+        f"No method here uses `compressor`. Write e.g. ma_dsbo+{common} to compress a "
+        "baseline.",
     )
-    if first := next((entry for entry in entries if entry.moves_x), None):
-        entries.append(
-            dataclasses.replace(first, name=f"frozen {first.name}", control=True)
+    known = {name: None for entry in entries for name in keywords_of(entry.method)}
+    components.check_keywords("The tuning", [*e.search, *e.grid], known)
+    for name in e.keywords.keys() - known.keys() - set(recipe.known):
+        raise ValueError(
+            f"`{name}` is no option, and no keyword of the task or of a method. These "
+            f"have {', '.join([*recipe.known, *known])}."
         )
+    entries += _controls(entries, e.controls or recipe.family.controls)
     [(label, count)] = Counter(entry.label for entry in entries).most_common(1)
     _check.that(count == 1, f"Several methods have the label {label!r}.")
     return entries
 
 
-def _entry(given: str | Method, common: str | None) -> Entry:
-    if isinstance(given, Method):
-        name, source, method, own = given.label, None, given, None
-    else:
+def _controls(entries: list[Entry], which: str) -> list[Entry]:
+    bilevel = [entry for entry in entries if entry.method.bilevel]
+    return [
+        dataclasses.replace(entry, name=f"frozen {entry.name}", control=True)
+        for entry in bilevel[: {"none": 0, "first": 1, "each": None}[which]]
+    ]
+
+
+def _entry(given: Any, experiment: Experiment) -> Entry:
+    source, own = given, None
+    if isinstance(given, str):
         [(source, own)] = _WITH_COMPRESSOR.findall(given)[:1]
-        name, method = given, _method(source)
+    name, method, numbers, keywords, code = components.look_up(
+        "method", METHODS, source
+    )
+    if not isinstance(method, Method):
+        _check.function(method, name, "setting")
+        method = Method(name, method)
+    known = keywords_of(method)
+    advice = f"Write `name=value`; it has {', '.join(known)}."
+    _check.that(not numbers, f"The method {name} takes no bare numbers. {advice}")
+    components.check_keywords(f"The method {name}", keywords, known)
     _check.that(
         method.compresses or not own,
         f"{source} takes no compressor. These do: {_names(compresses=True)}.",
     )
-    compression = own or (method.compressor and common) or method.compressor or "none"
+    common = experiment.compressor if method.compressor else None
+    compression = own or common or method.compressor or "none"
     compressor = components.make("compressor", components.COMPRESSORS, compression)
+    compression = components.name_of(compression, "compressor")
     _check.that(
         isinstance(compressor, Compressor | None),
         f"{compression} must return a `dbojax.Compressor`.",
     )
-    return Entry(name, source, method, compression, compressor)
-
-
-def _method(source: str) -> Method:
-    method, numbers = components.look_up("method", METHODS, source)
-    _check.that(not numbers, f"The method {source!r} takes no arguments.")
-    if isinstance(method, Method):
-        return method
-    _check.function(method, source, "setting")
-    return Method(components.short_name(source), method)
+    name = given if isinstance(given, str) else method.label
+    shared = {k: v for k, v in experiment.keywords.items() if k in known}
+    for key, value in (shared | keywords).items():
+        good = key not in STEPS or (isinstance(value, int | float) and value >= 0)
+        _check.that(good, f"`{key}` of {name} must be a number >= 0, got {value!r}.")
+    written = components.written(keywords)
+    return Entry(
+        name, method, compression, compressor, shared | keywords, written, code
+    )
 
 
 def _names(**properties: object) -> str:

@@ -1,115 +1,213 @@
-"""The description of an experiment, and its TOML form."""
+"""The description of an experiment."""
 
 from __future__ import annotations
 
 import dataclasses
-import difflib
+import math
 import os
-import tomllib
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
+
 from dbojax import _check
-from dbojax.bench.methods import Method
+from dbojax.base import Algorithm, Compressor
+from dbojax.bench import components
+from dbojax.bench.methods import SCHEDULES, Method
+from dbojax.data import Dataset, Partition
+from dbojax.tasks import Task
+
+NODES = 10  # by default
 
 
-def _option(default: Any, kind: Any, description: str) -> Any:
-    """Declare a field; ``kind`` is its type, or a list with the type of its items."""
-    metadata = {"kind": kind, "help": description}
+def _option(default: Any, kind: Any, description: str, objects: Any = ()) -> Any:
+    """Declare a field that is also a flag.
+
+    ``kind`` is its type, a list with the type of its items, or a tuple of its choices.
+    In Python, it also takes instances of ``objects``.
+    """
+    metadata = {"kind": kind, "help": description, "objects": objects}
     return dataclasses.field(default=default, metadata=metadata)
+
+
+def _mapping() -> Any:
+    return dataclasses.field(default_factory=dict, hash=False)
+
+
+def _tries(text: str) -> int | str:
+    return text if text == "auto" else int(text)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Experiment:
     """Methods to compare on one task.
 
-    Each field is also a key of a TOML file and, but for ``step_sizes``, a flag of
-    ``dbojax bench``; ``dbojax bench --help`` describes them. A component is written
-    ``name``, ``name:argument`` or ``file.py:function``. ``step_sizes`` maps methods to
-    their upper and lower step size, instead of tuning.
+    Each field is also a key of a TOML file and, but for ``step_sizes`` and
+    ``keywords``, a flag of ``dbojax bench``; ``dbojax bench --help`` describes them. A
+    component is written ``name``, ``name:argument``, ``name:keyword=value`` or
+    ``file.py:function``. In Python it may also be the object itself.
 
     Examples:
-        >>> experiment = Experiment(methods=("c2dfb", "ma_dsbo"), graph="ring:2")
+        >>> experiment = Experiment(methods=("c2dfb:penalty=100", "ma_dsbo"),
+        ...                         sweep={"graph": ["ring", "complete"]})
         >>> experiment.task, experiment.nodes
         ('coefficients', 10)
     """
 
     title: str | None = _option(None, str, "heading of the table and the figure")
-    task: str = _option("coefficients", str, "the problem")
-    data: str = _option("digits", str, "a named data set, or your file or directory")
-    label: str | None = _option(None, str, "the column of classes in your table")
+    task: str | Task | Callable[..., Task] = _option(
+        "coefficients",
+        str,
+        "the problem, e.g. cleaning:corruption=0.9",
+        (Task, Callable),
+    )
+    # In Python also a data set, or the training and the test set.
+    data: str | Dataset | tuple[Dataset, Dataset | None] = _option(
+        "digits", str, "a named data set, or your file or directory", tuple
+    )
+    label: str | None = _option(None, str, "the column of your table to predict")
+    label_type: str | None = _option(
+        None, ("class", "number"), "what the label is (default: a guess)"
+    )
     ignore: Sequence[str] = _option((), [str], "columns of your table to leave out")
     side: int | None = _option(None, int, "resize images to this height and width")
     samples: int | None = _option(None, int, "use at most this many training examples")
     features: int | None = _option(None, int, "keep the most often nonzero features")
     decoys: int | None = _option(None, int, "add shuffled copies of the features")
-    model: str | None = _option(None, str, "the task's network (default: mlp)")
-    methods: Sequence[str | Method] = _option(
-        (), [str], "e.g. c2dfb,c2dfb+none,mdbo; method+compressor sets one compressor"
+    # In Python also a flax module.
+    model: Any = _option(None, str, "the task's network (default: mlp)", object)
+    methods: Sequence[str | Method | Callable[..., Algorithm]] = _option(
+        (),
+        [str],
+        "e.g. c2dfb:penalty=100,c2dfb+none,mdbo; method+compressor sets one compressor",
+        (Method, Callable),
     )
-    compressor: str | None = _option(None, str, "for the methods that compress")
-    graph: str | None = _option(None, str, "for gossip methods (default: ring)")
+    compressor: str | Compressor | None = _option(
+        None, str, "for the methods that compress", Compressor
+    )
+    # In Python also an adjacency matrix, a networkx graph, or a `Mix`.
+    graph: Any = _option(None, str, "for gossip methods (default: ring)", object)
     gamma: float | None = _option(None, float, "consensus step of compressed gossip")
     capacities: Sequence[float] = _option(
         (1.0, 0.5, 0.25), [float], "widths of sub-models, dealt to the clients in turn"
     )
-    nodes: int = _option(10, int, "number of nodes, workers or clients")
-    partition: str = _option("label:0.8", str, "how the nodes' data differ")
+    nodes: int = _option(NODES, int, "number of nodes, workers or clients")
+    partition: str | Partition = _option(
+        "label:0.8", str, "how the nodes' data differ", Callable
+    )
     batch_size: int | None = _option(None, int, "per node (default: all its data)")
     steps: int = _option(200, int, "steps of each run")
-    schedule: str | None = _option(None, str, "cosine: step sizes decay to zero")
+    schedule: str | None = _option(None, tuple(SCHEDULES), "step sizes decay to zero")
     evaluations: int = _option(20, int, "evaluations of each run")
     seeds: int = _option(3, int, "runs of each method")
-    tune: int | None = _option(None, int, "tries of step sizes for each method")
-    step_sizes: Mapping[str, Sequence[float]] = dataclasses.field(
-        default_factory=dict, hash=False
+    controls: str | None = _option(
+        None, ("first", "each", "none"), "methods that also run with x frozen"
     )
+    goal: float | None = _option(
+        None, float, "the score whose cost the table shows (default: near the best)"
+    )
+    precision: str | None = _option(None, ("float32", "float64"), "(default: JAX's)")
+    jobs: int | None = _option(None, int, "runs that advance together, on one device")
+    tune: int | str | None = _option(
+        None, _tries, "tuning runs of each method; auto: as many as the search needs"
+    )
+    search: Sequence[str] = _option((), [str], "keywords to tune, e.g. linear_step")
+    grid: Mapping[str, Sequence[Any]] = _mapping()  # the values that tuning tries
+    # Values of options or keywords; each combination is a comparison of its own. Name
+    # objects by a mapping: ``{"compressor": {"ours": ours, "sign": "sign"}}``.
+    sweep: Mapping[str, Sequence[Any] | Mapping[str, Any]] = _mapping()
+    keywords: Mapping[str, Any] = _mapping()  # for the task and methods that have them
+    # The upper and the lower step size of methods, instead of tuning.
+    step_sizes: Mapping[str, Sequence[float]] = _mapping()
 
     def __post_init__(self) -> None:
         for field in options():
-            value, kind = getattr(self, field.name), field.metadata["kind"]
-            if isinstance(kind, list):
+            value = getattr(self, field.name)
+            if isinstance(value, os.PathLike):
+                value = os.fspath(value)
+            elif isinstance(field.metadata["kind"], list):
                 is_list = isinstance(value, list | tuple)
                 _check.that(is_list, f"`{field.name}` must be a list, got {value!r}.")
-                object.__setattr__(self, field.name, tuple(value))
-                for item in value:
-                    _check_value(field.name, item, kind[0])
-            elif value is not None or field.default is not None:
-                _check_value(field.name, value, kind)
-        _check.that(
-            self.schedule in (None, "cosine"),
-            f"`schedule` must be cosine or left out, got {self.schedule!r}.",
-        )
+                value = tuple(value)
+            object.__setattr__(self, field.name, value)
+            if value is not None or field.default is not None:
+                _check_option(field, value)
         _check.that(
             isinstance(self.step_sizes, Mapping)
             and all(map(_is_pair, self.step_sizes.values())),
             f"`step_sizes` must map methods to [upper, lower], got {self.step_sizes}.",
         )
+        for name in "grid", "sweep":
+            lists = getattr(self, name)
+            _check.that(
+                isinstance(lists, Mapping) and all(map(_is_filled, lists.values())),
+                f"`{name}` must map names to lists of values, got {lists!r}.",
+            )
+        _check.that(
+            isinstance(self.keywords, Mapping),
+            f"`keywords` must map names to values, got {self.keywords!r}.",
+        )
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the fields that are set; a `Method` object becomes its label."""
-        fields = vars(self) | {
-            "methods": [getattr(each, "label", each) for each in self.methods]
-        }
+        """Return the fields that are set; an object becomes its name."""
+        fields = {name: _plain(value, name) for name, value in vars(self).items()}
         return {k: v for k, v in fields.items() if v not in (None, (), [], {})}
 
 
 def options() -> list[dataclasses.Field]:
-    """Return the fields that are also flags."""
+    """Return the fields that are flags with one value or list."""
     return [field for field in dataclasses.fields(Experiment) if field.metadata]
 
 
-def _check_value(name: str, value: Any, kind: type) -> None:
-    if kind is str:
-        good = isinstance(value, str | Method if name == "methods" else str)
-        _check.that(good, f"`{name}` must be a string, got {value!r}.")
-    elif kind is int:
-        good = type(value) is int and value > 0
-        _check.that(good, f"`{name}` must be a positive integer, got {value!r}.")
-    else:
-        good = type(value) in (int, float) and 0 < value <= 1
-        _check.that(good, f"`{name}` must be in (0, 1], got {value!r}.")
+def _plain(value: Any, kind: str) -> Any:
+    if isinstance(value, np.generic):
+        return value.item()
+    if isinstance(value, int | float | str | None):
+        return value
+    if isinstance(value, Method):
+        return value.label
+    if kind == "data" and type(value) is tuple:
+        return value[0].name
+    if isinstance(value, Mapping):
+        return {k: _plain(v, k) for k, v in value.items()}
+    if type(value) in (list, tuple):
+        items = [_plain(item, kind.removesuffix("s")) for item in value]
+        return items if kind == "methods" else type(value)(items)
+    if isinstance(value, range | np.ndarray) and np.ndim(value) == 1:
+        return np.asarray(value).tolist()
+    return components.name_of(value, kind)
+
+
+def _check_option(field: dataclasses.Field, value: Any) -> None:
+    name, kind = field.name, field.metadata["kind"]
+    items, kind = (value, kind[0]) if isinstance(kind, list) else ([value], kind)
+    for item in items:
+        if isinstance(item, components.Named):
+            item = item.value
+        if isinstance(item, field.metadata["objects"]):
+            continue
+        if isinstance(item, Algorithm):
+            raise ValueError(
+                "An `Algorithm` has fixed step sizes, so it cannot be tuned. Pass a "
+                "function `setting -> Algorithm` that uses `setting.problem` and "
+                "`**setting.step_sizes`."
+            )
+        if isinstance(kind, tuple):
+            good, wanted = item in kind, " or ".join(kind)
+        elif kind is str:
+            good, wanted = isinstance(item, str), "a string"
+            wanted += f" or a {name.removesuffix('s')}" * bool(
+                field.metadata["objects"]
+            )
+        elif kind is not float:
+            good = (type(item) is int and item > 0) or (name, item) == ("tune", "auto")
+            wanted = "a positive integer"
+        elif name == "goal":
+            good = isinstance(item, int | float) and math.isfinite(item)
+            wanted = "a number"
+        else:
+            good, wanted = type(item) in (int, float) and 0 < item <= 1, "in (0, 1]"
+        _check.that(good, f"`{name}` must be {wanted}, got {item!r}.")
 
 
 def _is_pair(sizes: Any) -> bool:
@@ -117,32 +215,6 @@ def _is_pair(sizes: Any) -> bool:
     return is_two and all(isinstance(s, int | float) and s >= 0 for s in sizes)
 
 
-def read(path: str | os.PathLike) -> list[Experiment]:
-    """Read the experiments of a TOML file, whose keys are fields of `Experiment`.
-
-    Each table ``[[experiment]]`` is one experiment, and keys above them apply to all.
-    """
-    try:
-        common = tomllib.loads(Path(path).read_text("utf-8-sig"))
-    except ValueError as error:
-        raise ValueError(f"{path} is not TOML in UTF-8: {error}") from None
-    common.pop("record", None)  # versions and devices of an earlier run
-    tables = common.pop("experiment", [{}])
-    tables = tables if isinstance(tables, list) else [tables]
-    known = [field.name for field in dataclasses.fields(Experiment)]
-    experiments = []
-    for table in tables:
-        fields = {k.replace("-", "_"): v for k, v in (common | table).items()}
-        for key in fields.keys() - known:
-            close = difflib.get_close_matches(key, known) or known
-            raise ValueError(f"{path} has the unknown key {key!r}. Try {close}.")
-        experiments.append(Experiment(**fields))
-    return experiments
-
-
-def dumps(experiments: Sequence[Experiment], record: Mapping[str, Any]) -> str:
-    """Return the TOML text that `read` reads, with a record of the environment."""
-    tables = [experiment.as_dict() for experiment in experiments]
-    document = tables[0] if len(tables) == 1 else {"experiment": tables}
-    writer = _check.require("tomli_w", "Saving an experiment", "bench")
-    return writer.dumps(document | {"record": record})
+def _is_filled(values: Any) -> bool:
+    kinds = list | tuple | range | np.ndarray | Mapping
+    return isinstance(values, kinds) and len(values) > 0

@@ -1,65 +1,243 @@
-"""Figures of a benchmark: the score over a cost, with bands over the seeds."""
+"""Figures of a benchmark, in the width of a paper's text block."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
-from pathlib import Path
+import io
+import itertools
+import textwrap
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 
 from dbojax import _check, _trees, plots
 from dbojax._text import for_figure
-from dbojax.bench.results import COSTS, Comparison, Results
+from dbojax.bench import components, statistics, tables
+from dbojax.bench.results import COSTS, Comparison, Outcome, Results
+
+Panel = Callable[[Any], object]  # draws on matplotlib axes
+
+_STYLE = {
+    "font.size": 8,
+    "axes.titlesize": 8,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "lines.linewidth": 1.2,
+    "lines.markersize": 3.5,
+    "pdf.fonttype": 42,  # TrueType; many venues reject the default, Type 3
+}
+_PANEL = 2.75, 2.1  # inches
+_LINE = 0.15  # inches of a legend's row
+_MARKERS = "osD^vP<X>"
 
 
-def draw(comparison: Comparison, ax: Any, cost: str = "megabytes") -> None:
+def draw(comparison: Comparison, ax: Any, cost: str = "total_megabytes") -> None:
     """Draw the median score of each method, with the range of its seeds."""
     score = comparison.score
-    histories = {}
-    for outcome in comparison.outcomes:
-        costs, scores = np.nanmean(outcome.column(cost), 1), outcome.column(score)
-        rows = ~np.isnan(scores).all(1)
-        if outcome.control and rows.any():
-            median = np.nanmedian(scores[rows], 1)
-            ax.plot(costs[rows], median, "--", c="0.4", label=for_figure(outcome.label))
-        elif rows.any():
-            histories[outcome.label] = {cost: costs, score: scores}
-    if histories:
-        plots.curves(histories, cost, score, ax=ax, logx=cost != "step", logy=False)
-        ax.legend(fontsize="x-small", edgecolor="none").set_in_layout(False)
-    if ax.get_xscale() == "log":
-        low, high = ax.get_xlim()
-        ticker = _check.require("matplotlib.ticker", "A figure", "bench")
-        marks = (1, 2, 5) if high < 100 * low else (1,)
-        ax.xaxis.set_major_locator(ticker.LogLocator(subs=marks))
-        ax.xaxis.set_major_formatter("{x:g}")
-        ax.xaxis.set_minor_formatter("")
-    ax.set(xlabel=COSTS[cost], title=for_figure(comparison.title))
-    ax.grid(alpha=0.25)
+    for outcome, style in _styled(comparison.outcomes):
+        scores = tables.scale_of(score) * statistics.over_time(outcome, score)
+        if not np.isnan(outcome.column(score)).all():
+            costs = np.nanmedian(outcome.column(cost), 1)
+            marker = "o" if len(costs) == 1 else None
+            _band(ax, costs, scores, outcome.title, style | {"marker": marker})
+    ax.set(xlabel=COSTS[cost], title=_title(comparison.title))
+    _score_axis(ax, comparison)
+    if cost != "step" and ax.lines:
+        _logarithmic(ax, "x")
 
 
-def figure(results: Results) -> Any:
-    """Return a panel for each comparison; a single one is also drawn over the steps."""
-    panels = [(comparison, "megabytes") for comparison in results.comparisons]
-    if len(panels) == 1:
-        panels.append((results.comparisons[0], "step"))
-    return sheet([functools.partial(draw, each, cost=cost) for each, cost in panels])
+def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> None:
+    """Draw each method's final score, or its bytes, over the values of one option."""
+    values = [each.swept[swept] for each in group]
+    is_numeric = all(type(value) in (int, float) for value in values)
+    places = np.array(values if is_numeric else range(len(values)), float)
+    order, score = np.argsort(places), group[0].score
+    alike = (a for a in ax.figure.axes if a.get_ylabel() == tables.score_title(score))
+    if not cost and (first := next(alike, None)):
+        ax.sharey(first)
+    for number, (row, style) in enumerate(_styled(group[0].outcomes)):
+        outcomes = [each.outcome(row.name) for each in group]
+        ends = [tables.scale_of(score) * statistics.final(o, score) for o in outcomes]
+        rows = [[statistics.spent(o)] for o in outcomes] if cost else ends
+        parts = [outcome.title.split(", ") for outcome in outcomes]
+        label = ", ".join(p for p in parts[0] if all(p in each for each in parts))
+        style = style | {"marker": _MARKERS[number % len(_MARKERS)]}
+        _band(ax, places[order], np.array(rows)[order], label, style)
+    if is_numeric and 0 < 10 * places.min() <= places.max():
+        ax.set_xscale("log")
+    names = [for_figure(components.in_words(str(value))) for value in values]
+    slanted = {"rotation": 30, "ha": "right"} if sum(map(len, names)) > 36 else {}
+    ax.set_xticks(places, names, **slanted)
+    ax.set_xticks([], minor=True)
+    others = {name: value for name, value in group[0].swept.items() if name != swept}
+    ax.set(
+        xlabel=swept.replace("_", " "),
+        title=_title(", ".join(f"{k} {v}" for k, v in others.items())),
+    )
+    if cost:
+        ax.set_ylabel("MB over all links, both ways")
+        _logarithmic(ax, "y")
+    else:
+        _score_axis(ax, group[0])
 
 
-def sheet(panels: Sequence[Callable[[Any], object]]) -> Any:
-    """Return a matplotlib figure, with axes for each function to draw on."""
+def draw_tuning(comparison: Comparison, ax: Any) -> None:
+    """Draw the loss of each try, and the best one so far; crosses diverged."""
+    finite = []
+    for outcome, style in _styled(comparison.outcomes):
+        losses = np.array([trial.loss for trial in outcome.trials])
+        if not len(losses):
+            continue
+        first = np.array([each["seed"] == 0 for each in outcome.tried])
+        numbers, color = np.arange(1, len(losses) + 1), style["color"]
+        best = np.minimum.accumulate(np.where(first, losses, np.inf))
+        ax.step(numbers, best, where="post", label=for_figure(outcome.title), **style)
+        for rows, face in (first, color), (~first, "none"):  # further seeds are hollow
+            ax.plot(
+                numbers[rows], losses[rows], "o", ms=2.5, mew=0.5, c=color, mfc=face
+            )
+        if len(lost := numbers[np.isinf(losses)]):
+            at_top = {"transform": ax.get_xaxis_transform(), "clip_on": False}
+            ax.plot(lost, np.ones(len(lost)), "x", c=color, **at_top)
+        finite += [losses[np.isfinite(losses)]] * bool(np.isfinite(losses).any())
+    ax.set(xlabel="try (hollow: further seeds; ×: diverged)", ylabel="validation loss")
+    ax.set_title(_title(comparison.title))
+    ax.locator_params("x", integer=True)
+    if finite:  # tries that exploded would flatten the others
+        low = min(map(np.min, finite))
+        high = max(min(own.max(), 10 * np.median(own)) for own in finite)
+        if 0 < low < high:
+            ax.set_ylim(low / 1.1, 1.1 * high)
+            _logarithmic(ax, "y")
+
+
+def panels(results: Results, name: str) -> list[Panel]:
+    """Return the panels of the figure ``curves``, ``sweep`` or ``tuning``, if any."""
+    comparisons = results.comparisons
+    if name == "curves":
+        costs = ["total_megabytes", "step"][: 1 + (len(comparisons) == 1)]
+        return [functools.partial(draw, c, cost=k) for c in comparisons for k in costs]
+    if name == "tuning":
+        tuned = (c for c in comparisons if any(o.trials for o in c.outcomes))
+        return [functools.partial(draw_tuning, each) for each in tuned]
+    _check.that(
+        name == "sweep", f"The figures are curves, sweep and tuning; got {name!r}."
+    )
+    return [panel for group in results.groups() for panel in _sweep_panels(group)]
+
+
+def _sweep_panels(group: list[Comparison]) -> Iterator[Panel]:
+    """Yield a panel over the last swept option for each value of the others."""
+    for swept in list(group[0].swept)[-1:]:
+        lines = [
+            [*g]
+            for _, g in itertools.groupby(group, lambda c: [*c.swept.values()][:-1])
+        ]
+        for line, cost in itertools.product(
+            lines, [False, True][: 1 + (len(lines) == 1)]
+        ):
+            yield functools.partial(draw_sweep, line, swept=swept, cost=cost)
+
+
+def sheet(panels: Sequence[Panel]) -> Any:
+    """Return a matplotlib figure with axes for each panel, and legends below them."""
     columns = 2 if len(panels) == 4 else min(3, len(panels))
     rows = _trees.ceil_div(len(panels), columns)
     module = _check.require("matplotlib.figure", "A figure", "bench")
-    drawn = module.Figure((4.2 * columns, 3.2 * rows), layout="constrained")
-    for number, panel in enumerate(panels, 1):
-        panel(drawn.add_subplot(rows, columns, number))
+    with _style():
+        drawn = module.Figure(layout="constrained")
+        axes = [drawn.add_subplot(rows, columns, k + 1) for k in range(len(panels))]
+        for panel, ax in zip(panels, axes, strict=True):
+            panel(ax)
+            if ax.lines:
+                ax.grid(alpha=0.25)
+        height = rows * _PANEL[1] + _legends(drawn, axes, columns) * _LINE
+        drawn.set_size_inches(columns * _PANEL[0], height)
+    # Without pyplot, a notebook does not know how to show a figure.
+    drawn._repr_png_ = functools.partial(_rendered, drawn, "png", 130)
     return drawn
 
 
-def save(drawn: Any, stem: Path) -> None:
-    """Write a matplotlib figure as PNG and PDF."""
-    drawn.savefig(f"{stem}.png", dpi=130)
-    drawn.savefig(f"{stem}.pdf")
+def files(drawn: Any, stem: str) -> dict[str, bytes]:
+    """Return a matplotlib figure as a PNG and a PDF file, by their names."""
+    return {f"{stem}.{kind}": _rendered(drawn, kind, 200) for kind in ("png", "pdf")}
+
+
+def _rendered(drawn: Any, kind: str, dpi: int) -> bytes:
+    with _style():
+        drawn.savefig(buffer := io.BytesIO(), format=kind, dpi=dpi, bbox_inches="tight")
+    return buffer.getvalue()
+
+
+def _legends(drawn: Any, axes: list[Any], columns: int) -> int:
+    """Put the legends where they cover nothing; return the lines of text they add."""
+    entries = [ax.get_legend_handles_labels() for ax in axes]
+    options = {"frameon": False, "fontsize": 7}
+    handles, labels = entries[0]
+    if labels and all(
+        own == labels and not ax.get_legend()
+        for (_, own), ax in zip(entries, axes, strict=True)
+    ):
+        across = max(1, min(len(labels), 48 * columns // (max(map(len, labels)) + 10)))
+        drawn.legend(
+            handles, labels, loc="outside lower center", ncols=across, **options
+        )
+        return _trees.ceil_div(len(labels), across) + 1
+    counts = [len(labels) for _, labels in entries]
+    for ax, count in zip(axes, counts, strict=True):
+        if count and not ax.get_legend():
+            ax.legend(loc="upper center", bbox_to_anchor=(0.42, -0.26), **options)
+    return sum(max(counts[k : k + columns]) for k in range(0, len(axes), columns))
+
+
+def _style() -> Any:
+    return _check.require("matplotlib", "A figure", "bench").rc_context(_STYLE)
+
+
+def _styled(outcomes: Sequence[Outcome]) -> Iterator[tuple[Outcome, dict[str, Any]]]:
+    """Yield each outcome with its line; a control is dotted, in its method's color."""
+    names = [outcome.name for outcome in outcomes]
+    for number, outcome in enumerate(outcomes):
+        own = outcome.name.removeprefix("frozen ")
+        style = plots.line_style(names.index(own) if own in names else number)
+        yield outcome, style | ({"linestyle": ":"} if outcome.control else {})
+
+
+def _band(ax: Any, xs: np.ndarray, ys: np.ndarray, label: str, style: dict) -> None:
+    ys = np.where(np.isfinite(ys), ys, np.nan)
+    plots.band(ax, xs, np.median(ys, 1), ys.min(1), ys.max(1), for_figure(label), style)
+
+
+def _title(text: str) -> str:
+    return for_figure(textwrap.fill(text, 42))
+
+
+def _score_axis(ax: Any, comparison: Comparison) -> None:
+    """Label the axis of the score, which is logarithmic if it spans a decade."""
+    score = comparison.score
+    ax.set_ylabel(for_figure(tables.score_title(score)))
+    values = np.concatenate([[], *(line.get_ydata() for line in ax.lines)])
+    values = values[np.isfinite(values)]
+    if (
+        len(values)
+        and not statistics.is_percent(score)
+        and 0 < 10 * values.min() < values.max()
+    ):
+        _logarithmic(ax, "y")
+
+
+def _logarithmic(ax: Any, name: str) -> None:
+    """Make an axis logarithmic, with plain numbers where they are short."""
+    ticker = _check.require("matplotlib.ticker", "A figure", "bench")
+    ax.set(**{f"{name}scale": "log"})
+    axis = getattr(ax, f"{name}axis")
+    low, high = getattr(ax, f"get_{name}lim")()
+    if low > 1e-4 and high < 1e5:
+        marks = (1,) if high > 100 * low else (1, 2, 5)
+        is_narrow = high < 4 * low
+        axis.set_major_locator(
+            ticker.MaxNLocator(5) if is_narrow else ticker.LogLocator(subs=marks)
+        )
+        axis.set_major_formatter("{x:g}")
+        axis.set_minor_formatter("")

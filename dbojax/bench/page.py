@@ -6,19 +6,20 @@ import html
 import importlib.resources
 import json
 import re
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
-from dbojax.bench import tables
-from dbojax.bench.results import COSTS, Comparison, Results
+from dbojax.bench import formats, statistics, tables
+from dbojax.bench.results import COSTS, Comparison, Outcome, Results
 
 
 def render(results: Results, footer: str) -> str:
     """Return the page. Its script draws the curves from the embedded numbers."""
     data = {"costs": COSTS, "comparisons": list(map(_numbers, results.comparisons))}
     parts = {
-        "sections": "\n".join(map(_section, results.comparisons)),
+        "sections": "\n".join(section(group, True) for group in results.groups()),
         "footer": html.escape(footer),
         # "</script>" in a label would end the element.
         "data": json.dumps(data, allow_nan=False).replace("<", "\\u003c"),
@@ -27,21 +28,32 @@ def render(results: Results, footer: str) -> str:
     return re.sub(r"{{(\w+)}}", lambda m: parts[m[1]], template.read_text("utf-8"))
 
 
-def _section(comparison: Comparison) -> str:
+def section(group: Sequence[Comparison], with_figures: bool) -> str:
+    """Return a table with its heading and caption, and a place for each figure."""
+    caption = f"{tables.caption(*group)} {tables.legend(*group)}"
+    places = (
+        f"<h3>{html.escape(each.title)}</h3>" * bool(each.swept) + "<figure></figure>\n"
+        for each in group
+        if with_figures
+    )
     return (
-        f"<section><h2>{html.escape(comparison.title)}</h2>\n"
-        f"<p>{html.escape(tables.caption(comparison))}</p>\n<figure></figure>\n"
-        f"{tables.as_html(tables.cells(comparison))}</section>"
+        f"<section><h2>{html.escape(group[0].heading)}</h2>\n"
+        f"<p>{html.escape(caption)}</p>\n{''.join(places)}"
+        f"{formats.as_html(tables.cells(*group))}</section>"
     )
 
 
 def _numbers(comparison: Comparison) -> dict[str, Any]:
-    def listed(column: np.ndarray) -> list[list[float]]:
-        return [row[~np.isnan(row)].tolist() for row in column]
+    def listed(outcome: Outcome, name: str) -> list[list[float]]:
+        is_cost = name in COSTS
+        column = (
+            outcome.column(name) if is_cost else statistics.over_time(outcome, name)
+        )
+        return [row[np.isfinite(row)].tolist() for row in column]
 
     names = [*COSTS, *comparison.scores]
     methods = [
-        {"label": each.label, "columns": {n: listed(each.column(n)) for n in names}}
+        {"label": each.title, "columns": {n: listed(each, n) for n in names}}
         for each in comparison.outcomes
     ]
     return {"score": comparison.score, "scores": comparison.scores, "methods": methods}

@@ -7,20 +7,18 @@ from collections.abc import Sequence
 
 from dbojax.bench.experiment import Experiment
 
-TRIES = 8
-
-# Running one of these tunes its methods again, and finds its `step_sizes`.
+# `dbojax bench --tune auto` finds these `step_sizes`.
 _TUNED_SYSTEMS = (
     Experiment(
         title="C²DFB",
         task="cleaning",
         methods=("c2dfb", "c2dfb+none"),
         steps=60,
-        tune=TRIES,
+        tune="auto",
         step_sizes={
-            "c2dfb": (1000.0, 0.949),
-            "c2dfb+none": (10000.0, 0.3),
-            "frozen c2dfb": (0.0, 0.533),
+            "c2dfb": (10000.0, 0.316),
+            "c2dfb+none": (10000.0, 0.316),
+            "frozen c2dfb": (0.0, 1.0),
         },
     ),
     Experiment(
@@ -30,13 +28,13 @@ _TUNED_SYSTEMS = (
         methods=("c_soba", "cm_soba", "ef_soba", "soba"),
         batch_size=32,
         steps=300,
-        tune=TRIES,
+        tune="auto",
         step_sizes={
             "c_soba": (0.1, 0.1),
-            "cm_soba": (0.1, 0.316),
-            "ef_soba": (1.0, 0.1),
-            "soba": (1.0, 1.0),
-            "frozen c_soba": (0.0, 0.75),
+            "cm_soba": (0.316, 0.1),
+            "ef_soba": (3.16, 0.0316),
+            "soba": (3.16, 0.316),
+            "frozen c_soba": (0.0, 1.0),
         },
     ),
     Experiment(
@@ -48,13 +46,13 @@ _TUNED_SYSTEMS = (
         partition="iid",
         batch_size=32,
         steps=60,
-        tune=TRIES,
+        tune="auto",
         step_sizes={
-            "rabo": (0.316, 1.0),
-            "rafbo": (1.0, 1.0),
-            "rabo_full": (1.0, 0.316),
-            "rafbo_full": (1.0, 1.0),
-            "frozen rabo": (0.0, 0.75),
+            "rabo": (10.0, 0.0316),
+            "rafbo": (3.16, 0.316),
+            "rabo_full": (31.6, 0.01),
+            "rafbo_full": (10.0, 0.1),
+            "frozen rabo": (0.0, 1.0),
         },
     ),
     Experiment(
@@ -64,11 +62,11 @@ _TUNED_SYSTEMS = (
         nodes=4,
         partition="iid",
         steps=200,
-        tune=TRIES,
+        tune="auto",
         step_sizes={
-            "fg2u": (0.316, 3.0),
-            "unrolled": (0.316, 3.0),
-            "frozen fg2u": (0.0, 0.169),
+            "fg2u": (0.316, 3.16),
+            "unrolled": (0.316, 3.16),
+            "frozen fg2u": (0.0, 0.316),
         },
     ),
     Experiment(
@@ -78,8 +76,8 @@ _TUNED_SYSTEMS = (
         methods=("cd_adam", "amsgrad"),
         batch_size=32,
         steps=400,
-        tune=TRIES,
-        step_sizes={"cd_adam": (0.0, 0.00562), "amsgrad": (0.0, 0.075)},
+        tune="auto",
+        step_sizes={"cd_adam": (0.0, 0.01), "amsgrad": (0.0, 0.1)},
     ),
 )
 _TUNED = (
@@ -91,12 +89,12 @@ _TUNED = (
         compressor="top_k:0.3",
         batch_size=64,
         steps=400,
-        tune=6,
+        tune="auto",
         step_sizes={
-            "c2dfb": (0.01, 0.1),
-            "ma_dsbo": (0.0316, 0.0316),
-            "mdbo": (0.001, 0.0316),
-            "frozen c2dfb": (0.0, 0.178),
+            "c2dfb": (0.1, 0.01),
+            "ma_dsbo": (0.316, 0.001),
+            "mdbo": (0.000316, 1.0),
+            "frozen c2dfb": (0.0, 0.316),
         },
     ),
 )
@@ -109,6 +107,8 @@ SYSTEMS = tuple(
 
 def stored(experiment: Experiment, names: Sequence[str]) -> Experiment | None:
     """Return a tuned experiment on the same problem with all these methods, if any."""
+    if experiment.tune or experiment.step_sizes:
+        return None
     for tuned in _TUNED:
         same = _problem(tuned) == _problem(experiment)
         if same and tuned.step_sizes.keys() >= set(names):
@@ -118,5 +118,6 @@ def stored(experiment: Experiment, names: Sequence[str]) -> Experiment | None:
 
 def _problem(experiment: Experiment) -> dict[str, object]:
     free = "title", "methods", "steps", "evaluations", "seeds", "tune", "step_sizes"
+    free += "controls", "goal", "jobs"
     fields = {"graph": "ring", "model": "mlp"} | experiment.as_dict()
     return {name: value for name, value in fields.items() if name not in free}

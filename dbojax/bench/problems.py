@@ -1,92 +1,25 @@
-"""Tasks and models by name, and the task of each seed."""
+"""The task of each seed of an experiment."""
 
 from __future__ import annotations
 
 import functools
+import inspect
 import math
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from dbojax import _check, data, models, nodes, tasks
+from dbojax import _check, data, nodes
 from dbojax.base import Tree
-from dbojax.bench import components
-from dbojax.bench.experiment import Experiment
+from dbojax.bench import components, examples, scoring, tuning
+from dbojax.bench.experiment import NODES, Experiment
+from dbojax.bench.families import MODELS, TASKS, Family
 from dbojax.data import Dataset, Shards
 from dbojax.tasks import Task, representation
 
-
-class Family(NamedTuple):
-    """A kind of task, and the step sizes at which the tuning of all methods starts."""
-
-    build: Callable[..., Task]  # (shards, seed=), and `backbone=` if it has a model
-    upper_step: float = 0.1
-    lower_step: float = 0.3
-    adam_step: float = 0.01  # for methods that normalize their steps
-    has_model: bool = False
-    model_in_y: bool = False  # otherwise x is the network, and y its head
-    by_class: bool = False  # `build` takes `data.episodes.Classes` instead of shards
-    clip: float = math.inf  # of z, which grows without bound if g is not convex
-    bilevel: bool = True
-    methods: tuple[str, ...] = ("c2dfb", "c2dfb+none", "ma_dsbo")  # by default
-    scaled: bool = True  # whether each feature is scaled to [0, 1]
-
-
-TASKS = {
-    "coefficients": Family(tasks.coefficient_tuning, 10.0, adam_step=0.1),
-    # Scaling each word by its largest value would undo the weights of tf-idf.
-    "word_coefficients": Family(
-        tasks.coefficient_tuning, 1000.0, 100.0, adam_step=0.3, scaled=False
-    ),
-    "representation": Family(tasks.hyper_representation, 0.1, 0.1, has_model=True),
-    # With the default ridge, inputs in [0, 1] would hardly move the classifier.
-    "cleaning": Family(
-        functools.partial(tasks.hyper_cleaning, ridge=0.002), 1000.0, adam_step=0.1
-    ),
-    "condensation": Family(
-        tasks.condensation,
-        1.0,
-        0.1,
-        has_model=True,
-        model_in_y=True,
-        methods=("fg2u", "unrolled"),
-    ),
-    "few_shot": Family(tasks.few_shot, 0.3, has_model=True, by_class=True),
-    "loss_tuning": Family(
-        tasks.loss_tuning, adam_step=0.1, has_model=True, model_in_y=True, clip=3.0
-    ),
-    "classification": Family(
-        tasks.supervised,
-        has_model=True,
-        model_in_y=True,
-        bilevel=False,
-        methods=("cd_adam", "amsgrad"),
-    ),
-}
-
-
-def _image_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
-    message = f"This model needs images; an example has the shape {shape}. Use `mlp`."
-    _check.that(len(shape) in (2, 3), message)
-    return (*shape, 1)[:3]
-
-
-# (shape of one example, *widths) -> a flax module from flat rows to features
-MODELS: dict[str, Callable[..., Any]] = {
-    "linear": lambda shape: None,
-    "mlp": lambda shape, *width: models.MLP(width or (64, 32)),
-    "cnn": lambda shape, *width: models.CNN(
-        width or (16, 32), image_shape=_image_shape(shape)
-    ),
-    "resnet": lambda shape, *width: models.ResNet(
-        width or (16, 32, 64), image_shape=_image_shape(shape)
-    ),
-    "resnet18": lambda shape: models.ResNet(
-        (64, 128, 256, 512), blocks=2, image_shape=_image_shape(shape)
-    ),
-}
+_KEPT = 2**30  # bytes of the tasks in memory; each holds a copy of the data
+_SUPPLIED = "seed", "n", "nodes", "backbone", "model"
 
 
 class Instance(NamedTuple):
@@ -96,74 +29,203 @@ class Instance(NamedTuple):
     labels: tuple[Tree, Tree] | None  # sub-model labels of x and y
 
 
-def family_of(experiment: Experiment) -> Family:
+class Recipe(NamedTuple):
+    """A kind of task with its keywords.
+
+    The function of a task gets the arguments that it has among ``seed``, ``n`` or
+    ``nodes``, ``model`` (a flax module) and ``backbone``. Any other first argument gets
+    the shards, unless its default is a number or a text.
+    """
+
+    name: str
+    family: Family
+    keywords: dict[str, Any]
+    code: str  # digest of a user's file
+
+    @property
+    def parameters(self) -> dict[str, inspect.Parameter]:
+        """The arguments of the task's function."""
+        return dict(inspect.signature(self.family.build).parameters)
+
+    @property
+    def takes_data(self) -> bool:
+        """Whether the function gets the experiment's shards."""
+        return any(
+            name not in _SUPPLIED and not isinstance(each.default, int | float | str)
+            for name, each in list(self.parameters.items())[:1]
+        )
+
+    @property
+    def takes_model(self) -> bool:
+        """Whether the function gets the experiment's model."""
+        return bool({"backbone", "model"} & self.parameters.keys())
+
+    @property
+    def known(self) -> list[str]:
+        """The keywords that an experiment can set."""
+        names = components.keywords_of(self.family.build, self.takes_data)
+        return [name for name in names if name not in _SUPPLIED]
+
+
+def recipe_of(experiment: Experiment) -> Recipe:
     """Return the experiment's kind of task."""
-    family, numbers = components.look_up("task", TASKS, experiment.task)
-    _check.that(not numbers, f"The task {experiment.task!r} takes no arguments.")
-    family = family if isinstance(family, Family) else Family(family)
-    with_model = [name for name, each in TASKS.items() if each.has_model]
-    _check.that(
-        family.has_model or experiment.model is None,
-        f"The task {experiment.task} takes no `model`. These do: {with_model}.",
+    name, given, numbers, own, code = components.look_up("task", TASKS, experiment.task)
+    if isinstance(given, Task):
+        family = Family(lambda: given)
+    elif isinstance(given, Family):
+        family = given
+    else:
+        _check.that(callable(given), f"The task {name} must be a Task or a function.")
+        ours = (f for f in TASKS.values() if getattr(f.build, "func", f.build) is given)
+        family = next(ours, Family(given, shared=False))._replace(build=given)
+    recipe = Recipe(name, family, own, code)
+    advice = f"Write `name=value`; it has {', '.join(recipe.known) or 'no keywords'}."
+    _check.that(not numbers, f"The task {name} takes no bare numbers. {advice}")
+    components.check_keywords(f"The task {name}", own, recipe.known)
+    if not recipe.takes_model and experiment.model is not None:
+        names = [n for n, f in TASKS.items() if Recipe(n, f, {}, "").takes_model]
+        raise ValueError(f"The task {name} takes no `model`. These do: {names}.")
+    for option in () if recipe.takes_data else _data_options(experiment):
+        raise ValueError(f"The task {name} brings its own data. Leave out `{option}`.")
+    common = {k: v for k, v in experiment.keywords.items() if k in recipe.known}
+    return recipe._replace(keywords=common | own)
+
+
+def _data_options(experiment: Experiment) -> list[str]:
+    """Return the options for data that do not have their defaults."""
+    given, defaults = experiment.as_dict(), Experiment().as_dict()
+    names = *examples.OPTIONS, "partition"
+    return [name for name in names if given.get(name) != defaults.get(name)]
+
+
+def source_of(experiment: Experiment) -> tuple[Any, ...]:
+    """Return what determines the tasks of an experiment; equal ones are shared."""
+    names = (
+        *examples.OPTIONS,
+        "task",
+        "model",
+        "nodes",
+        "partition",
+        "precision",
+        "jobs",
     )
-    return family
+    values = [getattr(experiment, name) for name in names]
+    values += [*sum(recipe_of(experiment).keywords.items(), ())]
+    return tuple(v if isinstance(v, int | float | str) else id(v) for v in values)
 
 
 class Problems:
     """The data of an experiment, and the tasks that the seeds make of them."""
 
-    def __init__(self, experiment: Experiment, mesh: jax.sharding.Mesh | None):
-        e = experiment
-        self.family, self.nodes, self.mesh = family_of(e), e.nodes, mesh
-        self.partition = components.make(
-            "partition", components.PARTITIONS, e.partition
+    def __init__(self, experiment: Experiment, on_devices: bool = True):
+        e, self.on_devices = experiment, on_devices
+        self.recipe = recipe_of(e)
+        self.family, self.nodes = self.recipe.family, e.nodes
+        if e.nodes == NODES and not isinstance(e.graph, str | None):
+            self.nodes = len(components.mixer(e.graph, NODES).neighbours)
+        self.train: Any = None
+        self.test: Dataset | None = None
+        self.used_data, shape = False, ()
+        if self.recipe.takes_data:
+            self.train, self.test, shape = examples.read(e)
+            known = components.PARTITIONS
+            self.partition = components.make("partition", known, e.partition)
+            # A user's function may ignore the default shards; `_build` looks for them.
+            self.used_data = self.family.shared or bool(_data_options(e))
+        self._model = self._network(e, shape)
+        self._instances: dict[int, Instance] = {}  # the most recently used is last
+        self._scorers: dict[int, scoring.Scorer] = {}
+        self.untrained = functools.cache(lambda seed: self.scorer(seed).untrained())
+        self._problem = None
+        n = self.instance(0).task.n
+        _check.that(
+            n == self.nodes or e.nodes == NODES,
+            f"The task {self.recipe.name} has {n} nodes, and `nodes` is {e.nodes}.",
         )
-        train, test = data.load(e.data, label=e.label, ignore=e.ignore, side=e.side)
-        self.train = _rows(train, e.samples)
-        self.test = test and _rows(test, e.samples)
-        if e.features or e.decoys:
-            kept = _most_frequent(self.train, e.features)
-            self.train = _columns(self.train, kept, e.decoys, seed=0)
-            self.test = self.test and _columns(self.test, kept, e.decoys, seed=1)
-            self.train, self.test = _dense_if_faster(self.train, self.test)
-            train = self.train  # images lose their shape
-        self.backbone = None
-        if self.family.has_model:
-            shape = train.inputs.shape[1:]
-            module = components.make("model", MODELS, e.model or "mlp", shape)
-            if module is not None:
-                self.backbone = representation.as_backbone(module, math.prod(shape))
-            elif not self.family.model_in_y:
-                raise ValueError(
-                    "A linear `model` has no features to learn. Use `mlp`."
-                )
-        self._instances: dict[int, Instance] = {}
+        self.nodes = n
+
+    @property
+    def mesh(self) -> jax.sharding.Mesh | None:
+        """The devices of the nodes; None for a single one."""
+        mesh = nodes.mesh(self.nodes)
+        return mesh if mesh.size > 1 and self.on_devices else None
+
+    @property
+    def dataset(self) -> str:
+        """The name of the data that the task used; empty if it has its own."""
+        return self.train.name if self.used_data else ""
 
     def instance(self, seed: int) -> Instance:
         """Return the task with this seed's split, partition and initial parameters."""
         if seed not in self._instances:
+            self._make_room()
             task, labels = self._build(seed)
-            # The objectives of our own tasks hold no data, so all seeds share them.
-            if self._instances and self.family in TASKS.values():
-                first = next(iter(self._instances.values()))
-                task = task._replace(problem=first.task.problem)
-            self._instances[seed] = Instance(task, labels)
+            if self.family.shared:  # so that all seeds share a trace
+                task = task._replace(problem=self._problem or task.problem)
+                self._problem = task.problem
+            self._instances[seed] = Instance(scoring.completed(task), labels)
+        self._instances[seed] = self._instances.pop(seed)
         return self._instances[seed]
 
+    def scorer(self, seed: int) -> scoring.Scorer:
+        """Return the scores of a seed; those of the tuning leave out the test data."""
+        task = self.instance(seed).task
+        if seed not in self._scorers:
+            self._scorers[seed] = scoring.Scorer(task, tested=seed < tuning.SEED)
+        return self._scorers[seed]
+
+    def _make_room(self) -> None:
+        for seed in list(self._instances):
+            held = [(task.batch, task.test) for task, _ in self._instances.values()]
+            if sum(getattr(a, "nbytes", 0) for a in jax.tree.leaves(held)) > _KEPT:
+                del self._instances[seed]
+                self._scorers.pop(seed, None)
+
+    def _network(self, e: Experiment, shape: tuple[int, ...]) -> dict[str, Any]:
+        """Return the argument ``model`` or ``backbone`` of the task's function."""
+        parameters = self.recipe.parameters
+        name = "backbone" if "backbone" in parameters else "model"
+        if name not in parameters:
+            return {}
+        has_default = parameters[name].default is not inspect.Parameter.empty
+        if e.model is None and has_default and not self.family.shared:
+            return {}
+        module = components.make(
+            "model", MODELS, "mlp" if e.model is None else e.model, shape
+        )
+        if name == "model" or isinstance(module, representation.Backbone):
+            return {name: module}
+        if module is None:
+            message = "A linear `model` has no features to learn. Use `mlp`."
+            _check.that(self.family.model_in_y, message)
+            return {name: None}
+        _check.that(shape, "A task with its own data takes `model`, not `backbone`.")
+        return {name: representation.as_backbone(module, math.prod(shape))}
+
     def _build(self, seed: int) -> Instance:
-        split = self._classes if self.family.by_class else self._shards
-        shards, backbone = split(seed), self.backbone
-        if backbone is None:
-            task, labels = self.family.build(shards, seed=seed), None
-        else:
-            task = self.family.build(shards, backbone=backbone, seed=seed)
+        parameters, shards = self.recipe.parameters, []
+        if self.recipe.takes_data:
+            shards = [(self._classes if self.family.by_class else self._shards)(seed)]
+        offered = {"seed": seed, "n": self.nodes, "nodes": self.nodes}
+        arguments = {name: offered[name] for name in offered.keys() & parameters.keys()}
+        if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+            arguments["seed"] = seed
+        task = self.family.build(
+            *shards, **arguments, **self._model, **self.recipe.keywords
+        )
+        _check.that(
+            isinstance(task, Task),
+            f"The task {self.recipe.name} must return a `dbojax.tasks.Task`, e.g. from "
+            f"`dbojax.tasks.from_problem`; got {type(task).__name__}.",
+        )
+        held = set(map(id, jax.tree.leaves((task.batch, task.test))))
+        arrays = (leaf for leaf in jax.tree.leaves(shards) if hasattr(leaf, "shape"))
+        self.used_data |= any(id(array) in held for array in arrays)
+        labels = None
+        if (backbone := self._model.get("backbone")) is not None and self.family.shared:
             labels = backbone.x, backbone.y
             if self.family.model_in_y:
                 labels = None, {"backbone": backbone.x, "head": backbone.y}
-        _check.that(
-            isinstance(task, Task) and task.score is not None,
-            "A task must be a `dbojax.tasks.Task` with a `score`.",
-        )
         return Instance(task, labels)
 
     def _classes(self, seed: int) -> data.episodes.Classes:
@@ -175,9 +237,11 @@ class Problems:
         return classes._replace(train=nodes.place(classes.train, self.mesh, self.nodes))
 
     def _shards(self, seed: int) -> Shards:
-        fractions = (0.4, 0.4, 0.2) if self.test is None else (0.5, 0.5, 0.0)
-        if not self.family.bilevel:  # validation data then serve tuning alone
-            fractions = (0.7, 0.1, 0.2) if self.test is None else (0.9, 0.1, 0.0)
+        train, validation, test = self.family.fractions
+        if self.test is not None:  # the larger part gets these examples, or both do
+            share = (1 + np.sign(train - validation)) / 2
+            train, validation = train + share * test, validation + (1 - share) * test
+        fractions = round(train, 9), round(validation, 9), test * (self.test is None)
         shards = data.distribute(
             self.train,
             self.nodes,
@@ -191,43 +255,3 @@ class Problems:
             return shards
         train, validation = nodes.place(shards[:2], self.mesh, self.nodes)
         return shards._replace(train=train, validation=validation)
-
-
-def _rows(dataset: Dataset, most: int | None) -> Dataset:
-    """Return flat rows, and at most so many; the same ones for all seeds."""
-    inputs, labels = dataset.inputs, dataset.labels
-    if most is not None and most < len(labels):
-        kept = np.sort(np.random.default_rng(0).permutation(len(labels))[:most])
-        inputs, labels = inputs[kept], labels[kept]
-    if inputs.ndim > 2:
-        inputs = inputs.reshape(len(labels), -1).astype(np.float32)
-    return dataset._replace(inputs=inputs, labels=labels)
-
-
-def _most_frequent(dataset: Dataset, count: int | None) -> np.ndarray:
-    """Return the columns that are nonzero in the most rows, in their order."""
-    rows = np.asarray((dataset.inputs != 0).sum(0)).ravel()
-    return np.sort(np.argsort(-rows, kind="stable")[:count])
-
-
-def _columns(
-    dataset: Dataset, kept: np.ndarray, decoys: int | None, seed: int
-) -> Dataset:
-    """Return these columns, followed by copies of them whose rows are shuffled."""
-    inputs, rng = dataset.inputs[:, kept], np.random.default_rng(seed)
-    copies = [inputs[rng.permutation(inputs.shape[0])] for _ in range(decoys or 0)]
-    if isinstance(inputs, np.ndarray):
-        return dataset._replace(inputs=np.hstack([inputs, *copies]))
-    sparse = _check.require("scipy.sparse", "Sparse data")
-    return dataset._replace(inputs=sparse.hstack([inputs, *copies], "csr"))
-
-
-def _dense_if_faster(
-    train: Dataset, test: Dataset | None
-) -> tuple[Dataset, Dataset | None]:
-    """Make sparse rows dense if more than one entry in 16 is nonzero."""
-    rows = train.inputs
-    if isinstance(rows, np.ndarray) or 16 * rows.nnz <= math.prod(rows.shape):
-        return train, test
-    dense_test = test and test._replace(inputs=test.inputs.toarray())
-    return train._replace(inputs=rows.toarray()), dense_test

@@ -1,93 +1,139 @@
-"""The files that a benchmark writes."""
+"""The files that a benchmark writes, and its output in the terminal."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from pathlib import Path
+from typing import Any
 
 from dbojax import _check, _text
-from dbojax.bench import experiment, figures, page, store, tables
-from dbojax.bench.results import Results
+from dbojax.bench import experiment_files, figures, formats, page, tables
+from dbojax.bench.directory import Directory
+from dbojax.bench.results import Comparison, Results
 
+_FIGURES = "curves", "sweep", "tuning"
+_TEXTS = "results.csv", "tuning.csv", "summary.md", "summary.tex", "report.html"
 FILES = (
-    *("results.csv", "tuning.csv", "summary.md", "summary.tex"),
-    *("curves.png", "curves.pdf", "report.html", "experiment.toml"),
+    *_TEXTS,
+    *(f"{name}.{kind}" for name in _FIGURES for kind in ("png", "pdf")),
+    "experiment.toml",
 )
 
 
-def prepare(out: Path, files: Iterable[str] = FILES) -> None:
-    """Create the directory, unless that would replace files that are not ours."""
+def require() -> None:
+    """Check that the packages of a report are installed."""
     for module in ("matplotlib", "tomli_w"):
         _check.require(module, "The report", "bench")
-    theirs = [name for name in files if (out / name).exists()]
-    _check.that(
-        not theirs or (out / store.DIRECTORY).is_dir(),
-        f"{out} holds {', '.join(theirs)}, which no benchmark wrote. Choose another "
-        "directory with `out`.",
-    )
-    (out / store.DIRECTORY).mkdir(parents=True, exist_ok=True)
 
 
-def write(results: Results, out: Path) -> None:
+def files(swept: bool, tuned: bool) -> list[str]:
+    """Return the files of a benchmark with or without a sweep and tuning."""
+    absent = ("sweep.p",) * (not swept) + ("tuning.p",) * (not tuned)
+    return [name for name in FILES if not name.startswith(absent)]
+
+
+def write(results: Results, out: Directory) -> None:
     """Write tables, figures, the HTML report and the experiments that repeat them."""
-    rows = list(results.rows())
-    header = list(dict.fromkeys(name for row in rows for name in row))
-    _text.write_csv(out / "results.csv", [header, *(map(r.get, header) for r in rows)])
-    trials = [
-        (comparison.title, outcome.label, *trial.step_sizes, trial.loss)
-        for comparison in results.comparisons
-        for outcome in comparison.outcomes
-        for trial in outcome.trials
-    ]
-    header = ["experiment", "method", "upper_step", "lower_step", "validation_loss"]
-    _text.write_csv(out / "tuning.csv", [header, *trials])
-    experiments = [comparison.experiment for comparison in results.comparisons]
-    captioned = [
-        (f"{each.title}. {tables.caption(each)}", tables.cells(each))
-        for each in results.comparisons
-    ]
-    texts = {
+    experiments = [group[0].sweep or group[0].experiment for group in results.groups()]
+    contents: dict[str, str | bytes] = {
+        "results.csv": _csv(results.rows(), []),
+        "tuning.csv": _csv(_trials(results), _TRIED),
         "summary.md": as_markdown(results),
-        "summary.tex": as_latex(captioned, results.environment),
+        "summary.tex": as_latex(results),
         "report.html": page.render(results, footer(results.environment)),
-        "experiment.toml": experiment.dumps(experiments, results.environment),
+        "experiment.toml": experiment_files.dumps(experiments, results.environment),
     }
-    for name, text in texts.items():
-        (out / name).write_text(text, "utf-8")
-    figures.save(figures.figure(results), out / "curves")
+    for name in _FIGURES:
+        if panels := figures.panels(results, name):
+            contents |= figures.files(figures.sheet(panels), name)
+    for name in FILES:
+        if name in contents:
+            out.write(name, contents[name])
+        else:
+            out.withdraw(name)
+
+
+_TRIED = ["experiment", "method", "upper_step", "lower_step", "validation_loss"]
+
+
+def _trials(results: Results) -> Iterable[dict[str, Any]]:
+    for comparison in results.comparisons:
+        for outcome in comparison.outcomes:
+            for (sizes, loss), more in zip(outcome.trials, outcome.tried, strict=False):
+                cells = comparison.title, outcome.label, *sizes, loss
+                yield dict(zip(_TRIED, cells, strict=True)) | more
+
+
+def _csv(rows: Iterable[Mapping[str, Any]], first: list[str]) -> bytes:
+    rows = list(rows)
+    header = list(dict.fromkeys([*first, *(name for row in rows for name in row)]))
+    return _text.csv_bytes([header, *(map(row.get, header) for row in rows)])
+
+
+def figure(results: Results, name: str) -> Any:
+    """Return one of the figures."""
+    panels = figures.panels(results, name)
+    _check.that(panels, f"These results have no {name} to draw.")
+    return figures.sheet(panels)
 
 
 def as_text(results: Results) -> str:
-    """Return all tables for the terminal."""
-    parts = [
-        _text.for_terminal(f"{each.title}. {tables.caption(each)}")
-        + f"\n{tables.as_text(tables.cells(each))}"
-        for each in results.comparisons
-    ]
-    return "\n\n".join([*parts, footer(results.environment)])
+    """Return all tables for the terminal, and the number of runs."""
+    parts, legends = [], {}
+    for group in results.groups():
+        caption = formats.paragraph(_captioned(group))
+        parts.append(
+            f"{caption}\n{formats.as_text(tables.briefly(tables.cells(*group)))}"
+        )
+        legends |= dict.fromkeys(tables.legend(*group, brief=True)[:-1].split(". "))
+    counts = f"Runs: {results.computed} computed, {results.reused} reused."
+    legend = formats.paragraph(f"{'. '.join(legends)}.")
+    return "\n\n".join(
+        [*parts, legend, formats.paragraph(f"{counts} {footer(results.environment)}")]
+    )
 
 
 def as_markdown(results: Results) -> str:
     """Return all tables in Markdown."""
-    parts = [
-        f"## {tables.in_markdown(each.title)}\n\n"
-        f"{tables.in_markdown(tables.caption(each))}\n\n"
-        f"{tables.as_markdown(tables.cells(each))}"
-        for each in results.comparisons
-    ]
+    parts = []
+    for group in results.groups():
+        texts = group[0].heading, f"{tables.caption(*group)} {tables.legend(*group)}"
+        heading, caption = map(formats.in_markdown, texts)
+        parts += [f"## {heading}", caption, formats.as_markdown(tables.cells(*group))]
     return "\n\n".join([*parts, footer(results.environment)]) + "\n"
 
 
-def as_latex(
+def as_html(results: Results) -> str:
+    """Return all tables for a notebook."""
+    return "\n".join(page.section(group, False) for group in results.groups())
+
+
+def as_latex(results: Results) -> str:
+    """Return all tables in LaTeX, with their definitions in the captions."""
+    captioned = (
+        (
+            f"{_captioned(group)} {tables.legend(*group, brief=True)}",
+            tables.cells(*group),
+        )
+        for group in results.groups()
+    )
+    return latex_file(captioned, results.environment)
+
+
+def _captioned(group: list[Comparison]) -> str:
+    """Return a table's setting, after its heading unless that would repeat it."""
+    is_named = bool(group[0].experiment.title or group[0].difference)
+    return f"{group[0].heading}. " * is_named + tables.caption(*group)
+
+
+def latex_file(
     captioned: Iterable[tuple[str, tables.Cells]], environment: Mapping[str, str]
 ) -> str:
     """Return tables with their captions in LaTeX."""
-    parts = [tables.as_latex(cells, caption) for caption, cells in captioned]
+    parts = [formats.as_latex(tables.briefly(cells), text) for text, cells in captioned]
     comment = f"% Needs \\usepackage{{booktabs}}. {footer(environment)}"
     return "\n\n".join([comment, *parts]) + "\n"
 
 
 def footer(environment: Mapping[str, str]) -> str:
-    """Explain the columns, and name the versions and devices."""
-    versions = (f"{name} {value}" for name, value in environment.items())
-    return f"{tables.LEGEND} Measured with {', '.join(versions)}."
+    """Name the versions and devices."""
+    return f"Measured with {', '.join(f'{k} {v}' for k, v in environment.items())}."

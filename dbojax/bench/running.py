@@ -1,23 +1,21 @@
-"""Run experiments: check them, tune each method, and run it on all seeds."""
+"""Run experiments: check them all, compare their methods, and write the report."""
 
 from __future__ import annotations
 
-import functools
-import importlib.metadata
+import contextlib
+import dataclasses
 import os
-import platform
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
 
-import dbojax
-from dbojax import _check, _progress, _text, nodes
-from dbojax.bench import presets, report, tuning
-from dbojax.bench.entries import Entry
+from dbojax import _check, _progress
+from dbojax.bench import directory, problems, report, statistics, sweeps
+from dbojax.bench.comparing import Job, groups_of
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.results import Comparison, Curve, Outcome, Results, StepSizes
+from dbojax.bench.results import Comparison, Results
 from dbojax.bench.store import Store
 from dbojax.bench.training import Trainer
 
@@ -30,17 +28,18 @@ def run(
 ) -> Results:
     """Compare the methods of each experiment, on the devices of this JAX.
 
-    Every table with a bilevel method gets a control: the first such method with x
-    frozen. Scores are means over the nodes' own models.
+    Each method is tuned on seeds of its own, and scored at the nodes' own models. By
+    default the first bilevel method also runs with x frozen, as its control.
 
     Args:
         experiments: one or several; ``run(*SYSTEMS)`` is the default benchmark.
         out: directory for tables, figures, the report and each finished run.
-        resume: use the finished runs in ``out``. False computes them again.
-        progress: show a progress bar with the time left.
+        resume: use the finished runs in ``out``. False discards them first.
+        progress: show the progress and the time left.
 
     Raises:
-        ValueError: before any run, if the parts of an experiment do not fit together.
+        ValueError: before any run, if the parts of an experiment do not fit together,
+            if ``out`` is in use, or if it holds a file of ours that we did not write.
 
     Examples:
         >>> experiment = Experiment(
@@ -53,102 +52,88 @@ def run(
     _check.that(experiments, "`run` needs an experiment, e.g. `run(*SYSTEMS)`.")
     for experiment in experiments:
         _check.kind(experiment, Experiment, "experiments", "dbojax.bench.Experiment()")
-    trainers = list(map(Trainer, experiments))
-    for trainer in trainers:
-        for entry in trainer.entries:
-            trainer.check(entry)
-    directory = None if out is None else Path(out).expanduser()
-    jobs = [_Job(trainer, Store(directory, trainer, resume)) for trainer in trainers]
-    if directory is not None:
-        report.prepare(directory)
-    versions = environment([experiment.nodes for experiment in experiments])
-    with _progress.bar(sum(job.steps for job in jobs), progress) as bar:
-        results = Results([job.compare(bar) for job in jobs], versions)
-    if directory is not None:
-        report.write(results, directory)
+    path = None if out is None else Path(out).expanduser()
+    if path is not None:
+        report.require()
+    store = Store(path)
+    tables = [list(jobs_of(experiment, store)) for experiment in experiments]
+    plans = [plan for jobs in tables for job in jobs for plan in job.plans.values()]
+    names = report.files(
+        any(e.sweep for e in experiments), any(p.is_tuned for p in plans)
+    )
+    with directory.claimed(path, names) as claimed:
+        for experiment in () if resume else experiments:
+            discard(experiment, store)
+        steps = sum(job.steps for jobs in tables for job in jobs)
+        with _progress.bar(steps, progress) as bar:
+            groups = [[_compared(job, bar) for job in jobs] for jobs in tables]
+        environment = merged(job.environment for jobs in tables for job in jobs)
+        comparisons = list(_titled(experiments, groups))
+        results = Results(comparisons, environment, store.computed, store.reused)
+        if claimed is not None:
+            report.write(results, claimed)
     return results
 
 
-class _Job:
-    """The runs of one experiment."""
-
-    def __init__(self, trainer: Trainer, store: Store):
-        self.trainer, self.store = trainer, store
-        e, names = trainer.experiment, [entry.name for entry in trainer.entries]
-        unknown = e.step_sizes.keys() - names
-        _check.that(not unknown, f"`step_sizes` names {unknown}, not one of {names}.")
-        self.known: Mapping[str, Sequence[float]] = e.step_sizes
-        self.tries = e.tune or tuning.SHORT
-        self.origin = f"{self.tries} tries of step sizes for each method"
-        if e.tune is not None:
-            self.known = {}
-        elif e.step_sizes:
-            self.origin = f"given step sizes, and {self.tries} tries where none are"
-        elif stored := presets.stored(e, names):  # for all methods or for none
-            self.known = stored.step_sizes
-            self.origin = stored_origin(stored.tune)
-        untuned = sum(name not in self.known for name in names)
-        self.steps = e.steps * (e.seeds * len(names) + self.tries * untuned)
-
-    def compare(self, bar: Any) -> Comparison:
-        outcomes = [self._outcome(entry, bar) for entry in self.trainer.entries]
-        dataset = self.trainer.problems.train.name
-        return Comparison(self.trainer.experiment, dataset, self.origin, outcomes)
-
-    def _outcome(self, entry: Entry, bar: Any) -> Outcome:
-        bar.set_description(_text.for_terminal(entry.label))
-        curve, trials = functools.partial(self._curve, entry, bar), []
-        if entry.name in self.known:
-            upper, lower = map(float, self.known[entry.name])
-            sizes = upper if entry.moves_x else 0.0, lower
-        else:
-            trials = tuning.search(
-                lambda sizes: tuning.loss_of(curve(tuning.SEED, sizes)),
-                self._start(entry),
-                self.tries,
-                self.trainer.untrained_loss(),
-            )
-            sizes = min(trials, key=lambda trial: trial.loss).step_sizes
-        curves = [curve(seed, sizes) for seed in range(self.trainer.experiment.seeds)]
-        return Outcome(entry.name, entry.label, entry.control, sizes, trials, curves)
-
-    def _start(self, entry: Entry) -> StepSizes:
-        family, method = self.trainer.problems.family, entry.method
-        if not method.bilevel:
-            return 0.0, family.adam_step if method.adam else family.lower_step
-        upper = family.adam_step if method.adam else family.upper_step
-        lower = 0.1 if method.relative else family.lower_step
-        return 0.0 if entry.control else upper, lower
-
-    def _curve(self, entry: Entry, bar: Any, seed: int, sizes: StepSizes) -> Curve:
-        before, steps = bar.n, self.trainer.experiment.steps
-
-        def advance(done: int) -> None:
-            bar.update(before + done - bar.n)
-
-        train = functools.partial(self.trainer.train, entry, seed, sizes, advance)
-        curve = self.store.curve(entry, (seed, sizes), train)
-        # Steps that were stored, or left after divergence, must not count as speed.
-        if bar.total:
-            bar.total -= before + steps - bar.n
-        return curve
+def jobs_of(experiment: Experiment, store: Store) -> Iterator[Job]:
+    """Yield a checked job for each point of an experiment's sweep, or for itself."""
+    shared: dict[Any, problems.Problems] = {}
+    kinds = set()
+    for swept, point in sweeps.expanded(experiment):
+        with precision(point):
+            trainer = Trainer(point, shared.get(source := problems.source_of(point)))
+            shared[source] = trainer.problems
+            job = Job(trainer, swept, store, groups_of(point))
+        rows = [entry.name for entry in trainer.entries]
+        kinds.add((job.main_score, *rows))
+        _check.that(
+            len(kinds) == 1,
+            "The points of a sweep need the same methods and score. Name the `methods` "
+            "and `controls`, or run the tasks as separate experiments.",
+        )
+        yield job
 
 
-def stored_origin(tries: int | None) -> str:
-    """Say in a caption where stored step sizes come from."""
-    return "stored step sizes" + f", from {tries} tries for each method" * bool(tries)
+def discard(experiment: Experiment, store: Store) -> None:
+    """Delete the stored runs of an experiment's methods, for all seeds and tries."""
+    for _, point in sweeps.expanded(experiment):
+        for group in groups_of(point).values():
+            store.discard(group)
 
 
-def environment(node_counts: Sequence[int]) -> dict[str, str]:
-    """Return the versions, and the devices that experiments of these sizes use."""
-    used = max((nodes.mesh(n).size for n in node_counts), default=1)
-    kind = jax.devices()[0].device_kind
-    libraries = "jax", "optax", "flax", "numpy"
-    return {
-        "dbojax": dbojax.__version__,
-        **{name: importlib.metadata.version(name) for name in libraries},
-        "python": platform.python_version(),
-        "devices": f"{used} of {jax.device_count()} × {kind}",
-        "cores": str(os.cpu_count()),
-        "precision": str(jax.numpy.result_type(float)),
-    }
+def precision(experiment: Experiment) -> contextlib.AbstractContextManager:
+    """Return the context in which an experiment is traced and run."""
+    wanted = experiment.precision or problems.recipe_of(experiment).family.precision
+    return jax.enable_x64(wanted == "float64") if wanted else contextlib.nullcontext()
+
+
+def merged(environments: Iterable[Mapping[str, str]]) -> dict[str, str]:
+    """Return one record of several; it lists the values that differ."""
+    found: dict[str, dict[str, None]] = {}
+    for environment in environments:
+        for name, value in environment.items():
+            found.setdefault(name, {})[value] = None
+    return {name: " or ".join(values) for name, values in found.items()}
+
+
+def _compared(job: Job, bar: Any) -> Comparison:
+    with precision(job.trainer.experiment):
+        return job.compare(bar)
+
+
+def _titled(
+    experiments: tuple[Experiment, ...], groups: list[list[Comparison]]
+) -> Iterator[Comparison]:
+    """Give the tables different titles, and the points of a sweep one target."""
+    titles = [group[0].heading for group in groups]
+    differences = sweeps.differences(titles, experiments)
+    for experiment, group, difference in zip(
+        experiments, groups, differences, strict=True
+    ):
+        changes: dict[str, Any] = {"difference": difference}
+        if experiment.sweep:
+            outcomes = (outcome for each in group for outcome in each.outcomes)
+            goal = statistics.near_best(outcomes, group[0].score)
+            changes["goal"] = goal if experiment.goal is None else experiment.goal
+            changes["sweep"] = dataclasses.replace(experiment)
+        yield from (dataclasses.replace(each, **changes) for each in group)

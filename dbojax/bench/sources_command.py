@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import hashlib
+import io
 import math
 import sys
 from collections.abc import Mapping, Sequence
@@ -15,13 +17,24 @@ import jax
 import numpy as np
 
 from dbojax import _check, _text, nodes, runner, tasks
-from dbojax.bench import components, example_texts, experiment, sources, tables
+from dbojax.bench import (
+    components,
+    directory,
+    example_texts,
+    experiment,
+    figures,
+    formats,
+    sources,
+    store,
+    tables,
+)
+from dbojax.checkpoint import run_directory
 from dbojax.data import corpora
 from dbojax.models import causal_lm
 
 NAME = "sources"
-_RUNS = "source_runs"  # the directory of the checkpoints; it marks results as ours
-_FILES = "sources.md", "weights.csv", "weights.png"
+_RUNS = "source_runs"  # the directory of the checkpoints
+_FILES = "sources.md", "weights.csv", "weights.png", "weights.pdf"
 _TARGET_SEQUENCES = 128  # for validation, and for the test
 _SCORED_TOKENS = 512  # at a time; each has a logit for the whole vocabulary
 
@@ -86,9 +99,10 @@ def is_requested(flags: argparse.Namespace) -> bool:
 
 def main(flags: argparse.Namespace) -> int:
     """Run the command, and return its exit status."""
-    options, out = _options(flags), flags.out
+    options, out = _options(flags), flags.out.expanduser()
     _check.require("matplotlib", "The figure", "bench")
-    _check_directory(out, options.methods)
+    files = [*_FILES, *map(_adapter_file, options.methods)]
+    directory.Directory(out).check(files)
     texts, validation, test = _texts(options)
     graph = components.make("graph", components.GRAPHS, options.graph, len(texts))
     training = sources.Training(
@@ -100,23 +114,28 @@ def main(flags: argparse.Namespace) -> int:
         for name in options.methods
     }
     mesh, results = nodes.mesh(task.n), {}
-    identity = _identity(options, task)
-    for name, recipe in recipes.items():
-        print(f"Training {name}", file=sys.stderr)
-        results[name] = sources.train(
-            task,
-            training,
-            recipe,
-            mesh=mesh if mesh.size > 1 else None,
-            checkpoint=out / _RUNS / f"{name}-{identity}",
-            resume=not flags.fresh,
-            callbacks=[runner.progress()],
-        )
-    before = task.evaluate(SimpleNamespace(y=nodes.replicate(task.y0, 1)))
-    cells = [_losses(before, results), _weights(list(texts), results)]
-    _write(out, list(texts), results, cells)
-    print(*map(tables.as_text, cells), sep="\n\n")
-    written = ", ".join([*_FILES, *map(_adapter_file, results)])
+    identity = _identity(options, task, mesh.size)
+    checkpoints = {name: out / _RUNS / f"{name}-{identity}" for name in recipes}
+    with directory.claimed(out, files) as claimed:
+        assert claimed is not None
+        for path in checkpoints.values() if flags.fresh else ():
+            with run_directory.opened(path, resume=False):
+                pass  # opening deletes the checkpoints
+        for name, recipe in recipes.items():
+            print(f"Training {name}", file=sys.stderr)
+            results[name] = sources.train(
+                task,
+                training,
+                recipe,
+                mesh=mesh if mesh.size > 1 else None,
+                checkpoint=checkpoints[name],
+                callbacks=[runner.progress()],
+            )
+        before = task.evaluate(SimpleNamespace(y=nodes.replicate(task.y0, 1)))
+        cells = [_losses(before, results), _weights(list(texts), results)]
+        _write(claimed, list(texts), results, cells)
+    print(*map(formats.as_text, cells), sep="\n\n")
+    written = ", ".join(files)
     print(f"\nIn {_text.for_terminal(out)}: {written}")
     return 0
 
@@ -125,7 +144,7 @@ def _options(flags: argparse.Namespace) -> SimpleNamespace:
     """Return the flags with their defaults, after checking them."""
     defaults = _SHARED | {name: default for name, (default, *_) in _OWN.items()}
     given = {k: v for k, v in vars(flags).items() if v is not None}
-    foreign = {"file", *(field.name for field in experiment.options())}
+    foreign = {"file", "sweep", "grid", *(field.name for field in experiment.options())}
     for name in sorted(given.keys() & foreign - {"task", *defaults}):
         what = "a TOML file" if name == "file" else _flag(name)
         raise ValueError(f"`--task {NAME}` does not take {what}.")
@@ -148,16 +167,6 @@ def _options(flags: argparse.Namespace) -> SimpleNamespace:
         "--sources needs at least two paths, and a --target.",
     )
     return options
-
-
-def _check_directory(out: Path, methods: Sequence[str]) -> None:
-    """Refuse to replace files that this command did not write."""
-    theirs = [n for n in (*_FILES, *map(_adapter_file, methods)) if (out / n).exists()]
-    _check.that(
-        not theirs or (out / _RUNS).is_dir(),
-        f"{out} holds {', '.join(theirs)}, which this command did not write. Choose "
-        "another directory with --out.",
-    )
 
 
 def _adapter_file(method: str) -> str:
@@ -217,9 +226,10 @@ def _task(
     )
 
 
-def _identity(options: Any, task: tasks.Task) -> str:
-    """Name the checkpoints, so that a run with other flags or texts starts afresh."""
-    digest = hashlib.sha256(ascii(vars(options) | {"methods": None}).encode())
+def _identity(options: Any, task: tasks.Task, devices: int) -> str:
+    """Name the checkpoints by the flags, the texts and the versions."""
+    setting = vars(options) | {"methods": None} | store.environment(devices)
+    digest = hashlib.sha256(ascii(setting).encode())
     for leaf in jax.tree.leaves(task.batch):
         digest.update(np.asarray(leaf).tobytes())
     return digest.hexdigest()[:12]
@@ -248,45 +258,40 @@ def _weights(names: list[str], results: Mapping[str, sources.Trained]) -> tables
 
 
 def _write(
-    out: Path,
+    out: directory.Directory,
     names: list[str],
     results: Mapping[str, sources.Trained],
     cells: Sequence[tables.Cells],
 ) -> None:
     """Write the tables, the weights over time, their figure, and the adapters."""
-    summary, weights, figure = (out / name for name in _FILES)
-    summary.write_text("\n\n".join(map(tables.as_markdown, cells)) + "\n", "utf-8")
+    out.write("sources.md", "\n\n".join(map(formats.as_markdown, cells)) + "\n")
     rows = [
         [method, step, *row]
         for method, each in results.items()
         for step, row in zip(each.steps.tolist(), each.weights.tolist(), strict=True)
     ]
-    _text.write_csv(weights, [["method", "step", *names], *rows])
-    _figure(names, results).savefig(figure, dpi=130)
+    out.write("weights.csv", _text.csv_bytes([["method", "step", *names], *rows]))
+    learned = [name for name, each in results.items() if np.ptp(each.weights)]
+    panels = [functools.partial(_draw_losses, results)]
+    panels += [functools.partial(_draw_weights, names, n, results[n]) for n in learned]
+    for name, content in figures.files(figures.sheet(panels), "weights").items():
+        out.write(name, content)
     for method, each in results.items():
         arrays = {
             jax.tree_util.keystr(path, simple=True, separator="/"): leaf
             for path, leaf in jax.tree.leaves_with_path(each.params)
         }
-        np.savez(out / _adapter_file(method), **arrays)
+        np.savez(buffer := io.BytesIO(), **arrays)
+        out.write(_adapter_file(method), buffer.getvalue())
 
 
-def _figure(names: list[str], results: Mapping[str, sources.Trained]) -> Any:
-    """Return the test loss over the bytes, and the weights that each method learned."""
-    learned = {name: each for name, each in results.items() if np.ptp(each.weights)}
-    module = _check.require("matplotlib.figure", "The figure", "bench")
-    columns = 1 + len(learned)
-    sheet = module.Figure((3.8 * columns + 1, 3.2), layout="constrained")
-    first, *others = sheet.subplots(1, columns, squeeze=False)[0]
+def _draw_losses(results: Mapping[str, sources.Trained], ax: Any) -> None:
     for (name, each), marker in zip(results.items(), "osD^", strict=False):
         point = each.link_bytes / 1e6, each.losses["test_loss"]
-        first.plot(*point, marker, color="0.2", label=name)
-    first.set(xscale="log", xlabel="MB per link", ylabel="test loss")
-    first.legend(fontsize="small")
-    for ax, (name, each) in zip(others, learned.items(), strict=True):
-        lines = ax.semilogy(each.steps, each.weights)
-        ax.set(xlabel="step", ylabel="weight", title=name)
-        if ax is others[-1]:
-            labels = list(map(_text.for_figure, names))
-            sheet.legend(lines, labels, loc="outside right upper", fontsize="small")
-    return sheet
+        ax.plot(*point, marker, color="0.2", label=name)
+    ax.set(xscale="log", xlabel="MB per link", ylabel="test loss")
+
+
+def _draw_weights(names: list[str], method: str, run: sources.Trained, ax: Any) -> None:
+    ax.semilogy(run.steps, run.weights, label=list(map(_text.for_figure, names)))
+    ax.set(xlabel="step", ylabel="weight", title=method)

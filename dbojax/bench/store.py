@@ -3,77 +3,96 @@
 from __future__ import annotations
 
 import hashlib
+import importlib.metadata
 import json
-from collections.abc import Callable
+import os
+import platform
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 
 import dbojax
-from dbojax.bench import components
-from dbojax.bench.entries import Entry
-from dbojax.bench.results import Curve
-from dbojax.bench.training import Trainer
+from dbojax.bench import directory
 
-DIRECTORY = "finished"
+FORMAT = 4
 
-# Fields that choose runs, and change none.
-_CHOOSING = "title", "methods", "compressor", "seeds", "tune", "step_sizes"
+
+class Key(NamedTuple):
+    """All that determines a stored value."""
+
+    group: Any  # known before anything runs, so that it can be discarded as a whole
+    identity: Any
+    environment: Mapping[str, str]
+
+    @property
+    def name(self) -> str:
+        """The name of the value's file."""
+        matmul = jax.config.jax_default_matmul_precision  # type: ignore[attr-defined]
+        own = _digest([self.identity, self.environment, matmul])
+        return f"run-{_digest(self.group)}-{own}.json"
 
 
 class Store:
-    """The runs of one experiment, each in a file named by all that determines it."""
+    """JSON values, each in a file of its own; without a directory, in memory."""
 
-    def __init__(self, out: Path | None, trainer: Trainer, resume: bool):
-        self.out, self.resume = out, resume
-        e, problems = trainer.experiment, trainer.problems
-        self.common = {k: v for k, v in e.as_dict().items() if k not in _CHOOSING}
-        self.common |= {
-            "examples": _digest_of_arrays([problems.train, problems.test]),
-            "code": _digests_of_files(e.task, e.model, e.graph, e.partition),
-        }
+    def __init__(self, out: Path | None):
+        self.runs = out and out / directory.RUNS
+        self.computed = self.reused = 0
+        self._memory: dict[str, str] = {}
 
-    def curve(self, entry: Entry, run: Any, compute: Callable[[], Curve]) -> Curve:
-        """Return the stored curve of a method's run, or compute and store it."""
-        if entry.source is None:  # objects have no identity
-            return compute()
-        texts = entry.source, entry.compression
-        identity = [self.common, texts, _digests_of_files(*texts), run]
-        return remembered(self.out, identity, compute, self.resume)
-
-
-def remembered(
-    out: Path | None, identity: Any, compute: Callable[[], Any], resume: bool
-) -> Any:
-    """Return the JSON value that is stored for an identity, or compute and store it."""
-    if out is None:
-        return json.loads(json.dumps(compute()))
-    numerics = [jax.default_backend(), str(jax.numpy.result_type(float))]
-    identity = [identity, numerics, dbojax.__version__, jax.__version__]
-    digest = hashlib.sha256(json.dumps(identity, sort_keys=True).encode())
-    path = out / DIRECTORY / f"{digest.hexdigest()[:24]}.json"
-    if resume:
+    def get(self, key: Key) -> Any:
+        """Return a stored value, or None."""
+        name = key.name
         try:
-            return json.loads(path.read_bytes())
-        except (FileNotFoundError, ValueError):  # a kill may have cut it off
-            pass
-    text = json.dumps(compute())
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text)
-    return json.loads(text)  # with lists for tuples, as after a resumption
+            text = (self.runs / name).read_text() if self.runs else self._memory[name]
+            value = json.loads(text)["value"]
+        except (FileNotFoundError, KeyError, ValueError):
+            return None
+        self.reused += 1
+        return value
+
+    def put(self, key: Key, value: Any) -> Any:
+        """Store a value with its provenance; return it as `get` would."""
+        name = key.name
+        record = {"format": FORMAT, "environment": key.environment, "value": value}
+        text = json.dumps(record)
+        if self.runs:
+            self.runs.mkdir(parents=True, exist_ok=True)
+            directory.replace(self.runs / name, text.encode())
+        else:
+            self._memory[name] = text
+        return json.loads(text)["value"]
+
+    def remembered(self, group: Any, identity: Any, compute: Callable[[], Any]) -> Any:
+        """Return the stored value of a computation on one device, or compute it."""
+        key = Key(group, identity, environment())
+        if (value := self.get(key)) is not None:
+            return value
+        self.computed += 1
+        return self.put(key, compute())
+
+    def discard(self, group: Any) -> None:
+        """Delete the values of a group."""
+        for path in self.runs.glob(f"run-{_digest(group)}-*.json") if self.runs else ():
+            path.unlink()
 
 
-def _digests_of_files(*texts: str | None) -> list[str]:
-    paths = (components.file_of(text) for text in texts if text)
-    return [hashlib.sha256(path.read_bytes()).hexdigest() for path in paths if path]
+def environment(devices: int = 1) -> dict[str, str]:
+    """Return the versions, and the hardware of a run on so many devices."""
+    libraries = "jax", "jaxlib", "optax", "flax", "numpy"
+    kind = jax.devices()[0].device_kind
+    return {
+        "dbojax": dbojax.__version__,
+        **{name: importlib.metadata.version(name) for name in libraries},
+        "python": platform.python_version(),
+        "devices": f"{devices} of {jax.device_count()} × {kind}",
+        "cores": str(os.cpu_count()),
+        "precision": str(jax.numpy.result_type(float)),
+    }
 
 
-def _digest_of_arrays(tree: Any) -> str:
-    digest = hashlib.sha256()
-    for leaf in jax.tree.leaves(tree):
-        is_sparse = hasattr(leaf, "indptr")
-        for array in (leaf.data, leaf.indices, leaf.indptr) if is_sparse else (leaf,):
-            digest.update(np.ascontiguousarray(array).data)
-    return digest.hexdigest()
+def _digest(value: Any) -> str:
+    text = json.dumps(value, sort_keys=True, default=repr)
+    return hashlib.sha256(text.encode()).hexdigest()[:20]

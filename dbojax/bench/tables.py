@@ -1,154 +1,179 @@
-"""The summary of a comparison, for the terminal, Markdown, LaTeX and HTML."""
+"""The table of a comparison or of a sweep: its caption and its cells."""
 
 from __future__ import annotations
 
-import html
 import math
-import re
+from collections.abc import Iterator, Sequence
 
-import numpy as np
-
-from dbojax._text import for_terminal
+from dbojax.bench import components, statistics
 from dbojax.bench.results import Comparison, Outcome
-from dbojax.runner.history import mean_and_std
 
 Cells = list[list[str]]  # the header, then one row for each method
 
-_LATEX = {character: "\\" + character for character in "#$%&_{}"} | {
-    "\\": r"\textbackslash{}",
-    "^": r"\textasciicircum{}",
-    "~": r"\textasciitilde{}",
-    "<": r"\textless{}",
-    ">": r"\textgreater{}",
-    "|": r"\textbar{}",
-    "[": "{[}",  # after a line break, [ and * would begin its arguments
-    "*": "{*}",
-    "±": r"$\pm$",
-    "²": r"\textsuperscript{2}",
-}
+NOTES = "notes"  # the last column, if a row has any
+# Columns that the terminal and LaTeX leave out.
+_DETAILS = "mean model", "MB per link", "seconds", "step sizes", "tuning runs"
 
 
-def caption(comparison: Comparison) -> str:
-    """Describe the setting of a table."""
-    e = comparison.experiment
-    model = f" with {e.model}" if e.model else ""
-    limits = {"examples": e.samples, "features": e.features, "decoys of each": e.decoys}
-    limited = ", ".join(f"{count} {name}" for name, count in limits.items() if count)
-    samples = f" ({limited})" if limited else ""
-    schedule = f" with {e.schedule} decay" if e.schedule else ""
-    graph = f", graph {e.graph}" if e.graph else ""
-    return (
-        f"Task {e.task}{model} on {comparison.dataset}{samples}; {e.nodes} nodes{graph}"
-        f", partition {e.partition}, batch size {e.batch_size or 'full'}; {e.steps} "
-        f"steps{schedule}, {e.seeds} seed{'s' * (e.seeds > 1)}; {comparison.tuning}."
+def caption(*comparisons: Comparison) -> str:
+    """Describe the setting of a table, as far as its rows used and share it."""
+    first = comparisons[0]
+    e = first.experiment
+    given = {k: v for k, v in e.as_dict().items() if k not in first.swept}
+    keywords = {
+        k: v for k, v in given.get("keywords", {}).items() if k not in first.swept
+    }
+
+    def said(**forms: str) -> list[str]:
+        return [
+            # "graph own graph" would say it twice.
+            value
+            if value == f"own {name}" and name != "model"
+            else form.format(
+                components.name_of(value) if isinstance(value, str) else value
+            )
+            for name, form in forms.items()
+            if (value := given.get(name))
+        ]
+
+    what = said(task="task {}", model="with {}") or ["several tasks"]
+    nodes = "1 node" if e.nodes == 1 else "{} nodes"
+    where = said(nodes=nodes, graph="graph {}", gamma="consensus step {}")
+    if first.dataset:
+        what += [f"on {first.dataset}"] * ("data" in given)
+        limits = said(samples="{} examples", features="{} features")
+        limits += said(decoys="{} decoys of each", side="{0} × {0} pixels")
+        what += [f"({', '.join(limits)})"] * bool(limits)
+        where += said(partition="partition {}")
+    where += said(batch_size="batch size {}") if e.batch_size else ["full batches"]
+    where += (f"{name.replace('_', ' ')} {value}" for name, value in keywords.items())
+    length = said(steps="{} steps", schedule="{} decay", precision="{}")
+    length.append(f"{e.seeds} seed{'s' * (e.seeds > 1)}")
+    tunings = dict.fromkeys(each.tuning for each in comparisons)
+    parts = (
+        " ".join(what),
+        ", ".join(where),
+        ", ".join(length),
+        *_tuning(comparisons, [*tunings]),
     )
+    text = "; ".join(parts)
+    remarks = dict.fromkeys(remark for each in comparisons for remark in each.remarks)
+    starts = {statistics.untrained(c.outcomes[0], c.score).mean() for c in comparisons}
+    if first.outcomes[0].untrained and len(starts) == 1:
+        start = statistics.shown(starts.pop(), first.score)
+        remarks[f"The untrained model scores {start}."] = None
+    return " ".join([f"{text[0].upper()}{text[1:]}.", *remarks])
 
 
-LEGEND = (
-    "Scores are those of the nodes' own models at the end: mean ± sample standard "
-    "deviation over the seeds. Gain: over the control with x frozen. MB: 10^6 bytes "
-    "that a node sends over one link; MB all: over all links, both ways. The target is "
-    "98 % of the best final accuracy. Seconds exclude compilation."
-)
+def _tuning(comparisons: Sequence[Comparison], origins: list[str]) -> Iterator[str]:
+    """Yield the origins of the step sizes; the word ``tuned`` gets its numbers."""
+    outcomes = (outcome for each in comparisons for outcome in each.outcomes)
+    counts = sorted({len(outcome.trials) for outcome in outcomes} - {0})
+    for origin in origins:
+        if origin.startswith("tuned") and counts:
+            runs = " to ".join(map(str, sorted({counts[0], counts[-1]})))
+            origin += f", with {runs} run{'s' * (runs != '1')} for each row"
+        yield origin
 
 
-def cells(comparison: Comparison) -> Cells:
-    """Return the table of a comparison."""
-    rows = [_row(comparison, outcome) for outcome in comparison.outcomes]
-    header = list(max(rows, key=len))
-    return [header, *([row.get(name, "") for name in header] for row in rows)]
+def legend(*comparisons: Comparison, brief: bool = False) -> str:
+    """Define the columns of a table."""
+    score, [outcome, *_] = comparisons[0].score, comparisons[0].outcomes
+    header = (briefly if brief else list)(cells(*comparisons))[0]
+    better = "higher" if statistics.sign(outcome, score) > 0 else "lower"
+    over = ", mean ± standard deviation over the seeds" * (len(outcome.curves) > 1)
+    outcomes = [outcome for each in comparisons for outcome in each.outcomes]
+    broken = any(statistics.failures(outcome, score) for outcome in outcomes)
+    parts = {
+        f"Scores are those of the nodes' own models at the end{over}; {better} is "
+        "better.": True,
+        "Gain: over the same method with x frozen; positive is better.": "gain"
+        in header,
+        "MB: over all links, both ways.": True,
+        "MB to a score: until the median seed reaches it.": any(
+            name.startswith("MB to") for name in header
+        ),
+        "MB per link: what one node sends.": "MB per link" in header,
+        "Seconds exclude compilation.": "seconds" in header,
+        "A diverged seed counts as the untrained model; a collapsed one ended no "
+        "better than that.": broken,
+    }
+    return " ".join(text for text, is_shown in parts.items() if is_shown)
+
+
+def cells(*comparisons: Comparison) -> Cells:
+    """Return the table of a comparison, or of all points of a sweep.
+
+    A row that a swept value does not change stands once, without that value.
+    """
+    rows: dict[str, dict[str, str]] = {}
+    # The rows of one method stand together.
+    for outcomes in zip(*(each.outcomes for each in comparisons), strict=True):
+        for comparison, outcome in zip(comparisons, outcomes, strict=True):
+            swept = {
+                name.replace("_", " "): components.in_words(str(value))
+                for name, value in comparison.swept.items()
+                if name != "compressor"  # the method's title has it
+            }
+            row = {"method": outcome.title} | swept | _row(comparison, outcome)
+            same = rows.setdefault(repr((outcome.title, outcome.curves)), row)
+            same |= {name: "any" for name in swept if same[name] != row[name]}
+    names = next(iter(rows.values()))
+    header = [name for name in names if any(row[name] for row in rows.values())]
+    return [header, *([row[name] for name in header] for row in rows.values())]
+
+
+def briefly(table: Cells) -> Cells:
+    """Return a table of `cells` without the details; other tables stay as they are."""
+    kept = [name not in _DETAILS or "MB" not in table[0] for name in table[0]]
+    return [
+        [cell for cell, keep in zip(row, kept, strict=True) if keep] for row in table
+    ]
+
+
+def score_title(score: str) -> str:
+    """Return the name of a score in a header or on an axis."""
+    words = (
+        w.upper() if w in ("mse", "mae", "rmse", "auc") else w for w in score.split("_")
+    )
+    return " ".join(words) + " (%)" * statistics.is_percent(score)
+
+
+def scale_of(score: str) -> int:
+    """Return the factor with which a score is shown."""
+    return 100 if statistics.is_percent(score) else 1
 
 
 def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
     score, target = comparison.score, comparison.target
-    scale, form, unit = (1, ".4g", "") if target is None else (100, ".1f", " (%)")
-    title = score.replace("_", " ") + unit
-    diverged = len(outcome.curves) - len(outcome.finished)
-    note = f"{diverged} of {len(outcome.curves)} diverged"
-    if not outcome.finished:
-        return {"method": outcome.label, title: note}
-    mean, std = mean_and_std(scale * outcome.final(score))
-    spread = f"{mean:{form}}" + (
-        f" ± {std:{form}}" if len(outcome.finished) > 1 else ""
+    scale, number = scale_of(score), statistics.number
+    ends, lost = statistics.final(outcome, score), statistics.diverged(outcome, score)
+    worst = (
+        "diverged" if lost.any() else number(scale * statistics.worst(outcome, score))
     )
-    spread += f" ({note})" if diverged else ""
-    row = {"method": outcome.label, title: spread}
-    row["mean model"] = f"{scale * outcome.final(f'mean_model_{score}').mean():{form}}"
-    for control in comparison.outcomes:
-        if control.control and control.finished:
-            gain = mean - scale * control.final(score).mean()
-            row["gain"] = "" if outcome.control else f"{gain:+{form}}"
-    row["MB"] = _number(outcome.final("megabytes").mean())
-    row["MB all"] = _number(outcome.final("total_megabytes").mean())
+    of_mean = scale * statistics.final(outcome, f"mean_model_{score}")
+    controls = [o for o in comparison.outcomes if o.name == f"frozen {outcome.name}"]
+    gains = (scale * statistics.gain(outcome, control, score) for control in controls)
+    row = {
+        score_title(score): "diverged"
+        if lost.all()
+        else statistics.spread(scale * ends),
+        "worst seed": worst * (len(ends) > 1),
+        "mean model": number(of_mean.mean()) * (not lost.all()),
+        "gain": "".join(statistics.spread(gain, signed=True) for gain in gains),
+        "MB": number(statistics.spent(outcome)),
+    }
     if target is not None:
-        row[f"MB to {100 * target:.1f} %"] = _number(outcome.cost_to(score, target))
-    row["seconds"] = _number(outcome.final("seconds").mean())
-    row["step sizes"] = ", ".join(_number(size) for size in outcome.step_sizes if size)
-    return row
-
-
-def _number(value: float) -> str:
-    """Write three significant digits without an exponent."""
-    if math.isinf(value):
-        return "never"
-    return np.format_float_positional(value, 3, fractional=False, trim="-")
-
-
-def spread(values: np.ndarray, form: str = ".1f") -> str:
-    """Write the mean of the seeds, and the standard deviation if there are several."""
-    mean, std = mean_and_std(values)
-    return f"{mean:{form}}" + (f" ± {std:{form}}" if len(values) > 1 else "")
-
-
-def as_text(table: Cells) -> str:
-    """Return aligned columns for the terminal."""
-    table = [list(map(for_terminal, row)) for row in table]
-    first, *widths = (max(map(len, column)) for column in zip(*table, strict=True))
-    return "\n".join(
-        "  ".join([name.ljust(first), *map(str.rjust, rest, widths)])
-        for name, *rest in table
-    )
-
-
-def in_markdown(text: str) -> str:
-    """Escape a text for Markdown."""
-    special = r"([\\`*<>|$\[\]&~#]|(?<![^\W_])_|_(?![^\W_]))"  # not _ inside a word
-    return re.sub(special, r"\\\1", for_terminal(text))
-
-
-def as_markdown(table: Cells, numbers: bool = True) -> str:
-    """Return a Markdown table; columns of numbers are aligned to the right."""
-    header, *rows = (list(map(in_markdown, row)) for row in table)
-    rule = ["---"] + ["---:" if numbers else "---"] * (len(header) - 1)
-    return "\n".join(f"| {' | '.join(row)} |" for row in (header, rule, *rows))
-
-
-def in_latex(text: str) -> str:
-    """Escape a text for LaTeX."""
-    return for_terminal(text).translate(str.maketrans(_LATEX))
-
-
-def as_latex(table: Cells, caption: str) -> str:
-    """Return a floating table for the package booktabs."""
-    header, *rows = (" & ".join(map(in_latex, row)) + r" \\" for row in table)
-    return "\n".join(
-        [
-            r"\begin{table}",
-            r"\centering\footnotesize",
-            rf"\caption{{{in_latex(caption)}}}",
-            rf"\begin{{tabular}}{{l{'r' * (len(table[0]) - 1)}}}",
-            *(r"\toprule", header, r"\midrule", *rows, r"\bottomrule"),
-            r"\end{tabular}",
-            r"\end{table}",
-        ]
-    )
-
-
-def as_html(table: Cells) -> str:
-    """Return an HTML table."""
-
-    def line(tag: str, row: list[str]) -> str:
-        return "".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in row)
-
-    lines = [line("th", table[0]), *(line("td", row) for row in table[1:])]
-    return "<table>" + "".join(f"<tr>{each}</tr>\n" for each in lines) + "</table>"
+        cost = statistics.median(statistics.cost_to(outcome, score, target))
+        reached = number(cost) if math.isfinite(cost) else "never"
+        row[f"MB to {statistics.shown(target, score)}"] = reached
+    sizes = [number(size) for size in outcome.step_sizes if size]
+    sizes += [f"{name} {value}" for name, value in outcome.keywords.items()]
+    notes = statistics.failures(outcome, score), *outcome.notes
+    return row | {
+        "MB per link": number(statistics.spent(outcome, "megabytes")),
+        "seconds": number(statistics.spent(outcome, "seconds")),
+        "step sizes": ", ".join(sizes),
+        "tuning runs": str(len(outcome.trials) or ""),
+        NOTES: "; ".join(filter(None, notes)),
+    }

@@ -1,57 +1,328 @@
-"""A search for step sizes that gives every method the same number of tries."""
+"""The search for step sizes and other hyperparameters.
+
+It brackets the optimum on one seed, on a lattice of half decades. It then repeats the
+best points on further seeds, and chooses by their mean; a collapse disqualifies.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax.bench.results import Curve, StepSizes, Trial
+from dbojax.bench.results import Curve
 
-SEED = 1_000_000  # of the tries; tables use the seeds 0, 1, ...
-SHORT = 6  # tries if the experiment names no number
+SEED = 1_000_000  # of the first tries; tables use the seeds 0, 1, ...
+USUAL = 30  # runs of a search for two step sizes, for the estimate of the time left
 
-_Point = tuple[float, float]  # decades from the start
+_FINALISTS, _SEEDS = 3, 3
+_MOST_RUNS = 40  # for each searched value, after which no new point is tried
+_MORE_SEEDS = 8  # if the seeds disagree on the winner, or if its neighbor failed
+_BETTER, _WORSE = 0.001, 0.01  # relative changes of the loss; between them it is flat
+_FLAT_UP, _FLAT_DOWN = 8, 2  # moves on a plateau; too small steps are all alike
+# Half decades from the start. Integers count work, of which more is mostly better.
+_FARTHEST, _FARTHEST_INTEGER = 24, 2
+_LEAST_PROGRESS = 0.1  # of that on the first seed; with less, a run has collapsed
+
+Values = dict[str, Any]  # hyperparameters by name
+# The row of the grid, and the half decades from the start of each searched value.
+_Point = tuple[int, tuple[float, ...]]
 
 
-def loss_of(curve: Curve) -> float:
-    """Return the mean validation loss in a run's second half; inf if it diverged."""
-    losses = curve["validation_loss"]
-    loss = float(np.mean(losses[len(losses) // 2 :]))
-    return loss if math.isfinite(loss) else math.inf
+class Try(NamedTuple):
+    """One run of a search."""
+
+    values: Values
+    seed: int
+    loss: float  # infinite if the run diverged
+
+
+class Choice(NamedTuple):
+    """The result of a search."""
+
+    values: Values
+    tries: list[Try]
+    edges: list[str]  # e.g. "largest upper_step", if nothing beyond it was tried
+    bracketed: bool = True  # False if the runs ended before the search did
+
+
+def loss_of(curve: Curve, name: str = "validation_loss", goal: float = 0.0) -> float:
+    """Return the mean of a loss in a run's last quarter; inf if it diverged.
+
+    A run that ends below a positive ``goal`` gets that times the share of its steps
+    until it first arrived. So the fastest of them is the best.
+    """
+    losses = np.array(curve[name])
+    loss = float(losses[3 * len(losses) // 4 :].mean())
+    if not (math.isfinite(loss) and math.isfinite(curve["validation_loss"][-1])):
+        return math.inf
+    if goal > 0 and loss <= goal:
+        return goal * curve["step"][np.argmax(losses <= goal)] / curve["step"][-1]
+    return loss
 
 
 def search(
-    loss: Callable[[StepSizes], float], start: StepSizes, tries: int, untrained: float
-) -> list[Trial]:
-    """Try step sizes by a pattern search on a logarithmic grid.
+    losses: Callable[[list[tuple[Values, int]]], Sequence[float]],
+    untrained: Callable[[int], float],
+    start: Mapping[str, float],
+    grid: Mapping[str, Sequence[Any]] | None = None,
+    runs: int | None = None,
+) -> Choice:
+    """Return the hyperparameters with the lowest mean loss that never collapsed.
 
-    The search repeats a move that lowered the loss. Otherwise it tries the next
-    neighbor of the best point, half a decade away, and closer ones once none is left.
-    While no try is below the loss of the ``untrained`` model, it divides the step sizes
-    by 10. An upper step size of zero stays zero.
+    Args:
+        losses: runs pairs of values and seed, and returns the loss of each.
+        untrained: the loss of a seed before the first step.
+        start: positive values to search from; an integer stays an integer, within a
+            factor of 10.
+        grid: other values; each of their combinations gets a search of its own.
+        runs: the exact number of runs; by default as many as a bracket needs. A third
+            of them repeats the best points, and a surplus refines the lattice.
     """
-    moves = [(0, 1), (1, 0), (0, -1), (-1, 0), (1, -1), (-1, 1), (-1, -1), (1, 1)]
-    moves = [move for move in moves if start[0] or not move[0]]
-    tried: dict[_Point, Trial] = {}
+    state = _Search(losses, untrained, start, grid or {}, runs)
+    settled = False
+    with contextlib.suppress(_Spent):
+        for finer in itertools.count():
+            state.settle(2.0**-finer, _SEEDS + finer)
+            settled = settled or not state.cut_short
+            if runs is None:
+                break
+    winner = state.ranking()[0]
+    edges = state.edges(winner, settled)
+    return Choice(
+        state.values(winner), state.tries, edges, settled or not state.cut_short
+    )
 
-    def candidates(best: _Point, before: _Point) -> Iterator[_Point]:
-        yield 2 * best[0] - before[0], 2 * best[1] - before[1]
-        for halvings, (u, v) in ((h, m) for h in itertools.count(1) for m in moves):
-            yield best[0] + u / 2**halvings, best[1] + v / 2**halvings
 
-    point = best = before = (0.0, 0.0)
-    for _ in range(tries):
-        upper, lower = (
-            float(f"{s * 10**p:.3g}") for s, p in zip(start, point, strict=True)
+class _Spent(Exception):
+    """No run is left."""
+
+
+class _Search:
+    """The points that were tried, with their losses."""
+
+    def __init__(
+        self,
+        measure: Callable[[list[tuple[Values, int]]], Sequence[float]],
+        untrained: Callable[[int], float],
+        start: Mapping[str, float],
+        grid: Mapping[str, Sequence[Any]],
+        runs: int | None,
+    ):
+        self.measure, self.untrained = measure, untrained
+        self.start, self.grid = start, grid
+        combinations = itertools.product(*grid.values())
+        self.rows = [dict(zip(grid, row, strict=True)) for row in combinations]
+        self.limits = [
+            _FARTHEST_INTEGER if isinstance(value, int) else _FARTHEST
+            for value in start.values()
+        ]
+        self.runs = math.inf if runs is None else runs
+        # New points may take this many runs. Too few runs cannot spare any repeats.
+        self.exploring = _MOST_RUNS * max(1, len(start)) * len(self.rows)
+        if runs is not None:
+            self.exploring = runs if runs < 8 else runs - runs // 3
+        self.losses: dict[_Point, list[float]] = {}  # by seed
+        self.tries: list[Try] = []
+        self.cut_short = False
+
+    def values(self, point: _Point) -> Values:
+        row, place = point
+        values = dict(self.rows[row])
+        for (name, start), offset in zip(self.start.items(), place, strict=True):
+            value = float(f"{start * 10 ** (offset / 2):.3g}")
+            values[name] = max(1, round(value)) if isinstance(start, int) else value
+        return values
+
+    def run(self, points: Sequence[_Point], seeds: int = 1) -> None:
+        """Run what is missing of these points on so many seeds."""
+        missing = [
+            (point, SEED + number)
+            for point in points
+            for number in range(len(self.losses.get(point, ())), seeds)
+        ]
+        taken = missing[: int(min(len(missing), self.runs - len(self.tries)))]
+        runs = [(self.values(point), seed) for point, seed in taken]
+        losses = self.measure(runs) if runs else []
+        for (point, _), run, loss in zip(taken, runs, losses, strict=True):
+            self.losses.setdefault(point, []).append(loss)
+            self.tries.append(Try(*run, loss))
+        if len(taken) < len(missing):
+            raise _Spent
+
+    def loss(self, point: _Point) -> float:
+        """Return the loss on the first seed; inf if the point is ruled out."""
+        if any(np.abs(point[1]) > self.limits) or self.is_unsafe(point):
+            return math.inf
+        if point not in self.losses and len(self.tries) >= self.exploring:
+            self.cut_short = True
+            return math.inf
+        self.run([point])
+        return self.losses[point][0]
+
+    def progress(self, point: _Point) -> list[float]:
+        losses = enumerate(self.losses[point], SEED)
+        return [self.untrained(seed) - loss for seed, loss in losses]
+
+    def collapses(self, point: _Point) -> bool:
+        """Return whether a point failed on a further seed."""
+        if len(self.losses[point]) == 1:
+            return False
+        first, *others = self.progress(point)
+        return min(others) < (_LEAST_PROGRESS * first if first > 0 else -1e30)
+
+    def is_unsafe(self, point: _Point) -> bool:
+        """Return whether a point collapses, or one with no larger values does."""
+        return any(
+            row == point[0] and all(np.less_equal(place, point[1]))
+            for row, place in filter(self.collapses, self.losses)
         )
-        tried[point] = Trial((upper, lower), loss((upper, lower)))
-        if tried[point].loss < tried[best].loss:
-            before, best = best if tried[best].loss < untrained else point, point
-        if tried[best].loss < untrained:
-            point = next(p for p in candidates(best, before) if p not in tried)
-        else:
-            point = point[0] - 1, point[1] - 1
-    return list(tried.values())
+
+    def neighbors(self, point: _Point, spacing: float, axes: int) -> Iterator[_Point]:
+        """Yield the points that differ in so many values, larger ones first."""
+        for move in itertools.product((1, 0, -1), repeat=len(self.start)):
+            if np.count_nonzero(move) == axes:
+                yield _moved(point, spacing * np.array(move))
+
+    def begin(self, row: int) -> _Point:
+        """Return the best point of a row, after dividing by 10 until one learns."""
+        point = row, (0.0,) * len(self.start)
+        down = np.array([-2.0 * name.endswith("_step") for name in self.start])
+        for _ in range(6):
+            if self.loss(point) <= self.untrained(SEED) or not down.any():
+                break
+            point = _moved(point, down)
+        return min((p for p in list(self.losses) if p[0] == row), key=self.loss)
+
+    def walk(self, center: _Point, move: np.ndarray) -> _Point:
+        """Go in one direction until the loss is worse; return the best point."""
+        point, flat = center, 0
+        while flat < (_FLAT_UP if move.sum() > 0 else _FLAT_DOWN):
+            point = _moved(point, move)
+            change = _change(self.loss(center), self.loss(point))
+            if change > _WORSE:
+                break
+            center, flat = (point, 0) if change < -_BETTER else (center, flat + 1)
+        return center
+
+    def bracket(self, center: _Point, spacing: float) -> None:
+        """Search until no neighbor of the best point is better."""
+        axes = spacing * np.eye(len(self.start))[::-1]  # the lower level first
+        seen = set()
+        while center not in seen:
+            seen.add(center)
+            for axis in axes:
+                moved = self.walk(center, axis)
+                center = self.walk(center, -axis) if moved == center else moved
+                center = self.away_from_failure(center, axis)
+            for corner in self.neighbors(center, spacing, 2) if center in seen else ():
+                if _change(self.loss(center), self.loss(corner)) < -_BETTER:
+                    center = corner
+                    break
+
+    def away_from_failure(self, center: _Point, axis: np.ndarray) -> _Point:
+        """Return the next smaller value if it is as good, and the next larger fails."""
+        smaller = _moved(center, -axis)
+        if not self.has_failed(_moved(center, axis)):
+            return center
+        is_as_good = _change(self.loss(center), self.loss(smaller)) < _BETTER
+        return smaller if is_as_good else center
+
+    def finalists(self) -> list[_Point]:
+        ranked = sorted(self.losses, key=self.loss)[:_FINALISTS]
+        return [point for point in ranked if math.isfinite(self.loss(point))]
+
+    def ranking(self) -> list[_Point]:
+        """Sort the safe and repeated points, each pair by the seeds that both have."""
+        safe = [p for p in list(self.losses) if math.isfinite(self.loss(p))]
+        if not safe:
+            return sorted(
+                self.losses, key=lambda p: (np.mean(self.losses[p]), sum(p[1]))
+            )
+        seeds = min(_SEEDS, max(len(self.losses[point]) for point in safe))
+
+        def difference(a: _Point, b: _Point) -> int:
+            pairs = zip(self.losses[a], self.losses[b], strict=False)
+            return int(np.sign(sum(own - other for own, other in pairs)))
+
+        repeated = [point for point in safe if len(self.losses[point]) >= seeds]
+        return sorted(repeated, key=functools.cmp_to_key(difference))
+
+    def in_doubt(self) -> list[_Point]:
+        """Return the points that need more seeds."""
+        winner, *others = self.ranking()
+        if math.isinf(self.loss(winner)):
+            return []
+        for other in others[:1]:
+            if min(map(_change, self.losses[winner], self.losses[other])) < -2 * _WORSE:
+                return [winner, other]
+        near = [*self.neighbors(winner, 1, 1), *self.neighbors(winner, 1, 2)]
+        return [winner] if any(map(self.has_failed, near)) else []
+
+    def has_failed(self, point: _Point) -> bool:
+        """Return whether a point collapses, or makes less than half the progress."""
+        if point not in self.losses:
+            return False
+        best = max(self.progress(each)[0] for each in self.losses)
+        return self.collapses(point) or self.progress(point)[0] <= max(0, best / 2)
+
+    def settle(self, spacing: float, seeds: int) -> None:
+        """Bracket and repeat in turn, until the winner stands."""
+        self.run([(row, (0.0,) * len(self.start)) for row in range(len(self.rows))])
+        while True:
+            before = len(self.tries)
+            for row in range(len(self.rows)):
+                self.bracket(self.begin(row), spacing)
+            for point in self.finalists():
+                if not self.is_unsafe(point):
+                    self.run([point], seeds)
+            for point in self.in_doubt():
+                for count in range(seeds + 1, _MORE_SEEDS + 1):
+                    self.run([] if self.collapses(point) else [point], count)
+            winner = self.ranking()[0]
+            best = min(map(self.loss, list(self.losses)))
+            # A point that won by the further seeds has no bracket yet.
+            if _change(best, self.loss(winner)) > _BETTER:
+                for point in self.neighbors(winner, spacing, 1):
+                    self.loss(point)
+            if len(self.tries) == before:
+                self.exploring = self.runs
+                if math.isinf(self.loss(winner)):
+                    self.run([winner], seeds)  # so that a given number of runs ends
+                return
+
+    def edges(self, winner: _Point, settled: bool) -> list[str]:
+        """Name the values of the winner beyond which nothing was tried."""
+        chosen, found = self.values(winner), []
+        for axis, name in enumerate(self.start):
+            if settled and abs(winner[1][axis]) < self.limits[axis]:
+                continue
+            tried = [each.values[name] for each in self.tries]
+            found += _ends(name, chosen[name], tried)
+        for name, values in self.grid.items():
+            if len(values) > 1 and all(type(v) in (int, float) for v in values):
+                found += _ends(name, chosen[name], values)
+        return found
+
+
+def _ends(name: str, value: float, tried: Sequence[float]) -> list[str]:
+    if min(tried) == max(tried):
+        return [f"only {name}"]
+    ends = {"smallest": min(tried), "largest": max(tried)}
+    return [f"{word} {name}" for word, end in ends.items() if end == value]
+
+
+def _moved(point: _Point, move: np.ndarray) -> _Point:
+    return point[0], tuple((np.array(point[1]) + move).tolist())
+
+
+def _change(before: float, after: float) -> float:
+    """Return the relative change of a loss; from a failure to a failure it is inf."""
+    if math.isinf(after) or math.isinf(before):
+        return after if math.isinf(after) else -math.inf
+    return (after - before) / max(abs(before), 1e-300)

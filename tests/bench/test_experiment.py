@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from dbojax import bench, cli
-from dbojax.bench import Experiment, command, experiment, presets
+from dbojax.bench import Experiment, command, experiment_files, presets
 from dbojax.bench.entries import entries_of
 from dbojax.bench.problems import Problems
 
@@ -17,8 +17,9 @@ def test_flags_override_a_file_that_was_written_from_experiments(tmp_path, monke
         command, "main", lambda f: seen.append(command.experiments_of(f))
     )
     one = Experiment(title='"=<$', methods=["mdbo"], step_sizes={"mdbo": [1.0, 0.5]})
-    for experiments in ([one], bench.SYSTEMS):
-        text = experiment.dumps(experiments, {"jax": "1"})
+    swept = Experiment(sweep={"graph": ["ring"]}, grid={"penalty": [1]}, tune="auto")
+    for experiments in ([one], [swept, one], bench.SYSTEMS):
+        text = experiment_files.dumps(experiments, {"jax": "1"})
         (tmp_path / "e.toml").write_text(text, "utf-8-sig")
         cli.main(["bench", str(tmp_path / "e.toml"), "--batch-size", "7"])
         assert seen.pop() == [dataclasses.replace(e, batch_size=7) for e in experiments]
@@ -26,9 +27,41 @@ def test_flags_override_a_file_that_was_written_from_experiments(tmp_path, monke
     assert seen.pop() == [dataclasses.replace(e, seeds=5) for e in bench.SYSTEMS]
     cli.main(["bench", "--methods", "rabo, rafbo", "--capacities", "1,0.5"])
     assert seen.pop() == [Experiment(methods=("rabo", "rafbo"), capacities=(1, 0.5))]
+    flags = "bench --sweep nodes=2,4 --sweep graph=ring:2 --grid clip=1,2.5"
+    cli.main(flags.split())
+    sweep = {"nodes": [2, 4], "graph": ["ring:2"]}
+    assert seen.pop() == [Experiment(sweep=sweep, grid={"clip": [1, 2.5]})]
     (tmp_path / "e.toml").write_text("seed = 3")
     with pytest.raises(ValueError, match=r"unknown key 'seed'. Try \['seeds'"):
         bench.read(tmp_path / "e.toml")
+
+
+def test_a_line_at_the_end_of_a_file_counts_or_is_refused(tmp_path):
+    file, one = tmp_path / "e.toml", Experiment(step_sizes={"c2dfb+none": [1, 2]})
+    for experiments in [one], [one, one]:
+        text = experiment_files.dumps(experiments, {"jax": "1"})
+        file.write_text(text + "features = 5\n")
+        assert bench.read(file)[-1] == dataclasses.replace(one, features=5)
+    for table in "record", "step_sizes":  # as earlier releases wrote them
+        file.write_text(f"[{table}]\nbatch-size = 5\n")
+        with pytest.raises(ValueError, match="batch-size"):
+            bench.read(file)
+
+
+def test_keywords_reach_the_label_and_each_row_can_have_a_control(tmp_path):
+    (tmp_path / "c++.py").write_text("def mine(setting, rate=0.5): ...")
+    methods = (
+        "c2dfb:penalty=1e+2:inner-steps=5+top_k:9",
+        f"{tmp_path}/c++.py:mine:rate=1",
+    )
+    entries = entries_of(Experiment(methods=methods, controls="each"))
+    assert entries[0].keywords == {"penalty": 100, "inner_steps": 5}
+    assert entries[0].label == "C²DFB, penalty=100.0, inner_steps=5, top_k:9"
+    assert [entry.title for entry in entries[1:]] == [
+        "mine, rate 1",
+        "C²DFB, penalty 100.0, inner steps 5, top 9, x frozen",
+        "mine, rate 1, x frozen",
+    ]
 
 
 def test_baselines_stay_dense_unless_asked_and_a_control_follows():
@@ -50,8 +83,8 @@ def test_stored_step_sizes_serve_all_methods_of_the_same_problem_or_none():
 
 
 def test_decoys_are_shuffled_copies_of_the_most_frequent_features():
-    pixels = Problems(Experiment(), None).train.inputs
-    rows = Problems(Experiment(features=8, decoys=1), None).train.inputs
+    pixels = Problems(Experiment(), False).train.inputs
+    rows = Problems(Experiment(features=8, decoys=1), False).train.inputs
     kept, decoys = np.split(rows, 2, axis=1)
     assert sorted((kept != 0).sum(0)) == sorted((pixels != 0).sum(0))[-8:]
     assert sorted(map(tuple, decoys)) == sorted(map(tuple, kept))
@@ -67,7 +100,22 @@ REFUSED = {
     "--methods c2bfd": "There is no method 'c2bfd'. Choose from c2dfb",
     "--methods absent.py:method": "There is no file absent.py",
     "--methods c2dfb_adaptive --schedule cosine": "Leave out `schedule`",
-    "--schedule linear": "`schedule` must be cosine",
+    "--schedule step": "`schedule` must be cosine or linear",
+    "--methods c2dfb:penalti=1": "no keyword `penalti`. It has upper_step, lower_step,",
+    "--methods rabo:oracle=1": "inner_steps, personal, linear_step, clip",
+    "--methods c2dfb:100": "Write `name=value`",
+    "--methods soba:linear_step=fast": "`linear_step` of soba:linear_step=fast must be",
+    "--task cleaning:noise=1": "no keyword `noise`. It has corruption, ridge.",
+    "--task cleaning:corruption=2": "`corruption` must be in [0, 1]",
+    "--task quadratic --data mnist": "brings its own data. Leave out `data`",
+    "--sweep penalti=1,2": "`penalti` is no option, and no keyword",
+    "--sweep seeds=1,2": "`sweep` cannot vary `seeds`",
+    "--sweep graph": "Write `--sweep NAME=A,B`",
+    "--sweep graph=ring,ring": "repeats a value of `graph`",
+    "--graph ring --sweep graph=star": "both given and swept",
+    "--methods soba --search clip": "Give its values in `grid`",
+    "--methods soba --grid penalty=1,2": "The tuning has no keyword `penalty`",
+    "--methods soba --grid clip=1,2,3 --tune 2": "`tune` allows only 2 runs",
     "--methods saba": "SABA needs a `batch_size`",
     "--compressor top_k": "Write top_k:K",
     "--partition label:much": "must be numbers",

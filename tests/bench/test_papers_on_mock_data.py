@@ -11,10 +11,10 @@ import pytest
 from PIL import Image
 from scipy.special import expit
 
-from dbojax import data
+from dbojax import algorithms, data
 from dbojax.bench import Experiment, papers, training
-from dbojax.bench.papers import rabo
-from dbojax.bench.papers.fg2u import _outer, _tokens
+from dbojax.bench.papers import csoba_quadratics, rabo
+from dbojax.bench.papers.fg2u import _measurements
 from dbojax.data import downloads
 from tests.data.test_loading import idx
 
@@ -94,8 +94,8 @@ def test_the_tasks_fit_the_methods_of_the_benchmark(task, name, methods, key):
     task, sizes, totals = trainer.problems.instance(0).task, np.ones(2), []
     batch = jax.eval_shape(task.sampler(3), key, 0)
     for entry in trainer.entries[:-1]:
-        program = trainer.program(entry, 0)
-        state = program.init.eval_shape(sizes, task.x0, task.y0)
+        program = trainer.program(entry, training.Run(0, {}))
+        state = jax.eval_shape(program.init, sizes, task.x0, task.y0)
         after, costs = program.step.eval_shape(sizes, key, state, batch)
         assert jax.tree.structure(after) == jax.tree.structure(state), entry.name
         totals.append(costs["traffic"].total)
@@ -112,12 +112,20 @@ def test_a_client_of_a_quarter_of_the_width_costs_about_a_quarter():
 
 @pytest.mark.slow
 def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
-    part = changed(papers.PAPERS["cdadam"].parts("short")["phishing"], steps=300)
-    reproduction = reproduced("cdadam", {"phishing": part}, tmp_path)
-    methods = reproduction.results["phishing"]["methods"]
-    dense, signs = methods["AMSGrad, uncompressed"], methods["CD-Adam"]
-    # Each way: three float64, or a 32-bit word of signs and their scale.
-    assert (dense["curve"][0][0], signs["curve"][0][0]) == (0.048, 0.024)
+    part = dataclasses.replace(
+        papers.PAPERS["cdadam"].parts("short")["phishing"],
+        steps=8,
+        evaluations=8,
+        keywords={"freeze": 2},
+        grid={"lower_step": [0.03]},
+        tune=1,
+    )
+    comparison = reproduced("cdadam", {"phishing": part}, tmp_path).results["phishing"]
+    dense, signs, warm = map(comparison.outcome, ("amsgrad", "cd_adam", "one_bit_adam"))
+    # Each way, for 20 workers: three float64, or 32 bits of signs and their scale.
+    sent = [1e6 * each.column("total_megabytes")[:, 0] for each in (dense, signs, warm)]
+    np.testing.assert_allclose([sent[0][0], sent[1][0]], [20 * 48, 20 * 24])
+    np.testing.assert_allclose(np.diff(sent[2][:4], prepend=0), [960, 960, 480, 480])
     shards, squares = np.split(ROWS * SIGNS[:, None], np.arange(2, 40, 2)), []
 
     def gradient(x):
@@ -127,18 +135,54 @@ def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
     for seed in range(3):  # the first step of AMSGrad is along the gradient's signs
         x = np.random.default_rng(seed).normal(size=3)
         squares.append(np.sum(gradient(x - 0.03 * np.sign(gradient(x))) ** 2))
-    assert dense["curve"][1][0] == pytest.approx(np.median(squares), rel=1e-5)
-    assert max(dense["end"]) < 1e-6
-    assert "| phishing, 47 × 3 |" in (tmp_path / "cdadam.md").read_text("utf-8")
+    np.testing.assert_allclose(dense.column("squared_gradient")[0], squares, 1e-5)
+    assert "| AMSGrad, sign |" in (tmp_path / "cdadam.md").read_text("utf-8")
+
+
+@pytest.mark.slow
+def test_only_heterogeneity_leaves_a_floor_without_noise():
+    identical, heterogeneous, noisy, _ = csoba_quadratics.floors("C-SOBA", seeds=1)
+    assert 100 * identical < noisy < heterogeneous
+
+
+@pytest.mark.slow
+def test_the_tasks_of_fg2u_learn_through_its_entry_point(monkeypatch):
+    calls, fg2u = [], algorithms.fg2u
+    monkeypatch.setattr(
+        algorithms, "fg2u", lambda *a, **k: calls.append(1) or fg2u(*a, **k)
+    )
+    parts = papers.PAPERS["fg2u"].parts("short")
+    tokens = dataclasses.replace(
+        parts["token_weights"], task="token_weights:width=8:documents=4",
+        methods=["fg2u:inner_steps=4"], steps=10, evaluations=1,
+    )  # fmt: skip
+    images = dataclasses.replace(
+        parts["condensation"], task="distillation:scoring_steps=30", side=4,
+        model="mlp:8", methods=["fg2u:inner_steps=5"], steps=30, batch_size=32,
+    )  # fmt: skip
+    for part in tokens, images:
+        calls.clear()
+        [outcome] = papers.reproducing.run_part("part", part, None).outcomes
+        assert calls
+        assert outcome.mean("validation_loss") < outcome.untrained[0]["validation_loss"]
+    pixels = np.array(outcome.curves[0]["examples"])
+    assert (pixels.shape, pixels.min(), pixels.max()) == ((1, 10, 16), 0, 1)
+
+
+@pytest.mark.slow
+def test_differences_find_the_coefficient_of_an_equation():
+    part = papers.PAPERS["fg2u"].parts("short")["allen_cahn"]
+    part = dataclasses.replace(part, steps=150, evaluations=1)
+    with jax.enable_x64(False):  # the task asks for float64 itself
+        [outcome] = papers.reproducing.run_part("part", part, None).outcomes
+    assert (
+        outcome.mean("coefficient_error")
+        < 0.1 * outcome.untrained[0]["coefficient_error"]
+    )
 
 
 @pytest.mark.slow
 def test_only_the_memory_of_forward_gradients_is_constant():
-    rows = _tokens.memory(width=4, directions=2, depths=[4, 100])["rows"]
+    rows = _measurements.memory(width=4, directions=2, depths=[4, 100])["rows"]
     assert rows["(FG)²U"][1] <= 1.01 * rows["(FG)²U"][0]
     assert rows["reverse mode"][1] > 3 * rows["reverse mode"][0]
-
-
-def test_a_rate_that_diverges_is_never_the_best():
-    losses = {0.1: 2.0, 0.3: 1.0, 1.0: np.nan}
-    assert _outer.best_rate(lambda seed, rate: (None, losses[rate]), [*losses]) == 0.3

@@ -2,6 +2,7 @@
 
 import csv
 import html
+import itertools
 import math
 import os
 import re
@@ -11,76 +12,96 @@ import subprocess
 import pytest
 
 from dbojax import bench
-from dbojax.bench import report, tables
-from dbojax.bench.results import COSTS
+from dbojax.bench import directory, figures, formats, report, tables
+from tests.bench.toys import outcome
 
-NAME = "=1+$x_1$ </script><b>& 5%"
-
-
-def curve(*accuracies):
-    costs = {name: [1.0 + row for row in range(len(accuracies))] for name in COSTS}
-    scores = "test_accuracy", "mean_model_test_accuracy", "validation_loss"
-    return costs | {name: list(accuracies) for name in scores}
-
-
-def outcome(label, *curves, control=False):
-    return bench.Outcome(label, label, control, (0.0, 0.5), [], list(curves))
-
-
+NAME, NAN = "=1+$x_1$ </script><b>& 5%", math.nan
 COMPARISON = bench.Comparison(
     bench.Experiment(title=NAME),
     "digits",
     "no tuning",
     [
-        outcome(NAME, curve(0.5, 0.9, 0.8), curve(0.5, 0.9, 1.0)),
-        outcome("shaky", curve(0.4, math.nan), curve(0.4, 0.5, 0.7)),
-        outcome("lost", curve(math.nan), curve(math.nan)),
-        outcome("frozen", curve(0.3, 0.4, 0.6), curve(0.3, 0.4, 0.6), control=True),
+        outcome(NAME, [0.5, 0.9, 0.8], [0.5, 0.9, 1.0]),
+        outcome("shaky", [0.4, NAN], [0.4, 0.5, 0.7], notes=("at an edge",)),
+        outcome("lost", [NAN], [NAN]),
+        outcome(f"frozen {NAME}", [0.3, 0.4, 0.6], [0.3, 0.4, 0.7]),
     ],
 )
+RESULTS = bench.Results([COMPARISON], {"jax": "1"})
 
 
 @pytest.fixture(scope="module")
 def out(tmp_path_factory):
-    out = tmp_path_factory.mktemp("report")
-    report.prepare(out)
-    report.write(bench.Results([COMPARISON], {"jax": "1"}), out)
-    return out
+    with directory.claimed(tmp_path_factory.mktemp("report")) as claimed:
+        report.write(RESULTS, claimed)
+    return claimed.path
 
 
-def test_the_table_has_means_gains_costs_and_divergence():
+def test_the_table_keeps_broken_seeds_and_gains_need_a_rows_own_control():
     header, *rows = tables.cells(COMPARISON)
     good, shaky, lost, _ = (dict(zip(header, row, strict=True)) for row in rows)
-    assert (good["test accuracy (%)"], good["gain"]) == ("90.0 ± 14.1", "+30.0")
-    assert (good["MB"], good["MB to 88.2 %"], shaky["MB to 88.2 %"]) == (
-        "3",
-        "2",
-        "never",
+    assert (good["test accuracy (%)"], good["worst seed"]) == ("90 ± 14", "80")
+    assert (good["gain"], shaky["gain"]) == ("+25 ± 7", "")
+    assert (good["MB"], good["MB per link"], good["MB to 88.2 %"]) == ("3", "0.15", "2")
+    assert (shaky["test accuracy (%)"], shaky["MB to 88.2 %"]) == ("40 ± 40", "never")
+    assert shaky["notes"] == "1 of 2 seeds diverged; at an edge"
+    assert lost["test accuracy (%)"] == lost["worst seed"] == "diverged"
+    assert "(b) at an edge" in str(RESULTS)
+    assert "seconds" not in str(RESULTS)
+
+
+@pytest.mark.slow
+def test_figures_have_truetype_fonts_and_legends_beside_the_curves(out):
+    assert b"/Type3" not in (out / "curves.pdf").read_bytes()
+    assert b"/FontFile2" in (out / "curves.pdf").read_bytes()
+    own = [lambda ax: ax.plot([0, 1], label="a"), lambda ax: ax.plot([1], label="b")]
+    for drawn in RESULTS.figure(), figures.sheet(own):
+        drawn.draw_without_rendering()
+        legends = [*drawn.legends, *filter(None, (a.get_legend() for a in drawn.axes))]
+        assert legends
+        for legend, ax in itertools.product(legends, drawn.axes):
+            assert not legend.get_window_extent().overlaps(ax.get_window_extent())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs LaTeX with booktabs")
+@pytest.mark.parametrize("size", [10, 11])
+def test_latex_tables_fit_the_text_block(size, tmp_path):
+    long = "C²DFB with compressed x, ADAPTIVE STEPS, penalty 100, block top 20 %"
+    wide = [
+        ["method", *["squared gradient norm"] * 5],
+        [long, *["(1.5 ± 0.4)e-17"] * 5],
+    ]
+    word = [["method", "MB"], ["W" * 80, "-1"]]
+    body = RESULTS.to_latex() + "".join(
+        formats.as_latex(cells, "/a_path" * 30) for cells in (wide, word)
     )
-    assert shaky["test accuracy (%)"] == "70.0 (1 of 2 diverged)"
-    assert lost["test accuracy (%)"] == "2 of 2 diverged"
+    (tmp_path / "a.tex").write_text(
+        rf"\documentclass[{size}pt]{{article}}\usepackage{{booktabs}}"
+        rf"\setlength{{\textwidth}}{{5.5in}}\begin{{document}}{body}\end{{document}}",
+        "utf-8",
+    )
+    command = ["pdflatex", "-halt-on-error", "-no-shell-escape", "a.tex"]
+    log = subprocess.check_output(command, cwd=tmp_path, errors="replace", timeout=120)
+    assert "Output written" in log
+    assert "Overfull" not in log
 
 
 @pytest.mark.slow
 def test_names_stay_text_in_all_files(out):
-    assert {path.name for path in out.iterdir()} == {*report.FILES, "finished"}
+    assert {path.name for path in out.iterdir()} == {
+        *report.files(False, False),
+        "finished",
+    }
     with open(out / "results.csv", encoding="utf-8", newline="") as file:
         first = next(csv.DictReader(file))
     assert (first["method"], first["test_accuracy"]) == (f"'{NAME}", "0.5")
     latex = r"=1+\$x\_1\$ \textless{}/script\textgreater{}\textless{}b\textgreater{}\&"
-    assert latex + r" 5\% & 90.0 $\pm$ 14.1" in (out / "summary.tex").read_text("utf-8")
+    assert latex + r" 5\%" in (out / "summary.tex").read_text("utf-8")
     assert r"| =1+\$x_1\$ \</script\>" in (out / "summary.md").read_text("utf-8")
     page = (out / "report.html").read_text("utf-8")
     assert "<b>" not in page
     assert page.count("</script>") == 2
-
-
-def test_files_of_others_are_not_replaced(tmp_path):
-    (tmp_path / "results.csv").write_text("mine")
-    with pytest.raises(
-        ValueError, match=r"holds results\.csv, which no benchmark wrote"
-    ):
-        report.prepare(tmp_path)
 
 
 @pytest.mark.slow
@@ -100,4 +121,4 @@ def test_a_browser_switches_the_axes(out, tmp_path):
     dom = subprocess.check_output(command, encoding="utf-8", timeout=120)
     assert ">communication rounds</text>" in dom
     assert html.unescape(re.search(r"</span>(.*?)</li>", dom)[1]) == NAME
-    assert len(re.findall(r'<polyline points="\d', dom)) == 3
+    assert len(re.findall(r'<polyline points="\d', dom)) == 4

@@ -60,14 +60,14 @@ def reproduce(monkeypatch, tmp_path, capsys):
 def test_verdicts_follow_the_results_and_finished_parts_resume(reproduce, tmp_path):
     status, text = reproduce("--short")
     assert status == 0
-    assert "FAILED  Squares reach 4. The last is 1. Too few." in text
-    assert "stored step sizes, from 2 tries" in text
-    assert "0.123" in text
+    assert "NOT REPRODUCED: Squares reach 4. The last is 1. Too few." in text
+    assert "stored step sizes, from 2 tries" in " ".join(text.split())
+    assert "0.123" in (tmp_path / "toy.md").read_text("utf-8")
     assert reproduce("--only", "squares") == (0, "[0, 1, 4]\n")
-    assert "HELD" in reproduce()[1]
+    assert "\nREPRODUCED" in reproduce()[1]
     assert CALLS == [2, 3]
     page = (tmp_path / "toy.md").read_text("utf-8")
-    assert "| Squares reach 4 | held | The last is 4. |" in page
+    assert "| Squares reach 4 | reproduced | The last is 4. |" in page
     assert "![Accuracy.](toy.png)" in page
     assert (tmp_path / "toy.png").exists()
     assert (tmp_path / "digits" / "results.csv").exists()
@@ -87,3 +87,55 @@ def test_files_of_others_and_unknown_parts_are_refused(reproduce, tmp_path):
     assert "one of digits, squares" in reproduce("--only", "cubes")[1]
     with pytest.raises(ValueError, match="`size` must be one of"):
         papers.reproduce(TOY, "long")
+
+
+PAPER = """
+from dbojax.bench.papers import Claim, Measurement, Paper
+
+def power(exponent):
+    return lambda: 2**exponent
+
+def parts(size):
+    return {"small": Measurement(power(1)), "large": Measurement(power(EXPONENT))}
+
+def report(results):
+    yield Claim("It grows", results["large"] > results["small"], str(results))
+
+PAPER = Paper("mine", "Mine", "Nobody", parts, report)
+"""
+
+
+def test_a_users_paper_keeps_the_results_of_closures_apart(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr(command, "cache_compilations", lambda: None)
+    for exponent, large in (3, 8), (4, 16):
+        (tmp_path / "mine.py").write_text(f"EXPONENT = {exponent}{PAPER}")
+        flags = f"reproduce {tmp_path}/mine.py:PAPER --out {tmp_path}/out"
+        assert cli.main(flags.split()) == 0
+        assert f"{{'small': 2, 'large': {large}}}" in capsys.readouterr().out
+
+
+def test_a_measurement_belongs_to_its_data_and_fresh_discards_all_at_once(tmp_path):
+    file, failing = tmp_path / "rows.txt", []
+
+    def count(name):
+        CALLS.append(name)
+        if name in failing:
+            raise KeyboardInterrupt
+        return len(file.read_text())
+
+    both = {k: Measurement(count, {"name": k}, data=str(file)) for k in "ab"}
+    paper = Paper("two", "Two", "Nobody", lambda size: both, lambda results: [])
+    run = functools.partial(papers.reproduce, paper, out=tmp_path / "out")
+    CALLS.clear()
+    for text in "0 1:1\n1 1:2", "0 1:1\n1 1:2", "0 1:1\n1 1:22":
+        file.write_text(text)
+        assert run().results == {"a": len(text), "b": len(text)}
+    assert [*"abab"] == CALLS
+    failing.append("a")
+    with pytest.raises(KeyboardInterrupt):
+        run(resume=False)
+    failing.clear()
+    run()
+    assert [*"ababaab"] == CALLS

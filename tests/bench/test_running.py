@@ -1,9 +1,11 @@
 """Benchmarks from end to end, with components from a user's file."""
 
+import csv
 import dataclasses
 import functools
-import types
+import inspect
 
+import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,8 +13,10 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax import bench
-from dbojax.bench import Experiment, training
+from dbojax import bench, cli
+from dbojax.bench import Experiment, command, families, scoring, statistics, training
+from dbojax.bench.training import Run
+from tests.bench import toys
 
 OWN = """
 import dbojax as dbo
@@ -37,10 +41,227 @@ def test_scores_are_means_over_the_nodes_own_models():
     def score(x, y, batch, test):
         return {"validation_loss": (x + y) ** 2}
 
-    task = types.SimpleNamespace(score=score, batch=jnp.zeros(2), test=None)
-    state = types.SimpleNamespace(x=jnp.ones(1), y=jnp.array([0.0, 2.0]))
-    scores = training._evaluation(task, tested=True)(state)
+    task = toys.ridge(0)._replace(score=score)
+    scores = scoring.Scorer(task, tested=True)(jnp.ones(1), jnp.array([0.0, 2.0]))
     assert scores == {"validation_loss": (1 + 9) / 2, "mean_model_validation_loss": 4}
+
+
+@pytest.mark.slow
+def test_c2dfb_is_scored_at_the_model_that_saw_no_validation_data():
+    name, task = "c2dfb:penalty=1:inner_steps=3+none", toys.ridge(0)
+    sizes = {name: (0.5, 0.05), f"frozen {name}": (0, 0.05)}
+    changes = {"methods": [name], "seeds": 1, "controls": None, "step_sizes": sizes}
+    results = bench.run(toys.experiment(**changes))
+    [comparison], ring = results.comparisons, dbo.topology.ring(toys.N)
+    plain = dbo.algorithms.c2dfb(
+        task.problem,
+        graph=ring,
+        upper_step=0.5,
+        lower_step=0.05,
+        penalty=1,
+        inner_steps=3,
+    )
+    start = plain.init(*dbo.replicate((task.x0, task.y0), toys.N))
+    state, _ = dbo.run(plain, jax.random.key(0), start, task.batch, 20)
+    at_z, at_y = (
+        np.mean([toys.squared_error(None, row, task.test) for row in np.asarray(rows)])
+        for rows in (state.z, state.y)
+    )
+    assert comparison.outcomes[0].mean("test_loss") == pytest.approx(at_z)
+    assert at_z != pytest.approx(at_y, rel=0.1)
+    header, ours, _ = bench.tables.cells(comparison)
+    assert float(ours[header.index("gain")]) > 0
+    assert not {"digits", "partition"} & set(results.to_latex().split())
+
+
+@pytest.mark.slow
+def test_given_step_sizes_win_and_other_rows_are_tuned():
+    def fixed(s):
+        sizes = {"upper_step": 1.0, "lower_step": 0.1}
+        return dbo.algorithms.soba(s.problem, channel=dbo.channels.server(), **sizes)
+
+    methods = "soba", "soba:upper_step=2", bench.Method("free", fixed, tuned=())
+    experiment = toys.experiment(
+        methods=methods, tune=3, controls="each", search=["lower_step"], seeds=1,
+        step_sizes={"soba": (0.7, 0.02), "frozen soba": (0, 0.1)},
+    )  # fmt: skip
+    given, half, free, frozen, _, blind = bench.run(experiment).comparisons[0].outcomes
+    assert (given.step_sizes, given.trials) == ((0.7, 0.02), [])
+    assert given.notes == ("given step sizes",)
+    assert [upper for (upper, _), _ in half.trials] == [2, 2, 2]
+    assert (free.trials, free.notes) == ([], ("needs no step sizes",))
+    assert blind.mean("test_loss") == pytest.approx(frozen.mean("test_loss"))
+    assert free.mean("test_loss") < blind.mean("test_loss")
+
+
+@pytest.mark.slow
+def test_the_default_tuning_reaches_the_best_of_a_grid_without_a_collapse():
+    experiment = toys.experiment(tune="auto", seeds=8, steps=40, evaluations=4, jobs=8)
+    [tuned] = bench.run(experiment).comparisons[0].outcomes
+    trainer, steps = training.Trainer(experiment), 10 ** (np.arange(-4, 4) / 2)
+    points = [{"upper_step": 10 * u, "lower_step": v} for u in steps for v in steps]
+    ends = [
+        [c["validation_loss"][-1] for c in trainer.train(trainer.entries[0], runs, id)]
+        for runs in ([Run(seed, point) for point in points] for seed in range(8))
+    ]
+    best = np.nan_to_num(ends, nan=1e9).clip(max=1e9).mean(0).min()
+    assert statistics.final(tuned, "validation_loss").mean() <= 1.02 * best
+    assert (tuned.notes, statistics.failures(tuned, "test_loss")) == ((), "")
+    short = bench.run(dataclasses.replace(experiment, tune=3, seeds=1))
+    assert "tuning ended at an edge" in str(short)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_size", [None, 3])
+def test_runs_that_advance_together_equal_single_ones(batch_size):
+    task = toys.ridge(0)
+    experiment = toys.experiment(
+        task=toys.ridge if batch_size else task, methods=["c_soba:linear_step=0.01"],
+        batch_size=batch_size, compressor="random_k:2", jobs=3,
+    )  # fmt: skip
+    trainer = training.Trainer(experiment)
+    [entry], sizes = trainer.entries, {"upper_step": 0.5, "linear_step": 0.01}
+    pairs = (0, 0.1), (1, 0.05), (1, 1e200)
+    runs = [Run(seed, sizes | {"lower_step": step}) for seed, step in pairs]
+    together = trainer.train(entry, runs, id)
+    assert [len(curve["step"]) for curve in together] == [2, 2, 1]
+    for curve, run in zip(together, runs, strict=True):
+        [alone] = trainer.train(entry, [run], id)
+        for name in alone.keys() - {"seconds"}:
+            np.testing.assert_allclose(curve[name], alone[name], 1e-10, err_msg=name)
+
+
+@pytest.mark.slow
+def test_a_sweep_has_columns_one_target_and_computes_a_baseline_once(tmp_path):
+    own = {"half": dbo.compressors.random_k(2), "quarter": "random_k:1"}
+    experiment = toys.experiment(
+        methods=["c_soba", "soba"], keywords={"upper_step": 1, "lower_step": 0.05},
+        sweep={"noise": [0.1, 0.2], "compressor": own}, seeds=1,
+    )  # fmt: skip
+    results = bench.run(experiment, out=tmp_path)
+    assert (results.computed, results.reused) == (6, 2)
+    frame = results.to_frame()
+    assert not frame.duplicated(["method", "noise", "compressor", "step"]).any()
+    assert not frame.duplicated(["method", "experiment", "step"]).any()
+    assert set(frame.compressor) == set(own)
+    assert len({each.target for each in results.comparisons}) == 1
+    header, *rows = bench.tables.cells(*results.comparisons)
+    assert header[:2] == ["method", "noise"]
+    assert [row[0] for row in rows[:3]] == [
+        "C-SOBA, half",
+        "C-SOBA, random 1",
+        "C-SOBA, half",
+    ]
+    assert len(rows) == 6
+    ticks = results.figure("sweep").axes[0].get_xticklabels()
+    assert [tick.get_text() for tick in ticks] == list(own)
+    assert b"/Type3" not in (tmp_path / "sweep.pdf").read_bytes()
+
+
+def test_experiments_with_one_title_are_told_apart():
+    ring, complete = (Experiment(graph=graph) for graph in ("ring", "complete"))
+    found = bench.sweeps.differences("AAAB", [ring, complete, ring, ring])
+    assert found == ["graph ring", "graph complete", "graph ring, experiment 3", ""]
+
+
+@pytest.mark.slow
+def test_objects_stand_for_names():
+    rng = np.random.default_rng(0)
+    inputs = rng.normal(size=(300, 3))
+    experiment = Experiment(
+        task=functools.partial(dbo.tasks.hyper_representation, ridge=0.1),
+        data=dbo.data.Dataset(inputs, 1e3 * inputs[:, 0], 0, "prices"),
+        model=nn.Dense(2),
+        graph=dbo.topology.complete(11),
+        partition=dbo.data.split_evenly,
+        compressor=dbo.compressors.identity(),
+        methods=[lambda s: bench.METHODS["d_soba"].build(s)],
+        keywords={"upper_step": 0.3, "lower_step": 0.3},
+        controls="none",
+        seeds=1,
+    )
+    [comparison] = bench.run(experiment).comparisons
+    assert (comparison.score, comparison.experiment.nodes) == ("test_mse", 11)
+    assert comparison.outcomes[0].mean("test_mse") < 0.1 * 1e6
+    assert "hyper_representation:ridge=0.1 with Dense on prices" in (
+        bench.tables.caption(comparison)
+    )
+    with pytest.raises(ValueError, match="has fixed step sizes"):
+        Experiment(methods=[dbo.Algorithm(id, id)])
+
+
+@pytest.mark.slow
+def test_a_task_takes_a_model_and_names_its_score():
+    def task(model, seed):
+        own = toys.ridge(seed)
+        y0 = model.init(jax.random.key(seed), own.test[0])
+
+        def loss(x, y, rows):
+            return jnp.mean((model.apply(y, rows[0])[:, 0] - rows[1]) ** 2)
+
+        def score(x, y, test):
+            return {"reward": -loss(x, y, test), "a_second": 0.0}
+
+        problem, options = dbo.Problem(loss, loss), {"score": score, "maximize": True}
+        return dbo.tasks.from_problem(problem, (), y0, own.batch, own.test, **options)
+
+    def adam(s):
+        return dbo.algorithms.single_level(s.problem, optax.adam(s.lower_step))
+
+    methods = [bench.Method("Adam", adam, "server", bilevel=False)]
+    changes = {"methods": methods, "grid": {"lower_step": [1e-9, 0.2]}, "seeds": 1}
+    results = bench.run(toys.experiment(task=task, model=nn.Dense(1), **changes))
+    [comparison] = results.comparisons
+    assert (comparison.score, comparison.outcomes[0].step_sizes) == ("reward", (0, 0.2))
+    assert not statistics.failures(comparison.outcomes[0], "reward")
+    assert "higher is better" in " ".join(str(results).split())
+
+
+@pytest.mark.slow
+def test_a_table_with_a_real_target_and_a_known_solution(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(command, "cache_compilations", lambda: None)
+    rows = np.random.default_rng(0).random((200, 2))
+    lines = [f"{a:.4f},{b:.4f},{3e5 + 1e5 * a:.0f}" for a, b in rows]
+    (tmp_path / "prices.csv").write_text("\n".join(["a,b,price", *lines]))
+    flags = [
+        "bench",
+        "--nodes",
+        "11",
+        "--steps",
+        "200",
+        "--seeds",
+        "1",
+        "--controls",
+        "none",
+        "--out",
+    ]
+    prices = f"--data {tmp_path}/prices.csv --label price"
+    for more, score, most in (
+        (prices, "test_mse", 2e7),
+        ("--task quadratic", "hypergradient_norm", 0.002),
+    ):
+        method = "--methods soba:upper_step=1:lower_step=0.3"
+        assert cli.main([*flags, f"{tmp_path}/out", *f"{more} {method}".split()]) == 0
+        with open(tmp_path / "out/results.csv") as file:
+            assert float([*csv.DictReader(file)][-1][score]) < most
+    assert "The label price is read as a number." in " ".join(
+        capsys.readouterr().out.split()
+    )
+
+
+def test_every_task_factory_can_enter():
+    builds = {
+        getattr(f.build, "func", f.build).__name__ for f in families.TASKS.values()
+    }
+    functions = {
+        n for n in dbo.tasks.__all__ if inspect.isfunction(getattr(dbo.tasks, n))
+    }
+    # These two take a user's objectives, and enter as the task that they return.
+    assert functions - builds == {"from_problem", "source_weights", "at_mean", "mlp"}
+    rows = [np.full(4, float(k)) for k in range(toys.N)]
+    task = dbo.tasks.source_weights(jnp.subtract, jnp.zeros(()), rows, rows[1], rows[2])
+    trainer = training.Trainer(Experiment(task=task))
+    assert trainer.problems.untrained(0)["test_loss"] == -2
 
 
 @pytest.mark.slow
@@ -59,11 +280,11 @@ def test_own_components_are_tuned_and_an_interrupted_run_resumes(tmp_path, monke
     )
     train, tries = training.Trainer.train, [bench.tuning.SEED] * 2
 
-    def counted(self, entry, seed, *more):
-        trained.append(seed)
+    def counted(self, entry, runs, *more):
+        trained.append(runs[0].seed)
         if trained == [*tries, 0, 1]:
             raise KeyboardInterrupt
-        return train(self, entry, seed, *more)
+        return train(self, entry, runs, *more)
 
     monkeypatch.setattr(training.Trainer, "train", counted)
     run = functools.partial(bench.run, out=tmp_path / "out")
@@ -129,16 +350,22 @@ def test_clients_hold_rows_of_a_linear_model_on_sparse_data(tmp_path):
 
 
 @pytest.mark.slow
-def test_every_method_takes_a_step_and_counts_its_bytes():
+def test_every_method_takes_a_scheduled_step_and_counts_its_bytes():
     experiment = Experiment(
         task="representation", model="mlp:4", methods=list(bench.METHODS), nodes=11,
         batch_size=4,
     )  # fmt: skip
     trainer, sent = training.Trainer(experiment), {}
     task, sizes = trainer.problems.instance(0).task, jnp.ones(2)
+    scheduled = training.Trainer(
+        dataclasses.replace(experiment, methods=["soba"], schedule="cosine")
+    )
     for entry in trainer.entries:
-        program, sampler = trainer.program(entry, 0), entry.method.batches(task, 4)
-        state = program.init.eval_shape(sizes, task.x0, task.y0)
+        own = trainer if entry.method.relative else scheduled  # those have their own
+        program, sampler = own.program(entry, Run(0, {})), own.batches(entry, 0)
+        state = jax.eval_shape(program.init, sizes, task.x0, task.y0)
+        x, y = jax.eval_shape(program.solution, state)
+        assert jax.tree.structure((x, y)) == jax.tree.structure((task.x0, task.y0))
         batch = jax.eval_shape(sampler, key := jax.random.key(0), 0)
         after, costs = program.step.eval_shape(sizes, key, state, batch)
         assert jax.tree.structure(after) == jax.tree.structure(state), entry.name

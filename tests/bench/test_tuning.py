@@ -1,32 +1,116 @@
-"""The search for step sizes, on losses in closed form."""
+"""The search for hyperparameters, on losses in closed form."""
 
 import math
 
+import numpy as np
 import pytest
 
 from dbojax.bench import tuning
 
-
-def bowl(sizes):
-    """Least at (300, 0.03); lower step sizes above 0.2 diverge."""
-    upper, lower = sizes
-    distance = math.log(upper / 300) ** 2 if upper else 0
-    return math.inf if lower > 0.2 else distance + math.log(lower / 0.03) ** 2
+START = {"upper_step": 10.0, "lower_step": 0.1}
 
 
-@pytest.mark.parametrize("start", [(10.0, 0.1), (3e3, 10.0), (300.0, 0.03), (0.0, 1.0)])
-def test_the_search_spends_its_tries_and_finds_the_minimum(start):
-    trials = tuning.search(bowl, start, 14, untrained=100.0)
-    assert len({trial.step_sizes for trial in trials}) == len(trials) == 14
-    best = min(trials, key=lambda trial: trial.loss)
-    assert best.step_sizes == pytest.approx((300 * bool(start[0]), 0.03), rel=0.1)
+def search(loss, start=START, **options):
+    def losses(runs):
+        return [loss(seed - tuning.SEED, **values) for values, seed in runs]
+
+    return tuning.search(losses, lambda seed: 100.0, start, **options)
 
 
-def test_a_try_that_is_worse_than_no_training_shrinks_both_step_sizes():
-    trials = tuning.search(sum, (10.0, 10.0), 3, untrained=1.0)
-    assert [trial.step_sizes for trial in trials] == [(10, 10), (1, 1), (0.1, 0.1)]
+def bowl(seed, upper_step=316.0, lower_step=0.0316):
+    """Least at the defaults; lower step sizes above 0.2 diverge."""
+    distance = math.log(upper_step / 316) ** 2 + math.log(lower_step / 0.0316) ** 2
+    return math.inf if lower_step > 0.2 else 1 + min(distance, 90) + seed / 10
 
 
-def test_the_loss_is_that_of_the_second_half():
-    assert tuning.loss_of({"validation_loss": [9.0, 9.0, 1.0, 2.0]}) == 1.5
+@pytest.mark.parametrize(
+    "start", [(10.0, 0.1), (1e4, 10.0), (316.0, 0.0316), (1, 1e-4)]
+)
+def test_the_default_search_brackets_the_optimum(start):
+    choice = search(bowl, dict(zip(START, map(float, start), strict=True)))
+    assert list(choice.values.values()) == pytest.approx([316, 0.0316], rel=0.01)
+    assert not choice.edges
+    assert len({(*each.values.values(), each.seed) for each in choice.tries}) == len(
+        choice.tries
+    )
+    assert len([each for each in choice.tries if each.values == choice.values]) >= 3
+
+
+def test_a_plateau_of_too_small_steps_is_crossed():
+    def loss(seed, upper_step):
+        return 1 / (1 + upper_step / 1e4) + (upper_step / 1e6) ** 2
+
+    assert search(loss, {"upper_step": 0.01}).values == {"upper_step": 1e5}
+
+
+def test_a_narrow_diagonal_valley_is_followed():
+    def loss(seed, upper_step, lower_step):
+        u, v = math.log10(upper_step), math.log10(lower_step)
+        return 1 + 30 * (u + v) ** 2 + (u - 3) ** 2
+
+    assert list(search(loss).values.values()) == pytest.approx([1e3, 1e-3], rel=0.01)
+
+
+@pytest.mark.parametrize("failure", [math.inf, 99.9], ids=["diverges", "collapses"])
+@pytest.mark.parametrize("unlucky", [1, 6])
+def test_a_point_that_fails_on_one_seed_is_not_chosen(failure, unlucky):
+    def loss(seed, lower_step):
+        fails = lower_step > 2 or (lower_step > 0.5 and seed == unlucky)
+        return failure if fails else 1 / lower_step
+
+    assert search(loss, {"lower_step": 0.1}).values == {"lower_step": 0.316}
+
+
+@pytest.mark.parametrize("first", [[1.0, 3.0, 3.0], [1.0, 1.3, 1.0]])
+def test_the_mean_of_the_seeds_decides_and_more_seeds_if_they_disagree(first):
+    losses = {0.1: [*first, *[3.0] * 5], 0.316: [1.1, *[1.2] * 7]}
+
+    def loss(seed, lower_step):
+        return losses.get(lower_step, [30.0] * 8)[seed]
+
+    assert search(loss, {"lower_step": 0.1}).values == {"lower_step": 0.316}
+
+
+@pytest.mark.parametrize("runs", [1, 2, 6, 15, 80])
+@pytest.mark.parametrize("loss", [bowl, lambda seed, **_: math.inf])
+def test_a_given_number_of_runs_is_spent_exactly(runs, loss):
+    assert len(search(loss, runs=runs).tries) == runs
+
+
+def test_a_search_that_is_cut_short_names_its_edge():
+    assert "largest upper_step" in search(bowl, runs=6).edges
+    assert search(bowl, runs=1).edges == ["only upper_step", "only lower_step"]
+    assert search(bowl, runs=60).edges == []
+
+
+def test_a_plateau_of_unreliable_points_does_not_hold_the_search_for_ever():
+    def loss(seed, upper_step, lower_step):
+        return 100.0 if seed else 50 + lower_step + 1 / upper_step
+
+    choice = search(loss)
+    assert len({tuple(each.values.values()) for each in choice.tries}) <= 80
+    assert not choice.bracketed
+
+
+def test_grids_and_integers_are_searched_with_the_step_sizes():
+    def loss(seed, lower_step, rounds, rule):
+        return bowl(seed, lower_step=lower_step) + abs(rounds - 32) / 50 + (rule != "b")
+
+    start = {"lower_step": 0.1, "rounds": 10}
+    choice = search(loss, start, grid={"rule": ["a", "b"]})
+    assert choice.values == {"rule": "b", "lower_step": 0.0316, "rounds": 32}
+    choice = search(lambda seed, rounds: 1 / rounds, {"rounds": 10})
+    assert (choice.values, choice.edges) == ({"rounds": 100}, ["largest rounds"])
+    choice = search(bowl, {}, grid={"upper_step": [1, 10, 100]}, runs=12)
+    assert (choice.values, choice.edges) == (
+        {"upper_step": 100},
+        ["largest upper_step"],
+    )
+    assert len(choice.tries) == 12
+
+
+def test_the_loss_is_that_of_the_last_quarter_or_the_time_to_a_goal():
+    curve = {"step": np.arange(1, 9), "validation_loss": [9, 9, 2, 9, 9, 9, 1, 2.0]}
+    assert tuning.loss_of(curve) == tuning.loss_of(curve, goal=1.0) == 1.5
+    assert tuning.loss_of(curve, goal=2.0) == 2 * 3 / 8
     assert tuning.loss_of({"validation_loss": [1.0, math.nan]}) == math.inf

@@ -5,27 +5,25 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-import numpy as np
-
-from dbojax.bench import figures
+from dbojax.bench import figures, statistics
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.papers.paper import Claim, Figure, Measurement, Paper, Size, Table
+from dbojax.bench.papers.paper import Claim, Figure, Paper, Size, Table
 from dbojax.bench.results import Comparison, Outcome
-from dbojax.bench.training import Trainer
+from dbojax.bench.statistics import all_of, any_of, cheaper, higher, reaches
 
 __all__ = ["PAPER"]
 
 _SCORE = "test_accuracy"
 _RECOMMENDED = "c2dfb_adaptive_x+ternary"
 _UNTUNED = 0.01, 0.3  # the step sizes that the manual recommends as a start
+_LEARNED = 0.2  # accuracy on 20 Newsgroups, four times that of a guess
 _GRAPHS = "ring", "ring:2", "erdos_renyi:0.4"
 _PARTITIONS = "iid", "label:0.8"
 
-# What `--tune` finds at the default size. The first method is also the control.
+# Stored for the default size. The first method is also the control.
 _MNIST_STEPS = {
     "c2dfb": (0.01, 0.1),
     "ma_dsbo": (0.0316, 0.0316),
@@ -60,7 +58,7 @@ def _with_control(name: str, sizes: tuple[float, float]) -> dict[str, Any]:
     return _methods({name: sizes, f"frozen {name}": sizes})
 
 
-def _parts(size: Size) -> dict[str, Experiment | Measurement]:
+def _parts(size: Size) -> dict[str, Experiment]:
     seeds = {"short": 1, "default": 3, "full": 5}[size]
     images = Experiment(
         task="representation",
@@ -82,7 +80,7 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
     if size == "short":
         return {"mnist": mnist}
     recommended = _with_control(_RECOMMENDED, _UNTUNED)
-    parts: dict[str, Experiment | Measurement] = {
+    parts: dict[str, Experiment] = {
         "mnist": mnist,
         "fashion": dataclasses.replace(
             images,
@@ -93,11 +91,13 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         ),
     }
     shorter = {} if size == "full" else {"steps": 100, "samples": 20_000}
+    ends = dataclasses.replace(images, evaluations=1, controls="none", **shorter)
     mdbo = _methods({"mdbo": (0.1, 0.03)})
-    parts["mdbo-iid"] = _ends(images, partition="iid", **shorter, **mdbo)
+    parts["mdbo-iid"] = dataclasses.replace(ends, partition="iid", **mdbo)
     for graph, partition in itertools.product(_GRAPHS, _PARTITIONS):
         where = {"graph": graph, "partition": partition}
-        parts[_cell(**where)] = _ends(images, **where, **shorter, **recommended)
+        untuned = _methods({_RECOMMENDED: _UNTUNED})
+        parts[_cell(**where)] = dataclasses.replace(ends, **where, **untuned)
     posts = Experiment(task="word_coefficients", data="20newsgroups", seeds=seeds)
     parts["few-posts"] = dataclasses.replace(
         posts,
@@ -134,26 +134,6 @@ def _cell(graph: str, partition: str) -> str:
     return f"{graph}-{partition}".replace(":", "-")
 
 
-def _ends(experiment: Experiment, **changes: Any) -> Measurement:
-    fields = dataclasses.replace(experiment, evaluations=1, **changes).as_dict()
-    return Measurement(final_accuracies, fields, _compile)
-
-
-def final_accuracies(**fields: Any) -> dict[str, Any]:
-    """Run only an experiment's first method; a seed that diverges scores NaN."""
-    trainer = Trainer(experiment := Experiment(**fields))
-    entry = trainer.entries[0]
-    upper, lower = experiment.step_sizes[entry.name]
-    seeds = range(experiment.seeds)
-    curves = [trainer.train(entry, s, (upper, lower), lambda _: None) for s in seeds]
-    return {"steps": experiment.steps, "ends": [each[_SCORE][-1] for each in curves]}
-
-
-def _compile(**fields: Any) -> None:
-    trainer = Trainer(Experiment(**fields))
-    trainer.compile(trainer.entries[0])
-
-
 def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     mnist = results["mnist"]
     yield Figure(
@@ -163,7 +143,7 @@ def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
         [
             functools.partial(_draw, mnist, title, names)
             for title, names in {
-                "As published": ("c2dfb", "ma_dsbo", "mdbo", "frozen c2dfb"),
+                "Constant step sizes": ("c2dfb", "ma_dsbo", "mdbo", "frozen c2dfb"),
                 "C²DFB, adaptive steps": [n for n in _MNIST_STEPS if "fb_ad" in n],
                 "Second-order methods, adaptive steps": [
                     n for n in _MNIST_STEPS if "adaptive" in n and "c2dfb" not in n
@@ -176,16 +156,15 @@ def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     yield from _adaptive_steps(mnist)
     remark = (
         "The backbone is x, and the linear head is y. The method adaptive is SOBA with "
-        "gradient tracking and the same kind of step rule. Tuning uses one seed, so it "
-        "can choose step sizes at which another seed collapses."
+        "gradient tracking and the same kind of step rule."
     )
     if "mdbo-iid" not in results:
         yield Table.of(mnist, remark)
         return
-    iid = np.mean(results["mdbo-iid"]["ends"])
+    iid = results["mdbo-iid"]
     remark += (
         " MDBO inverts each node's own Hessian, which assumes IID data; with those it "
-        f"reaches {_percent(iid)} in {results['mdbo-iid']['steps']} steps."
+        f"reaches {_accuracy(iid)} in {iid.experiment.steps} steps."
     )
     yield Table.of(mnist, remark)
     yield from _robustness(results)
@@ -195,118 +174,85 @@ def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
 def _draw(comparison: Comparison, title: str, names: Sequence[str], ax: Any) -> None:
     outcomes = [outcome for outcome in comparison.outcomes if outcome.name in names]
     figures.draw(dataclasses.replace(comparison, outcomes=outcomes), ax)
-    ax.set(title=title, ylim=(0.1, 1))
+    ax.set(title=title, ylim=(10, 100))
 
 
-def _percent(fraction: Any) -> str:
-    return f"{100 * fraction:.1f} %"
+def _accuracy(comparison: Comparison) -> str:
+    return statistics.shown(statistics.final(comparison.outcomes[0], _SCORE), _SCORE)
 
 
-def _megabytes_to(outcome: Outcome, target: float) -> float:
-    """Return the median over the seeds of the MB until a target; inf for never.
-
-    The median keeps one collapsed seed from making a rival look expensive.
-    """
-    arrived = outcome.column(_SCORE) >= target
-    return float(
-        np.median(np.where(arrived, outcome.column("megabytes"), np.inf).min(0))
-    )
-
-
-def _saving(
-    comparison: Comparison, name: str, names: Sequence[str], target: float, factor: int
-) -> tuple[bool, str]:
-    """Return whether a method needs so many times fewer bytes, and the evidence.
-
-    If no rival reaches the target, the most accurate one counts with all its bytes.
-    """
+def _savings(
+    comparison: Comparison, name: str, rivals: Sequence[str], **criterion: Any
+) -> list[Claim]:
     ours = comparison.outcome(name)
-    rivals = [outcome for outcome in comparison.outcomes if outcome.name in names]
-    rival = min(rivals, key=lambda outcome: _megabytes_to(outcome, target))
-    megabytes, theirs = _megabytes_to(ours, target), _megabytes_to(rival, target)
-    if never := math.isinf(theirs):
-        rival = max(rivals, key=lambda outcome: np.nan_to_num(outcome.mean(_SCORE)))
-        theirs = float(np.nanmax(rival.column("megabytes")))
-    own = f"{megabytes:.3g} MB" if math.isfinite(megabytes) else "never"
-    return factor * megabytes <= theirs, (
-        f"Needs a factor of {factor} in MB per link until the nodes of the median seed "
-        f"reach {_percent(target)}. {ours.label}: {own}. Best rival, {rival.label}: "
-        f"{'not within ' * never}{theirs:.3g} MB."
-    )
+    return [
+        cheaper("", ours, o, **criterion)
+        for o in comparison.outcomes
+        if o.name in rivals
+    ]
 
 
 def _fewer_bytes(comparison: Comparison, target: float, cause: str) -> Claim:
-    return Claim(
-        "As published, C²DFB needs several times fewer bytes than MA-DSBO and MDBO "
+    return all_of(
+        "C²DFB needs several times fewer bytes than MA-DSBO and MDBO "
         f"({comparison.title})",
-        *_saving(comparison, "c2dfb", ("ma_dsbo", "mdbo"), target, 2),
+        _savings(comparison, "c2dfb", ("ma_dsbo", "mdbo"), target=target, factor=2),
         cause,
     )
 
 
 def _adaptive_steps(mnist: Comparison) -> Iterator[Claim]:
-    ends = {o.label: o.mean(_SCORE) for o in mnist.outcomes if "c2dfb_ad" in o.name}
-    yield Claim(
+    yield any_of(
         "Ours: with adaptive steps, the nodes of C²DFB reach 95 % (MNIST)",
-        any(end >= 0.95 for end in ends.values()),
-        "; ".join(f"{label}: {_percent(end)}" for label, end in ends.items()) + ".",
+        (reaches("", o, target=0.95) for o in mnist.outcomes if "c2dfb_ad" in o.name),
     )
-    yield Claim(
+    yield all_of(
         "Ours: with x compressed too, it needs a fifth of the bytes of any "
         "uncompressed method (MNIST)",
-        *_saving(mnist, _RECOMMENDED, _DENSE, 0.93, 5),
+        _savings(mnist, _RECOMMENDED, _DENSE, target=0.93, factor=5),
     )
 
 
 def _robustness(results: Mapping[str, Any]) -> Iterator[Claim | Table]:
     cells = {(g, p): results[_cell(g, p)] for g in _GRAPHS for p in _PARTITIONS}
-    ends = np.array([cell["ends"] for cell in cells.values()])
     fashion = results["fashion"]
     ours = fashion.outcome(_RECOMMENDED)
-    yield Claim(
+    yield all_of(
         "Ours: those options need no tuning for other graphs and partitions",
-        bool((ends >= 0.85).all()),
-        f"Needs 85 % in all {ends.size} runs. The worst has {_percent(ends.min())}.",
+        (
+            reaches("", _titled(cell, ", ".join(where)), target=0.85, every_seed=True)
+            for where, cell in cells.items()
+        ),
     )
-    yield Claim(
-        "Ours: they work unchanged on Fashion-MNIST",
-        len(ours.finished) == len(ours.curves) and ours.final(_SCORE).min() >= 0.8,
-        f"Needs 80 % with each seed. The mean is {_percent(ours.mean(_SCORE))}, and "
-        f"{_percent(fashion.outcomes[-1].mean(_SCORE))} with x frozen.",
-    )
-    rows = [
-        [graph, partition, ", ".join(f"{100 * end:.1f}" for end in cell["ends"])]
-        for (graph, partition), cell in cells.items()
-    ]
+    statement = "Ours: they work unchanged on Fashion-MNIST"
+    yield reaches(statement, ours, target=0.8, every_seed=True)
+    rows = [[*where, _accuracy(cell)] for where, cell in cells.items()]
     yield Table(
         "Other graphs and partitions",
-        f"{ours.label} on MNIST with the step sizes {_UNTUNED}, in runs of "
-        f"{cells['ring', 'iid']['steps']} steps. The default size uses 20,000 images.",
-        [["graph", "partition", "test accuracy of each seed (%)"], *rows],
+        f"{ours.title} on MNIST with the step sizes {_UNTUNED}, in runs of "
+        f"{cells['ring', 'iid'].experiment.steps} steps. The default size uses 20,000 "
+        "images.",
+        [["graph", "partition", "test accuracy"], *rows],
     )
     yield Table.of(fashion, "The step sizes were not tuned on this data set.")
+
+
+def _titled(comparison: Comparison, title: str) -> Outcome:
+    return dataclasses.replace(comparison.outcomes[0], title=title)
 
 
 def _newsgroups(
     few: Comparison, all_words: Comparison
 ) -> Iterator[Claim | Table | Figure]:
-    published = [few.outcome(name) for name in ("c2dfb", "ma_dsbo", "mdbo")]
-    target = round(0.95 * float(np.nanmin([o.mean(_SCORE) for o in published])), 2)
-    yield _fewer_bytes(
-        few,
-        target,
-        f"MA-DSBO needs {_megabytes_to(published[1], target):.3g} MB, but MDBO has no "
-        "inner rounds to pay for.",
-    )
+    published = map(few.outcome, ("c2dfb", "ma_dsbo", "mdbo"))
+    weakest = min(statistics.final(each, _SCORE).mean() for each in published)
+    target = max(_LEARNED, round(0.95 * weakest, 2))
+    yield _fewer_bytes(few, target, "MDBO has no inner rounds to pay for.")
     for comparison in (all_words, few):
-        *tuned, control = comparison.outcomes
-        first = tuned[0].mean(_SCORE)
-        yield Claim(
-            f"Tuning x gains accuracy over frozen x ({comparison.title})",
-            first >= control.mean(_SCORE) + 0.01,
-            f"Needs one point. {tuned[0].label}: {_percent(first)}; with x frozen: "
-            f"{_percent(control.mean(_SCORE))}.",
-            "The regularization is so weak that the length of the run limits the fit.",
+        ours, *_, control = comparison.outcomes
+        statement = f"Tuning x gains accuracy over frozen x ({comparison.title})"
+        yield higher(statement, ours, control, by=0.01, least=_LEARNED)._replace(
+            cause="The regularization is weak, so the run's length limits the fit."
         )
     yield Figure(
         "c2dfb_newsgroups",

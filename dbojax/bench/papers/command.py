@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 from dbojax import _check, _text
-from dbojax.bench import command, tables
-from dbojax.bench.papers import PAPERS, reproducing
-from dbojax.bench.results import Comparison
+from dbojax.bench import command, components, formats
+from dbojax.bench.experiment import Experiment
+from dbojax.bench.papers import PAPERS, Paper, Table, reproducing
 
 __all__ = ["DESCRIPTION", "add_arguments", "main"]
 
@@ -25,7 +25,7 @@ DESCRIPTION = (
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags."""
     add = parser.add_argument
-    add("paper", choices=list(PAPERS))
+    add("paper", help=f"one of {', '.join(PAPERS)}, or file.py:PAPER for your own")
     sizes = parser.add_mutually_exclusive_group()
     size = functools.partial(sizes.add_argument, action="store_const", dest="size")
     size("--short", const="short", help="small runs, at most 3 minutes on two cores")
@@ -39,8 +39,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(flags: argparse.Namespace) -> int:
-    """Run the command. Its exit status is 0 also if a claim failed."""
-    paper, tell = PAPERS[flags.paper], functools.partial(print, file=sys.stderr)
+    """Run the command. Its exit status is 0 also if a claim is not reproduced."""
+    paper = components.look_up("paper", PAPERS, flags.paper).value
+    message = f"{flags.paper} must be a `dbojax.bench.papers.Paper`."
+    _check.that(isinstance(paper, Paper), message)
+    tell = functools.partial(print, file=sys.stderr)
     suffix = "" if flags.size == "default" else f"-{flags.size}"
     out = (flags.out or Path("results", paper.name + suffix)).expanduser()
     parts = paper.parts(flags.size)
@@ -57,9 +60,9 @@ def main(flags: argparse.Namespace) -> int:
     elif flags.only:
         part = parts[flags.only]
         result = reproducing.run_part(flags.only, part, out, progress=True, **options)
-        if isinstance(result, Comparison):
-            print(_text.for_terminal(tables.caption(result)))
-            print(tables.as_text(tables.cells(result)))
+        if isinstance(part, Experiment):
+            _, caption, cells = Table.of(result)
+            print(formats.paragraph(caption), formats.as_text(cells), sep="\n")
         else:
             print(json.dumps(result))
     else:

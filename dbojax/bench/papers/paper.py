@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 from dbojax.bench import tables
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.results import Comparison
+from dbojax.bench.statistics import Claim
 
 __all__ = ["Claim", "Figure", "Measurement", "Paper", "Size", "Table"]
 
@@ -20,14 +21,16 @@ Size = Literal["short", "default", "full"]
 class Measurement:
     """A part that is no :class:`~dbojax.bench.Experiment`: ``function(**arguments)``.
 
-    The arguments and the result must be JSON values. The result is stored under the
-    function's name and the arguments, so one measurement is the unit of resumption.
+    It is for what no training run gives, e.g. memory. The arguments and the result must
+    be JSON values. The result is stored under the part's name, the function with the
+    values that it closes over, the arguments and the data.
     """
 
     function: Callable[..., Any]
     arguments: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     # Takes the same arguments, and compiles the programs without running them.
     compile: Callable[..., Any] | None = None
+    data: str | None = None  # the name or path of a data set that the function loads
 
 
 class Table(NamedTuple):
@@ -38,10 +41,15 @@ class Table(NamedTuple):
     cells: tables.Cells  # the header, then the rows
 
     @classmethod
-    def of(cls, comparison: Comparison, remark: str = "") -> Table:
-        """Return the table that ``dbojax bench`` prints, with a remark on it."""
-        caption = f"{tables.caption(comparison)} {remark}".strip()
-        return cls(comparison.title, caption, tables.cells(comparison))
+    def of(
+        cls, comparison: Comparison | Sequence[Comparison], remark: str = ""
+    ) -> Table:
+        """Return the table of a comparison or of a sweep, with a remark on it."""
+        group = [comparison] if isinstance(comparison, Comparison) else comparison
+        parts = tables.caption(*group), remark, tables.legend(*group, brief=True)
+        return cls(
+            group[0].heading, " ".join(filter(None, parts)), tables.cells(*group)
+        )
 
 
 class Figure(NamedTuple):
@@ -52,21 +60,13 @@ class Figure(NamedTuple):
     panels: Sequence[Callable[[Any], object]]  # each draws on its matplotlib axes
 
 
-class Claim(NamedTuple):
-    """A statement of the paper, and the verdict that the run computed."""
-
-    statement: str
-    held: bool
-    evidence: str  # the criterion, and the numbers that decided it
-    cause: str = ""  # shown if it failed
-
-
 class Paper(NamedTuple):
     """The experiments of one paper.
 
     A part that is an experiment stores its ``step_sizes`` next to ``tune``, the number
     of tries that found them; they are searched again only on request. ``report`` gets
-    the result of each part by name: a ``Comparison``, or a measurement's JSON value.
+    the result of each part by name: a ``Comparison``, a list of them for a sweep, or a
+    measurement's JSON value. It makes claims with :mod:`dbojax.bench.statistics`.
     """
 
     name: str  # of the command's argument and of the page

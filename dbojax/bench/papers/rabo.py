@@ -11,11 +11,12 @@ import jax
 import numpy as np
 
 from dbojax import federated, nodes
-from dbojax.bench import figures
+from dbojax.bench import figures, statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Paper, Size, Table
 from dbojax.bench.problems import Problems
 from dbojax.bench.results import Comparison
+from dbojax.bench.statistics import higher
 
 __all__ = ["PAPER"]
 
@@ -64,6 +65,7 @@ _LOSS_TUNING = Experiment(
         "frozen rafbo": (0.0, 0.533),
     },
 )
+_SCORE, _LEARNED = "test_accuracy", 0.5  # below it, a comparison says nothing
 _NAMES = {"rabo": "RABO", "rafbo": "RAFBO"}
 
 
@@ -80,7 +82,7 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
     setting = {name: getattr(few_shot, name) for name in fields}
     return {
         "few_shot": few_shot,
-        "client_costs": Measurement(client_costs, setting),
+        "client_costs": Measurement(client_costs, setting, data="omniglot"),
         "loss_tuning": loss_tuning,
     }
 
@@ -94,7 +96,7 @@ def _shortened(experiment: Experiment, *methods: str) -> Experiment:
 def client_costs(**setting: Any) -> list[dict[str, Any]]:
     """Count the bytes and operations of a round with one client of each capacity."""
     experiment = Experiment(**setting)
-    task, labels = Problems(experiment, None).instance(0)
+    task, labels = Problems(experiment, on_devices=False).instance(0)
     assert labels is not None
     layout, key = federated.layout(task.x0, task.y0, labels), jax.random.key(0)
     batch = jax.eval_shape(task.sampler(setting["batch_size"]), key, 0)
@@ -160,62 +162,40 @@ def _fleet(comparison: Comparison) -> str:
     e = comparison.experiment
     widths, counts = np.unique(np.resize(e.capacities, e.nodes), return_counts=True)
     fleet = ", ".join(f"{n} of {w:g}" for w, n in zip(widths, counts, strict=True))
-    images = f" Images have {e.side} × {e.side} pixels." if e.side else ""
-    return f"Clients by capacity: {fleet}; C²DFB has full models, on a ring.{images}"
-
-
-def _percent(comparison: Comparison, name: str) -> np.ndarray:
-    """Return the test accuracy as ``(evaluations, seeds)``; 0 after divergence."""
-    return 100 * np.nan_to_num(comparison.outcome(name).column("test_accuracy"))
-
-
-def _better(statement: str, ours: np.ndarray, other: np.ndarray, whose: str) -> Claim:
-    """Compare two accuracies seed by seed."""
-    return Claim(
-        statement,
-        bool((ours > other).all()),
-        f"{ours.mean():.1f} % at the end, against {other.mean():.1f} % {whose}. "
-        f"Required: higher on every seed; it is on {(ours > other).sum()} of "
-        f"{len(ours)}.",
-    )
+    return f"Clients by capacity: {fleet}; C²DFB has full models, on a ring."
 
 
 def _small_clients(comparison: Comparison, name: str) -> Claim:
-    claim = _better(
+    claim = higher(
         f"{comparison.title}: clients with sub-models raise the accuracy of "
         f"{_NAMES[name]}",
-        _percent(comparison, name)[-1],
-        _percent(comparison, f"{name}_capable").max(0),
-        "at the best evaluation without them",
+        comparison.outcome(name),
+        comparison.outcome(f"{name}_capable"),
+        every_seed=True,
+        at_best=True,
+        least=_LEARNED,
     )
     if f"{name}_full" not in comparison.experiment.methods:
         return claim
-    full = _percent(comparison, f"{name}_full")[-1].mean()
-    cause = f"With full models the same clients reach {full:.1f} %."
-    return claim._replace(cause=f"{cause} {_fluctuation(comparison, name)}")
+    full = statistics.final(comparison.outcome(f"{name}_full"), _SCORE)
+    reached = statistics.shown(full, _SCORE)
+    return claim._replace(cause=f"With full models the same clients reach {reached}.")
 
 
 def _tuned_loss(comparison: Comparison) -> Claim:
-    claim = _better(
+    return higher(
         "RAFBO with sub-models tunes a loss that beats the cross-entropy",
-        _percent(comparison, "rafbo")[-1],
-        _percent(comparison, "frozen rafbo")[-1],
-        "with x frozen",
-    )
-    return claim._replace(cause=_fluctuation(comparison, "rafbo"))
-
-
-def _fluctuation(comparison: Comparison, name: str) -> str:
-    drop = -np.diff(_percent(comparison, name), axis=0).min(initial=0)
-    return (
-        f"With sub-models and constant step sizes, a run loses up to {drop:.1f} points "
-        "from one evaluation to the next."
+        comparison.outcome("rafbo"),
+        comparison.outcome("frozen rafbo"),
+        every_seed=True,
+        least=_LEARNED,
     )
 
 
 def _share(rows: list[dict[str, Any]], row: dict[str, Any], cost: str) -> float:
     """Return a client's cost as a percentage of that of the largest client."""
-    return 100 * row[cost] / max(r[cost] for r in rows if r["method"] == row["method"])
+    largest = max(r[cost] for r in rows if r["method"] == row["method"])
+    return 100 * row[cost] / largest if largest > 0 else 0.0
 
 
 def _savings(rows: list[dict[str, Any]]) -> Claim:
@@ -223,7 +203,7 @@ def _savings(rows: list[dict[str, Any]]) -> Claim:
     sent, computed = (_share(rows, row, cost) for cost in ("bytes", "operations"))
     return Claim(
         "A small client sends and computes a fraction of what a full one does",
-        max(sent, computed) < 50,
+        max(sent, computed) < 50 if min(sent, computed) > 0 else None,
         f"In {_NAMES[row['method']]}, capacity {row['capacity']:g} takes {sent:.0f} % "
         f"of the bytes and {computed:.0f} % of the operations. Required: below 50 %.",
     )

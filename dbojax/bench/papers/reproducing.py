@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import inspect
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, get_args
 
-from dbojax import _check
-from dbojax.bench import report, running, store
+import jax
+
+from dbojax import _check, data
+from dbojax._tracing import fingerprint
+from dbojax.bench import comparing, directory, report, running, store
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.papers import reproduction
 from dbojax.bench.papers.paper import Claim, Measurement, Paper, Size
 from dbojax.bench.papers.reproduction import Reproduction
-from dbojax.bench.training import Trainer
 
 __all__ = ["compile_part", "reproduce", "run_part"]
 
@@ -31,37 +36,37 @@ def reproduce(
     """Run the experiments of a paper, and compute a verdict for each of its claims.
 
     Args:
-        paper: one of ``PAPERS``.
+        paper: one of ``PAPERS``, or your own.
         size: ``"short"``, ``"default"``, or ``"full"`` for the sizes of the paper.
         out: directory for the page, its figures, and a directory for each experiment.
-        resume: use the finished runs in ``out``. False computes them again.
+        resume: use the finished runs in ``out``. False discards them first.
         tune: search the step sizes again, instead of using the stored ones.
         progress: is told which part starts, e.g. ``print``; also shows progress bars.
     """
     _check.kind(paper, Paper, "paper", 'PAPERS["c2dfb"]')
     sizes = get_args(Size)
     _check.that(size in sizes, f"`size` must be one of {sizes}, got {size!r}.")
-    directory = None if out is None else Path(out).expanduser()
-    if directory is not None:
-        kinds = "md", "tex", "png", "pdf"
-        files = [p.name for k in kinds for p in directory.glob(f"{paper.name}*.{k}")]
-        report.prepare(directory, files)
-    parts, results = paper.parts(size), {}
-    for number, (name, part) in enumerate(parts.items(), 1):
-        if progress:
-            progress(f"Part {number} of {len(parts)}: {name}")
-        results[name] = run_part(
-            name, part, directory, resume=resume, tune=tune, progress=bool(progress)
-        )
-    reported = list(paper.report(results))
-    claims = [each for each in reported if isinstance(each, Claim)]
-    exhibits = [each for each in reported if not isinstance(each, Claim)]
-    counts = [p.nodes for p in parts.values() if isinstance(p, Experiment)]
-    environment = running.environment(counts)
-    reproduction = Reproduction(paper, size, results, claims, exhibits, environment)
-    if directory is not None:
-        reproduction.write(directory)
-    return reproduction
+    path = None if out is None else Path(out).expanduser()
+    if path is not None:
+        report.require()
+    parts, results, environments = paper.parts(size), {}, []
+    names = reproduction.names_of(paper, path) if path else []
+    with directory.claimed(path, names) as claimed:
+        for name, part in parts.items() if not resume else ():
+            _discard(name, part, path)
+        for number, (name, part) in enumerate(parts.items(), 1):
+            if progress:
+                progress(f"Part {number} of {len(parts)}: {name}")
+            results[name], environment = _run(name, part, path, tune, progress)
+            environments.append(environment)
+        reported = list(paper.report(results))
+        claims = [each for each in reported if isinstance(each, Claim)]
+        exhibits = [each for each in reported if not isinstance(each, Claim)]
+        environment = running.merged(environments or [store.environment()])
+        done = Reproduction(paper, size, results, claims, exhibits, environment)
+        if claimed is not None:
+            reproduction.write(done, claimed)
+    return done
 
 
 def run_part(
@@ -73,30 +78,85 @@ def run_part(
     tune: bool = False,
     progress: bool = False,
 ) -> Any:
-    """Return the ``Comparison`` of an experiment, or the value of a measurement."""
-    if isinstance(part, Measurement):
-        function = part.function
-        identity = [f"{function.__module__}.{function.__name__}", dict(part.arguments)]
-        compute = functools.partial(function, **part.arguments)
-        return store.remembered(out, identity, compute, resume)
-    stored = bool(part.step_sizes) and not tune
-    experiment = dataclasses.replace(part, tune=None) if stored else part
-    [comparison] = running.run(
-        experiment, out=out and out / name, resume=resume, progress=progress
-    ).comparisons
-    if stored and not any(outcome.trials for outcome in comparison.outcomes):
-        return dataclasses.replace(comparison, tuning=running.stored_origin(part.tune))
-    return comparison
+    """Return the result of a part, as a paper's ``report`` gets it."""
+    with directory.claimed(out):
+        if not resume:
+            _discard(name, part, out)
+        tell = functools.partial(print, file=sys.stderr) if progress else None
+        return _run(name, part, out, tune, tell)[0]
 
 
 def compile_part(part: Experiment | Measurement) -> bool:
     """Compile the steps of a part without running them; return whether it has any."""
     if isinstance(part, Experiment):
-        trainer = Trainer(part)
-        for entry in trainer.entries:
-            trainer.compile(entry)
+        for job in running.jobs_of(part, store.Store(None)):
+            with running.precision(job.trainer.experiment):
+                for entry in job.trainer.entries:
+                    job.trainer.compile(entry, job.plans[entry.name].run())
     elif part.compile is None:
         return False
     else:
         part.compile(**part.arguments)
     return True
+
+
+def _discard(name: str, part: Experiment | Measurement, out: Path | None) -> None:
+    if isinstance(part, Measurement):
+        store.Store(out).discard(name)
+    elif out and (out / name).is_dir():
+        with directory.claimed(out / name):
+            running.discard(part, store.Store(out / name))
+
+
+def _run(
+    name: str,
+    part: Experiment | Measurement,
+    out: Path | None,
+    tune: bool,
+    progress: Callable[[str], object] | None,
+) -> tuple[Any, dict[str, str]]:
+    """Return the result of a part, and the environment in which it was computed."""
+    if isinstance(part, Measurement):
+        compute = functools.partial(part.function, **part.arguments)
+        loaded = part.data and _digest(data.load(part.data))
+        identity = [_described(part.function), dict(part.arguments), loaded]
+        return store.Store(out).remembered(name, identity, compute), store.environment()
+    experiment = (
+        dataclasses.replace(part, step_sizes={}) if tune and part.tune else part
+    )
+    results = running.run(experiment, out=out and out / name, progress=bool(progress))
+    if progress and results.reused:
+        progress(f"Runs: {results.computed} computed, {results.reused} reused.")
+    comparisons = [
+        each
+        if any(outcome.trials for outcome in each.outcomes) or not part.step_sizes
+        else dataclasses.replace(each, tuning=comparing.stored_origin(part.tune))
+        for each in results.comparisons
+    ]
+    return comparisons if part.sweep else comparisons[0], results.environment
+
+
+def _described(value: Any, depth: int = 3) -> Any:
+    """Describe a function by its name, its file and the values that it holds."""
+    inside = functools.partial(_described, depth=depth - 1)
+    if isinstance(value, functools.partial):
+        return [inside(value.func), _digest((value.args, value.keywords))]
+    if not (inspect.isfunction(value) and depth):
+        return _digest(value)
+    held = [
+        *(c.cell_contents for c in value.__closure__ or ()),
+        *(value.__defaults__ or ()),
+    ]
+    code = value.__globals__.get("__digest__")  # of a user's file, as it was executed
+    return [value.__module__, value.__qualname__, code, *map(inside, held)]
+
+
+def _digest(tree: Any) -> str:
+    """Return a digest of the numbers, texts and arrays in a tree."""
+    parts = []
+    for leaf in jax.tree.leaves(tree):
+        if hasattr(leaf, "indptr"):  # a sparse matrix
+            parts += leaf.data, leaf.indices, leaf.indptr
+        elif hasattr(leaf, "dtype") or isinstance(leaf, int | float | str):
+            parts.append(leaf)
+    return fingerprint.digest(parts)

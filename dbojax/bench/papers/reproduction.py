@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import textwrap
 from pathlib import Path
 from typing import Any
 
-from dbojax._text import for_terminal
-from dbojax.bench import figures, report, tables
+from dbojax.bench import directory, figures, formats, report, tables
 from dbojax.bench.papers.paper import Claim, Figure, Paper, Size, Table
 
 __all__ = ["Reproduction"]
@@ -28,19 +26,20 @@ class Reproduction:
     def as_text(self) -> str:
         """Return the tables, then the verdicts, for the terminal."""
         parts = [
-            for_terminal(f"{title}. {caption}") + f"\n{tables.as_text(cells)}"
+            formats.paragraph(f"{title}. {caption}")
+            + f"\n{formats.as_text(tables.briefly(cells))}"
             for title, caption, cells in self._tables()
         ]
-        parts.append(report.footer(self.environment))
+        parts.append(formats.paragraph(report.footer(self.environment)))
         parts += self._caveat()
         for statement, verdict, evidence in map(_row, self.claims):
-            text = for_terminal(f"{verdict.upper():6}  {statement}. {evidence}")
-            parts.append(textwrap.fill(text, 88, subsequent_indent=" " * 8))
+            text = f"{verdict.upper()}: {statement}. {evidence}"
+            parts.append(formats.paragraph(text, indent=4))
         return "\n\n".join(parts)
 
     def as_markdown(self) -> str:
         """Return the page, which links to the figures in its own directory."""
-        escaped = tables.in_markdown
+        escaped = formats.in_markdown
         flag = "" if self.size == "default" else f" --{self.size}"
         verdicts = [["claim", "verdict", "evidence"], *map(_row, self.claims)]
         parts = [
@@ -48,7 +47,7 @@ class Reproduction:
             f"{escaped(self.paper.reference)}. This page is the output of",
             f"    dbojax reproduce {self.paper.name}{flag}",
             *self._caveat(),
-            tables.as_markdown(verdicts, numbers=False),
+            formats.as_markdown(verdicts, numbers=False),
         ]
         for each in self.exhibits:
             caption = escaped(each.caption)
@@ -56,18 +55,14 @@ class Reproduction:
                 parts += [f"![{caption}]({each.name}.png)", caption]
             else:
                 heading = f"## {escaped(each.title)}"
-                parts += [heading, caption, tables.as_markdown(each.cells)]
+                parts += [heading, caption, formats.as_markdown(each.cells)]
         return "\n\n".join([*parts, report.footer(self.environment)]) + "\n"
 
     def write(self, out: Path) -> None:
         """Write the page, its tables in LaTeX, and its figures."""
-        captioned = [(f"{t.title}. {t.caption}", t.cells) for t in self._tables()]
-        latex = report.as_latex(captioned, self.environment)
-        (out / f"{self.paper.name}.md").write_text(self.as_markdown(), "utf-8")
-        (out / f"{self.paper.name}.tex").write_text(latex, "utf-8")
-        for each in self.exhibits:
-            if isinstance(each, Figure):
-                figures.save(figures.sheet(each.panels), out / each.name)
+        with directory.claimed(out, names_of(self.paper, out)) as claimed:
+            assert claimed is not None
+            write(self, claimed)
 
     def _caveat(self) -> list[str]:
         caveat = "These runs are too short to test the claims. Use the default size."
@@ -77,7 +72,31 @@ class Reproduction:
         return [each for each in self.exhibits if isinstance(each, Table)]
 
 
+def names_of(paper: Paper, out: Path) -> list[str]:
+    """Return the files in a directory whose names a paper's output may have."""
+    kinds = "md", "tex", "png", "pdf"
+    return [path.name for kind in kinds for path in out.glob(f"{paper.name}*.{kind}")]
+
+
+def write(reproduction: Reproduction, out: directory.Directory) -> None:
+    """Write the files of a reproduction to a directory that is claimed."""
+    name, exhibits = reproduction.paper.name, reproduction.exhibits
+    captioned = [
+        (f"{each.title}. {each.caption}", each.cells)
+        for each in exhibits
+        if isinstance(each, Table)
+    ]
+    contents: dict[str, str | bytes] = {
+        f"{name}.md": reproduction.as_markdown(),
+        f"{name}.tex": report.latex_file(captioned, reproduction.environment),
+    }
+    for each in exhibits:
+        if isinstance(each, Figure):
+            contents |= figures.files(figures.sheet(each.panels), each.name)
+    for file, content in contents.items():
+        out.write(file, content)
+
+
 def _row(claim: Claim) -> list[str]:
-    if claim.held:
-        return [claim.statement, "held", claim.evidence]
-    return [claim.statement, "failed", f"{claim.evidence} {claim.cause}".strip()]
+    cause = claim.cause if claim.verdict == "not reproduced" else ""
+    return [claim.statement, claim.verdict, f"{claim.evidence} {cause}".strip()]

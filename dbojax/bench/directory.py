@@ -1,0 +1,125 @@
+"""An output directory: one writer at a time, and no file of a user is lost."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import json
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from etils import epath
+
+from dbojax import _check
+from dbojax._text import for_terminal
+from dbojax.checkpoint import lock
+
+RUNS = "finished"  # also holds the lock, and the list of our files
+EARLIER = "earlier"  # gets the files that would otherwise be replaced
+_LIST = "files.json"
+# What releases without that list left: runs, those of a paper's parts, checkpoints of
+# `--task sources`, and the record of an experiment.
+_OLD_RUNS = re.compile(
+    rf"([^/]+/)?{RUNS}/[0-9a-f]{{24}}\.json|source_runs/\w+-[0-9a-f]{{12}}"
+)
+_OLD_RECORD = re.compile(rb'^\[record\]\s+dbojax = "', re.MULTILINE)
+
+
+class Directory:
+    """A claimed directory. It knows its own files by name and by content."""
+
+    def __init__(self, path: Path):
+        self.path = path
+        try:
+            self._digests = json.loads((path / RUNS / _LIST).read_bytes())
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            self._digests = None
+
+    def check(self, names: Iterable[str]) -> None:
+        """Refuse to replace a file that no benchmark wrote."""
+        theirs = [name for name in names if (self.path / name).exists()]
+        if self._digests is not None:
+            theirs = [name for name in theirs if name not in self._digests]
+        elif theirs and self._is_old():
+            self._digests, theirs = {name: [] for name in theirs}, []
+        _check.that(
+            not theirs,
+            f"{self.path} holds {', '.join(theirs)}, which no benchmark wrote. Choose "
+            "another directory with `out`.",
+        )
+
+    def _is_old(self) -> bool:
+        record = self.path / "experiment.toml"
+        if record.is_file() and _OLD_RECORD.search(record.read_bytes()):
+            return True
+        patterns = f"{RUNS}/*", f"*/{RUNS}/*", "source_runs/*"
+        paths = itertools.chain(*map(self.path.glob, patterns))
+        return any(
+            _OLD_RUNS.fullmatch(p.relative_to(self.path).as_posix()) for p in paths
+        )
+
+    def adopt(self, names: Iterable[str]) -> None:
+        """Accept files of an earlier release; they move aside when they are written."""
+        self._list({name: [] for name in names} | (self._digests or {}))
+
+    def _list(self, digests: dict[str, list[str]]) -> None:
+        self._digests = digests
+        replace(self.path / RUNS / _LIST, json.dumps(digests).encode())
+
+    def write(self, name: str, content: str | bytes) -> None:
+        """Write a file. One that we did not write as it is moves to ``earlier/``."""
+        content = content.encode() if isinstance(content, str) else content
+        path, digests = self.path / name, self._digests or {}
+        before = _digest(path.read_bytes()) if path.is_file() else None
+        if before and before not in digests.get(name, ()):
+            self._move(path)
+        # Both versions are ours, wherever a kill falls.
+        self._list(digests | {name: [_digest(content), *digests.get(name, ())[:1]]})
+        replace(path, content, self.path / RUNS)
+
+    def withdraw(self, name: str) -> None:
+        """Remove a file of earlier results; if it was edited, it moves instead."""
+        path, digests = self.path / name, self._digests or {}
+        if path.is_file() and _digest(path.read_bytes()) in digests.get(name, ()):
+            path.unlink()
+        elif path.is_file() and name in digests:
+            self._move(path)
+
+    def _move(self, path: Path) -> None:
+        (self.path / EARLIER).mkdir(exist_ok=True)
+        names = (f"{EARLIER}/{path.stem}.{k}{path.suffix}" for k in itertools.count(1))
+        name = next(name for name in names if not (self.path / name).exists())
+        path.rename(self.path / name)
+        print(
+            for_terminal(f"The earlier {path.name} is now {self.path / name}."),
+            file=sys.stderr,
+        )
+
+
+@contextlib.contextmanager
+def claimed(path: Path | None, names: Iterable[str] = ()) -> Iterator[Directory | None]:
+    """Lock a directory in which these files will be written; None stays None."""
+    if path is None:
+        yield None
+        return
+    names = list(names)
+    Directory(path).check(names)  # a refusal leaves no trace
+    (path / RUNS).mkdir(parents=True, exist_ok=True)
+    with lock.claimed(epath.Path(path / RUNS)):
+        directory = Directory(path)
+        directory.check(names)
+        yield directory
+
+
+def replace(path: Path, content: bytes, scratch: Path | None = None) -> None:
+    """Write a file so that a kill leaves the old content or the new one."""
+    partial = (scratch or path.parent) / f"{path.name}.partial"
+    partial.write_bytes(content)
+    partial.replace(path)
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()

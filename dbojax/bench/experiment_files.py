@@ -1,0 +1,68 @@
+"""Experiments as TOML files."""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import os
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from dbojax import _check
+from dbojax.bench.experiment import Experiment
+
+# What `record` holds. Any other key there is a line that was meant for the experiment.
+_RECORDED = {"dbojax", "jax", "jaxlib", "optax", "flax", "numpy", "python"}
+_RECORDED |= {"devices", "cores", "precision"}
+
+
+def read(path: str | os.PathLike) -> list[Experiment]:
+    """Read the experiments of a TOML file, whose keys are fields of `Experiment`.
+
+    Each table ``[[experiment]]`` is one experiment, and keys above them apply to all.
+    """
+    try:
+        common = tomllib.loads(Path(path).read_text("utf-8-sig"))
+    except ValueError as error:
+        raise ValueError(f"{path} is not TOML in UTF-8: {error}") from None
+    known = [field.name for field in dataclasses.fields(Experiment)]
+    for key in common.pop("record", {}):  # versions and devices of an earlier run
+        _check.that(
+            key in _RECORDED or not difflib.get_close_matches(key, known, cutoff=0.8),
+            f"{path} has the key {key!r} below [record], where it has no effect. Move "
+            "it above the first table.",
+        )
+    tables = common.pop("experiment", [{}])
+    tables = tables if isinstance(tables, list) else [tables]
+    experiments = []
+    for table in tables:
+        fields = {k.replace("-", "_"): v for k, v in (common | table).items()}
+        for key in fields.keys() - known:
+            close = difflib.get_close_matches(key, known) or known
+            raise ValueError(f"{path} has the unknown key {key!r}. Try {close}.")
+        experiments.append(Experiment(**fields))
+    return experiments
+
+
+def dumps(experiments: Sequence[Experiment], record: Mapping[str, Any]) -> str:
+    """Return the TOML text that `read` reads, with a record of the environment.
+
+    Mappings become dotted keys. A table would swallow a line that is added at the end.
+    """
+    heading = "\n[[experiment]]\n" if len(experiments) > 1 else "\n"
+    parts = [heading + "".join(_lines(each.as_dict())) for each in experiments]
+    return "".join([*_lines({"record": record}), *parts])
+
+
+def _lines(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    dumps = _check.require("tomli_w", "Saving an experiment", "bench").dumps
+    for key, value in table.items():
+        if isinstance(value, Mapping):
+            quoted = dumps({key: 0}).removesuffix(" = 0\n")
+            yield from _lines(value, f"{prefix}{quoted}.")
+        elif isinstance(value, list | tuple):  # TOML has no None
+            yield prefix + dumps({key: ["none" if v is None else v for v in value]})
+        elif value is not None:
+            yield prefix + dumps({key: value})

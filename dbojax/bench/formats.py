@@ -1,0 +1,155 @@
+"""Write a table for the terminal, Markdown, LaTeX and HTML."""
+
+from __future__ import annotations
+
+import html
+import re
+import string
+import textwrap
+
+from dbojax._text import for_terminal
+from dbojax.bench.tables import NOTES, Cells
+
+_LATEX = {character: "\\" + character for character in "#$%&_{}"} | {
+    "\\": r"\textbackslash{}",
+    "^": r"\textasciicircum{}",
+    "~": r"\textasciitilde{}",
+    "<": r"\textless{}",
+    ">": r"\textgreater{}",
+    "|": r"\textbar{}",
+    "[": "{[}",  # after a line break, [ and * would begin its arguments
+    "*": "{*}",
+    "±": r"$\pm$",
+    "×": r"$\times$",
+    "²": r"\textsuperscript{2}",
+}
+# In points: a text block of 5.5 inches, the space between columns, and a digit in
+# \footnotesize of an 11 pt document.
+_BLOCK, _GAP, _DIGIT = 397, 8, 4.7
+_LONGEST_WORD = 24  # a longer one, e.g. a path, may be broken anywhere
+
+
+def footnoted(table: Cells) -> tuple[Cells, list[str], dict[str, str]]:
+    """Return a table without its notes, the letters of each row, and their texts."""
+    if table[0][-1] != NOTES:
+        return table, [""] * len(table), {}
+    each = [list(filter(None, row[-1].split("; "))) for row in table[1:]]
+    notes = dict.fromkeys(note for row in each for note in row)
+    letters = dict(zip(notes, string.ascii_letters * len(notes), strict=False))
+    marks = ["", *(",".join(map(letters.__getitem__, row)) for row in each)]
+    return [row[:-1] for row in table], marks, {v: k for k, v in letters.items()}
+
+
+def as_text(table: Cells) -> str:
+    """Return aligned columns for the terminal, with the notes below them."""
+    table, marks, notes = footnoted([list(map(for_terminal, row)) for row in table])
+    first, *widths = (max(map(len, column)) for column in zip(*table, strict=True))
+    lines = [
+        "  ".join([name.ljust(first), *map(str.rjust, rest, widths)])
+        + f"  ({mark})" * bool(mark)
+        for (name, *rest), mark in zip(table, marks, strict=True)
+    ]
+    return "\n".join([*lines, *(f"({mark}) {note}" for mark, note in notes.items())])
+
+
+def paragraph(text: str, indent: int = 0) -> str:
+    """Return a text in lines for the terminal."""
+    return textwrap.fill(
+        for_terminal(text), 88, subsequent_indent=" " * indent, break_on_hyphens=False
+    )
+
+
+def in_markdown(text: str) -> str:
+    """Escape a text for Markdown."""
+    special = r"([\\`*<>|$\[\]&~#]|(?<![^\W_])_|_(?![^\W_]))"  # not _ inside a word
+    return re.sub(special, r"\\\1", for_terminal(text))
+
+
+def as_markdown(table: Cells, numbers: bool = True) -> str:
+    """Return a Markdown table; columns of numbers are aligned to the right."""
+    header, *rows = (list(map(in_markdown, row)) for row in table)
+    rule = ["---:" if numbers and name != NOTES else "---" for name in header]
+    return "\n".join(
+        f"| {' | '.join(r)} |" for r in (header, ["---", *rule[1:]], *rows)
+    )
+
+
+def in_latex(text: str, longest: int = _LONGEST_WORD) -> str:
+    """Escape a text for LaTeX, and let lines break inside of long words."""
+
+    def escaped(word: str) -> str:
+        joint = r"\allowbreak{}" if len(word) > longest else ""
+        return joint.join(_LATEX.get(character, character) for character in word)
+
+    text = " ".join(map(escaped, for_terminal(text).split(" ")))
+    return re.sub(r"(?<![^ (])-(?=\d)", "$-$", text)
+
+
+def as_latex(table: Cells, caption: str) -> str:
+    """Return a floating table for booktabs that fits a text block of 5.5 inches."""
+    table, marks, notes = footnoted(table)
+    widths = _widths(table, marks)
+
+    def cell(text: str, column: int, mark: str, is_header: bool) -> str:
+        width = widths[column]
+        raised = rf"\textsuperscript{{{mark}}}" * bool(mark and not column)
+        if _width(text + mark * (not column)) <= width:
+            return in_latex(text, len(text)) + raised
+        too_long = max(map(_width, text.split(" "))) > width
+        ragged = r"\raggedleft" if column else r"\raggedright"
+        content = in_latex(text, 0 if too_long else len(text)) + raised
+        place = "b" if is_header else "t"
+        return rf"\parbox[{place}]{{{width:.0f}pt}}{{{ragged} {content}\strut}}"
+
+    header, *rows = (
+        " & ".join(cell(text, k, mark, not number) for k, text in enumerate(row))
+        + r" \\"
+        for number, (row, mark) in enumerate(zip(table, marks, strict=True))
+    )
+    said = (
+        rf" \textsuperscript{{{k}}}{in_latex(v[0].upper() + v[1:])}."
+        for k, v in notes.items()
+    )
+    return "\n".join(
+        [
+            r"\begin{table}",
+            rf"\sloppy\caption{{{in_latex(caption)}{''.join(said)}}}",
+            r"\smallskip\centering\footnotesize",
+            rf"\setlength{{\tabcolsep}}{{{_GAP // 2}pt}}",
+            rf"\begin{{tabular}}{{@{{}}l{'r' * (len(widths) - 1)}@{{}}}}",
+            *(r"\toprule", header, r"\midrule", *rows, r"\bottomrule"),
+            r"\end{tabular}",
+            r"\end{table}",
+        ]
+    )
+
+
+def _width(text: str) -> float:
+    """Return an upper bound of a text's width in points."""
+    narrow = sum(character in " .,:;()'-fijlrt" for character in text)
+    wide = sum(c in "%±+=<>&#@mw" or c.isupper() or not c.isascii() for c in text)
+    return _DIGIT * (len(text) - 0.2 * narrow + 0.7 * wide + 0.4 * text.count("W"))
+
+
+def _widths(table: Cells, marks: list[str]) -> list[float]:
+    """Return the widths of the columns: headers wrap first, then the widest cells."""
+    rows = [[row[0] + mark, *row[1:]] for row, mark in zip(table, marks, strict=True)]
+    room = _BLOCK - _GAP * (len(rows[0]) - 1)
+    columns = list(zip(*rows, strict=True))
+    widths = [max(map(_width, column)) for column in columns]
+    least = [max(map(_width, [*head.split(), *rest])) for head, *rest in columns]
+    while sum(widths) > room:
+        spare = [width - 1 - own for width, own in zip(widths, least, strict=True)]
+        ranks = spare if max(spare) >= 0 else widths
+        widths[ranks.index(max(ranks))] -= 1
+    return widths
+
+
+def as_html(table: Cells) -> str:
+    """Return an HTML table."""
+
+    def line(tag: str, row: list[str]) -> str:
+        return "".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in row)
+
+    lines = [line("th", table[0]), *(line("td", row) for row in table[1:])]
+    return "<table>" + "".join(f"<tr>{each}</tr>\n" for each in lines) + "</table>"

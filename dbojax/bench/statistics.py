@@ -1,0 +1,361 @@
+"""Reductions over seeds, and the verdicts that rest on them.
+
+No seed leaves a statistic. A run *diverged* if its scores are not finite; it counts
+with the score of the untrained model. A run *collapsed* if it ends no better than that
+model, within 2 % of its loss or of its error rate.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import re
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from dbojax.runner.history import mean_and_std
+
+if TYPE_CHECKING:
+    from dbojax.bench.results import Outcome
+
+__all__ = [
+    "Claim",
+    "all_of",
+    "any_of",
+    "cheaper",
+    "collapsed",
+    "cost_to",
+    "diverged",
+    "final",
+    "higher",
+    "reaches",
+    "within",
+]
+
+_MARGIN = 0.02
+_MAXIMIZED = re.compile(r"(^|_)(accuracy|auc|f1|precision|r2|recall|recovery)$")
+_UNITS = {"total_megabytes": "MB over all links", "step": "steps"}
+
+
+class Claim(NamedTuple):
+    """A statement, and the verdict that the runs give."""
+
+    statement: str
+    held: bool | None  # None if the runs cannot decide
+    evidence: str  # the criterion, and the numbers that decided it
+    cause: str = ""  # shown if it is not reproduced
+
+    @property
+    def verdict(self) -> str:
+        """``reproduced``, ``not reproduced`` or ``inconclusive``."""
+        if self.held is None:
+            return "inconclusive"
+        return "reproduced" if self.held else "not reproduced"
+
+
+def sign(outcome: Outcome, score: str) -> int:
+    """Return 1 if more of a score is better, and -1 otherwise.
+
+    The task states it; otherwise the last word of the name decides.
+    """
+    stated = outcome.maximize.get(score.removeprefix("mean_model_"))
+    return 1 if (_MAXIMIZED.search(score) if stated is None else stated) else -1
+
+
+def is_percent(score: str) -> bool:
+    """Return whether a score is a fraction that tables show in percent."""
+    return score.endswith("accuracy")
+
+
+def untrained(outcome: Outcome, score: str) -> np.ndarray:
+    """Return each seed's score before the first step; the worst one if unknown."""
+    if outcome.untrained:
+        return np.array([scores[score] for scores in outcome.untrained], float)
+    worst = 0.0 if is_percent(score) else -sign(outcome, score) * math.inf
+    return np.full(len(outcome.curves), worst)
+
+
+def diverged(outcome: Outcome, score: str = "validation_loss") -> np.ndarray:
+    """Return for each seed whether this score or the validation loss is not finite."""
+    ends = [
+        (curve[score][-1], curve["validation_loss"][-1]) for curve in outcome.curves
+    ]
+    return np.array([not np.isfinite(pair).all() for pair in ends])
+
+
+def collapsed(outcome: Outcome, score: str) -> np.ndarray:
+    """Return for each seed whether it stayed finite, and did not learn."""
+    start = untrained(outcome, score)
+    room = 1 - start if is_percent(score) else np.abs(start)
+    with np.errstate(invalid="ignore"):  # of an unknown start
+        progress = sign(outcome, score) * (final(outcome, score) - start)
+    return (progress <= _MARGIN * room) & np.isfinite(start) & ~diverged(outcome, score)
+
+
+def final(outcome: Outcome, score: str, last: int = 1) -> np.ndarray:
+    """Return each seed's score at the end, as the mean of the ``last`` evaluations."""
+    ends = [np.mean(curve[score][-last:]) for curve in outcome.curves]
+    return np.where(diverged(outcome, score), untrained(outcome, score), ends)
+
+
+def over_time(outcome: Outcome, score: str) -> np.ndarray:
+    """Return a score as ``(evaluations, seeds)``, also after a seed diverged."""
+    values = outcome.column(score)
+    return np.where(np.isnan(values), untrained(outcome, score)[None], values)
+
+
+def spent(outcome: Outcome, cost: str = "total_megabytes") -> float:
+    """Return the cost of a run: the median over the seeds that went furthest."""
+    longest = max(len(curve[cost]) for curve in outcome.curves)
+    ends = [curve[cost][-1] for curve in outcome.curves if len(curve[cost]) == longest]
+    return float(np.median(ends))
+
+
+def cost_to(
+    outcome: Outcome, score: str, target: float, cost: str = "total_megabytes"
+) -> np.ndarray:
+    """Return each seed's cost until it first reaches a target; inf if it never does.
+
+    A seed that diverges or collapses afterwards has not arrived. The default cost
+    counts all links in both directions.
+    """
+    arrived = sign(outcome, score) * (outcome.column(score) - target) >= 0
+    broken = diverged(outcome, score) | collapsed(outcome, score)
+    return np.where(arrived & ~broken[None], outcome.column(cost), math.inf).min(0)
+
+
+def median(values: np.ndarray) -> float:
+    """Return the value of the median seed."""
+    return float(np.median(values))
+
+
+def at_start(outcome: Outcome, title: str) -> Outcome:
+    """Return the untrained models of a method's seeds as a rival."""
+    curves = [
+        {name: [value] for name, value in own.items()} for own in outcome.untrained
+    ]
+    return dataclasses.replace(outcome, title=title, curves=curves, untrained=[])
+
+
+def gain(outcome: Outcome, control: Outcome, score: str) -> np.ndarray:
+    """Return by how much each seed is better than its control; positive is better."""
+    with np.errstate(invalid="ignore"):
+        return sign(outcome, score) * (final(outcome, score) - final(control, score))
+
+
+def worst(outcome: Outcome, score: str) -> float:
+    """Return the final score of the worst seed."""
+    direction = sign(outcome, score)
+    return float(direction * np.min(direction * final(outcome, score)))
+
+
+def near_best(outcomes: Iterable[Outcome], score: str) -> float | None:
+    """Return 98 % of the best mean accuracy, or of the best progress in another score.
+
+    Returns None if no method has learned.
+    """
+    targets = []
+    for outcome in outcomes:
+        if (diverged(outcome, score) | collapsed(outcome, score)).all():
+            continue
+        end = final(outcome, score).mean()
+        start = 0 if is_percent(score) else untrained(outcome, score).mean()
+        if math.isfinite(start):
+            targets.append((sign(outcome, score), float(end + _MARGIN * (start - end))))
+    return max(targets, key=math.prod)[1] if targets else None
+
+
+def failures(outcome: Outcome, score: str) -> str:
+    """Count the broken seeds in words; the text is empty if there are none."""
+    counts = {
+        "diverged": diverged(outcome, score),
+        "collapsed": collapsed(outcome, score),
+    }
+    said = (f"{v.sum()} of {len(v)} seeds {k}" for k, v in counts.items() if v.any())
+    return ", ".join(said)
+
+
+def spread(values: Sequence[float] | np.ndarray, signed: bool = False) -> str:
+    """Write mean ± sample standard deviation, with the digits that it warrants."""
+    mean, std = map(float, mean_and_std(np.asarray(values, float)))
+    plus = "+" * signed
+    if not (std > 0 and math.isfinite(std)):
+        return number(mean, signed) + " ± 0" * (len(values) > 1 and std == 0)
+    power = math.floor(math.log10(max(abs(mean), std)))
+    # Two digits of a deviation below 3, otherwise one; five of the mean at most.
+    last = max(math.floor(math.log10(std / 3)), power - 4)
+    if -4 < power < 6:
+        digits = max(0, -last)
+        return f"{round(mean, -last):{plus}.{digits}f} ± {round(std, -last):.{digits}f}"
+    mean, std, digits = mean / 10.0**power, std / 10.0**power, power - last
+    return f"({mean:{plus}.{digits}f} ± {std:.{digits}f})e{power}"
+
+
+def number(value: float, signed: bool = False) -> str:
+    """Write three significant digits, with an exponent only for extreme values."""
+    if value and math.isfinite(value) and not 1e-3 <= abs(value) < 1e6:
+        digits, power = f"{value:{'+' * signed}.2e}".split("e")
+        return f"{digits.rstrip('0').rstrip('.')}e{int(power)}"
+    return np.format_float_positional(value, 3, fractional=False, trim="-", sign=signed)
+
+
+def shown(values: np.ndarray | float, score: str) -> str:
+    """Write the seeds' values of a score, or a single one, with the unit."""
+    values = np.atleast_1d(values)
+    return f"{spread(100 * values)} %" if is_percent(score) else spread(values)
+
+
+def higher(
+    statement: str,
+    ours: Outcome,
+    rival: Outcome,
+    score: str = "test_accuracy",
+    *,
+    by: float = 0.0,
+    factor: float = 1.0,
+    every_seed: bool = False,
+    at_best: bool = False,
+    least: float | None = None,
+    last: int = 1,
+) -> Claim:
+    """Claim that a method ends better than a rival; for a loss, that is lower.
+
+    Args:
+        statement: the claim in words.
+        ours: the method's runs. A seed that diverged or collapsed refutes the claim.
+        rival: the rival's runs. Such a seed makes the claim inconclusive.
+        score: the column to compare.
+        by: the difference of the means must exceed this.
+        factor: for a loss: the rival's must be more than this many times as large.
+        every_seed: compare seed by seed instead of the means.
+        at_best: take the rival at its best evaluation instead of its last.
+        least: a score that one of the two must reach; otherwise neither has learned.
+        last: the number of evaluations that are averaged.
+    """
+    direction = sign(ours, score)
+    own, theirs = final(ours, score, last), final(rival, score, last)
+    if at_best:
+        theirs = direction * (direction * over_time(rival, score)).max(0)
+    with np.errstate(invalid="ignore"):
+        lead = direction * (factor * own - theirs)
+    required = "better on every seed" if every_seed else "the better mean"
+    if by:
+        points = f"{100 * abs(by):g} points" if is_percent(score) else f"{abs(by):g}"
+        required = f"{'ahead by' if by > 0 else 'within'} {points}"
+    required += f", by a factor of {factor:g}" * (factor != 1)
+    evidence = (
+        f"{ours.title}: {shown(own, score)}; {rival.title}"
+        f"{' at its best' * at_best}: {shown(theirs, score)}. Required: {required}."
+    )
+    held = bool((lead > by).all() if every_seed else lead.mean() > by)
+    best = direction * max(direction * own.mean(), direction * theirs.mean())
+    if least is not None and direction * (best - least) < 0:
+        evidence += f" Neither reaches {shown(least, score)}."
+        return Claim(statement, None, evidence)
+    return _judged(Claim(statement, held, evidence), ours, rival, score)
+
+
+def within(
+    statement: str,
+    ours: Outcome,
+    rival: Outcome,
+    score: str = "test_accuracy",
+    *,
+    margin: float,
+    least: float,
+) -> Claim:
+    """Claim that a method's mean is at most ``margin`` worse than a rival's.
+
+    Two methods that learn nothing are equal, too. So the claim is inconclusive unless
+    one of them reaches the score ``least``.
+    """
+    return higher(statement, ours, rival, score, by=-margin, least=least)
+
+
+def cheaper(
+    statement: str,
+    ours: Outcome,
+    rival: Outcome,
+    score: str = "test_accuracy",
+    *,
+    target: float,
+    factor: float,
+    cost: str = "total_megabytes",
+) -> Claim:
+    """Claim that the median seed reaches a target at ``factor`` times less cost.
+
+    A rival that never arrives counts with all that it has spent. If that is too little
+    for the factor, or if neither arrives, the claim is inconclusive.
+    """
+    own, theirs = (median(cost_to(o, score, target, cost)) for o in (ours, rival))
+    bound = theirs if math.isfinite(theirs) else spent(rival, cost)
+    held = factor * own <= bound or (False if math.isfinite(theirs) else None)
+    evidence = (
+        f"{_UNITS.get(cost, cost)} until the median seed reaches "
+        f"{shown(target, score)}: {number(own) if math.isfinite(own) else 'never'} for "
+        f"{ours.title}, {'not within ' * math.isinf(theirs)}{number(bound)} for "
+        f"{rival.title}. Required: a factor of {factor:g}."
+    )
+    evidence = evidence[0].upper() + evidence[1:]
+    return _judged(Claim(statement, held, evidence), ours, rival, score)
+
+
+def reaches(
+    statement: str,
+    ours: Outcome,
+    score: str = "test_accuracy",
+    *,
+    target: float,
+    every_seed: bool = False,
+) -> Claim:
+    """Claim that a method's mean, or each of its seeds, ends at a target or better."""
+    ends = final(ours, score)
+    end = worst(ours, score) if every_seed else float(ends.mean())
+    evidence = (
+        f"{ours.title}: {shown(end if every_seed else ends, score)}"
+        f"{' on the worst seed' * every_seed}. Required: {shown(target, score)}."
+    )
+    held = sign(ours, score) * (end - target) >= 0
+    return _judged(Claim(statement, held, evidence), ours, None, score)
+
+
+def at_equal(claim: Claim, ours: Outcome, rival: Outcome, cost: str) -> Claim:
+    """Make a claim inconclusive if its winner has spent half as much again."""
+    own, theirs = spent(ours, cost), spent(rival, cost)
+    winner, loser = (own, theirs) if claim.held else (theirs, own)
+    evidence = f"{claim.evidence} Spent: {number(own)} and {number(theirs)} {cost}."
+    held = claim.held if winner <= 1.5 * loser else None
+    return claim._replace(held=held, evidence=evidence)
+
+
+def _judged(claim: Claim, ours: Outcome, rival: Outcome | None, score: str) -> Claim:
+    """Overrule a verdict that rests on broken runs."""
+    for outcome, held in (rival, None), (ours, False):
+        if outcome is not None and (broken := failures(outcome, score)):
+            evidence = f"{claim.evidence} With {outcome.title}, {broken}."
+            return claim._replace(held=held, evidence=evidence)
+    return claim
+
+
+def all_of(statement: str, claims: Iterable[Claim], cause: str = "") -> Claim:
+    """Claim that all of several claims hold; their statements head their evidence."""
+    return _combined(statement, list(claims), cause, decisive=False)
+
+
+def any_of(statement: str, claims: Iterable[Claim], cause: str = "") -> Claim:
+    """Claim that one of several claims holds; their statements head their evidence."""
+    return _combined(statement, list(claims), cause, decisive=True)
+
+
+def _combined(statement: str, claims: list[Claim], cause: str, decisive: bool) -> Claim:
+    verdicts = {claim.held for claim in claims}
+    held = None if None in verdicts or not claims else not decisive
+    parts = (f"{c.statement}: " * bool(c.statement) + c.evidence for c in claims)
+    evidence = " ".join(parts)
+    # A criterion that all parts share stands once, at the end.
+    criteria = set(re.findall(r" Required: .*?\.(?= |$)", evidence))
+    if len(criteria) == 1:
+        evidence = evidence.replace(criterion := criteria.pop(), "") + criterion
+    return Claim(statement, decisive if decisive in verdicts else held, evidence, cause)

@@ -1,0 +1,74 @@
+"""Expand a sweep into experiments, and give all experiments different titles."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from dbojax import _check
+from dbojax.bench import components
+from dbojax.bench.experiment import Experiment, options
+
+# These options change what is compared or shown, and not the setting of a comparison.
+_FIXED = "title", "methods", "seeds", "controls", "goal", "search", "jobs", "ignore"
+
+
+def expanded(experiment: Experiment) -> Iterator[tuple[dict[str, Any], Experiment]]:
+    """Yield the swept values as they are shown, and the experiment with them."""
+    sweep = {k.replace("-", "_"): v for k, v in experiment.sweep.items()}
+    fields = {field.name for field in options()}
+    for name in sweep.keys() & set(_FIXED):
+        raise ValueError(f"`sweep` cannot vary `{name}`.")
+    axes = [_named(name, values, name in fields) for name, values in sweep.items()]
+    for point in itertools.product(*axes):
+        shown = {name: pair[0] for name, pair in zip(sweep, point, strict=True)}
+        values = {name: pair[1] for name, pair in zip(sweep, point, strict=True)}
+        changes = {name: values.pop(name) for name in sweep if name in fields}
+        keywords = {**experiment.keywords, **values}
+        yield (
+            shown,
+            dataclasses.replace(experiment, **changes, keywords=keywords, sweep={}),
+        )
+
+
+def _named(kind: str, values: Any, is_option: bool) -> list[tuple[Any, Any]]:
+    """Return each value as it is shown, and as the experiment takes it."""
+    names = values if isinstance(values, Mapping) else itertools.repeat(None)
+    values = values.values() if isinstance(values, Mapping) else values
+    pairs = []
+    for number, (name, value) in enumerate(zip(names, values, strict=False), 1):
+        value = value.item() if isinstance(value, np.generic) else value
+        if isinstance(value, int | float | str | None):
+            plain = components.name_of(value) if isinstance(value, str) else value
+            pairs.append((plain if name is None else name, value))
+        elif kind == "capacities":
+            pairs.append((name or ", ".join(map(str, value)), value))
+        else:
+            name = f"{kind} {number}" if name is None else name
+            named = components.Named(str(name), value) if is_option else value
+            pairs.append((name, named))
+    shown = [name for name, _ in pairs]
+    _check.that(len(set(shown)) == len(shown), f"`sweep` repeats a value of `{kind}`.")
+    return pairs
+
+
+def differences(titles: Sequence[str], experiments: Sequence[Experiment]) -> list[str]:
+    """Return for each experiment what tells it from the others with its title."""
+    fields = [each.as_dict() for each in experiments]
+    found = []
+    for number, (title, own) in enumerate(zip(titles, fields, strict=True)):
+        peers = [f for t, f in zip(titles, fields, strict=True) if t == title]
+        differing = [
+            f"{name.replace('_', ' ')} {value}"
+            for name, value in own.items()
+            if isinstance(value, int | float | str)
+            and any(peer.get(name) != value for peer in peers)
+        ]
+        found.append(", ".join(differing))
+        if (title, found[-1]) in zip(titles, found[:-1], strict=False):
+            found[-1] = ", ".join([*differing, f"experiment {number + 1}"])
+    return found

@@ -1,0 +1,165 @@
+"""The claims of all papers, on runs that are made up."""
+
+import dataclasses
+import functools
+import math
+from typing import get_args
+
+import pytest
+
+from dbojax import algorithms, federated, optim
+from dbojax.bench import Comparison, Experiment, figures, sweeps
+from dbojax.bench.entries import entries_of
+from dbojax.bench.papers import PAPERS, Claim, Figure
+from dbojax.bench.papers.paper import Size
+from tests.bench import toys
+
+# By task: the main score, and its value before training, after a little, and at best.
+SCORES = {
+    "worker_quadratic": ("hypergradient_norm", 2.2, 1.5, 1e-5),
+    "logistic": ("squared_gradient", 0.5, 0.3, 1e-9),
+    "pde": ("coefficient_error", 900, 500, 0.1),
+}
+ACCURACY = "test_accuracy", 0.05, 0.15, 0.99
+# The rows that the claims are about. They always send a thousandth of the bytes.
+OURS = "c2dfb", "c2dfb_adaptive", "c2dfb_adaptive_x+ternary", "ef_soba"
+OURS += "c_soba", "cm_soba", "ef_soba+ternary", "EF-SOBA"
+OURS += "CM-SOBA-MSC", "rabo", "rafbo", "fg2u", "fg2u_zo", "cd_adam"
+
+
+def is_ours(entry, point):
+    identical = point.keywords.get("heterogeneity") == 0 or ":hetero" in point.task
+    return entry.name in OURS or (entry.name == "C-SOBA" and identical)
+
+
+@functools.cache
+def rows_of(paper, size):
+    """Return for each experiment its points, with their swept values and rows."""
+    return {
+        name: [(s, point, entries_of(point)) for s, point in sweeps.expanded(part)]
+        for name, part in PAPERS[paper].parts(size).items()
+        if isinstance(part, Experiment)
+    }
+
+
+def comparison(swept, point, entries, ours, rivals):
+    score, start, little, best = SCORES.get(point.task.partition(":")[0], ACCURACY)
+    fair = 0.9 if score == "test_accuracy" else math.sqrt(best * little)
+    ends = {
+        "diverged": math.nan,
+        "untrained": start,
+        "never arriving": little,
+        "never arriving, but ahead": (start + 11 * little) / 10 - start / 5,
+        "fair": fair * (1 if score == "test_accuracy" else 10),
+        "best": best,
+    }
+    outcomes = []
+    for entry in entries:
+        own = is_ours(entry, point)
+        runs = [[ends[ours if own else rivals]] * 12] * point.seeds
+        cost = (1e-3 if own else 1) / point.nodes
+        made = toys.outcome(entry.name, *runs, score=score, start=start, megabytes=cost)
+        others = {
+            "real_accuracy": 0.4,
+            "unread_accuracy": 0.1,
+            "examples": [[0.0] * 784],
+        }
+        for curve in made.curves:
+            curve |= {name: [value] * 12 for name, value in others.items()}
+        outcomes.append(
+            dataclasses.replace(
+                made, untrained=[made.untrained[0] | others] * len(runs)
+            )
+        )
+    return Comparison(point, "made up", "no tuning", outcomes, score, swept=swept)
+
+
+def measured(name, value):
+    """Return a measurement; a broken one has zeros or NaN."""
+    if name == "memory":
+        rows = {"(FG)²U": [value, value], "reverse mode": [value, 9 * value]}
+        return {"depths": [6, 96], "directions": 8, "rows": rows}
+    if name == "client_costs":
+        costs = (
+            (c, dict.fromkeys(("bytes", "operations"), c * value)) for c in (1, 0.25)
+        )
+        return [{"method": "rabo", "capacity": c} | each for c, each in costs]
+    return [value]
+
+
+def report(paper, size, ours, rivals):
+    value = {"best": 1.0, "diverged": math.nan}.get(
+        ours if rivals == "fair" else "", 0.0
+    )
+    results = {name: measured(name, value) for name in PAPERS[paper].parts(size)}
+    for name, points in rows_of(paper, size).items():
+        group = [comparison(*point, ours, rivals) for point in points]
+        results[name] = group if points[0][0] else group[0]
+    return list(PAPERS[paper].report(results))
+
+
+def claims(*arguments):
+    found = [each for each in report(*arguments) if isinstance(each, Claim)]
+    assert found
+    return found
+
+
+@pytest.mark.parametrize("paper", PAPERS)
+@pytest.mark.parametrize("size", get_args(Size))
+@pytest.mark.parametrize(
+    ("ours", "rivals"),
+    [
+        *((kind, kind) for kind in ("diverged", "untrained", "never arriving")),
+        *((kind, "fair") for kind in ("diverged", "untrained", "never arriving")),
+        *(("never arriving, but ahead", r) for r in ("never arriving", "diverged")),
+    ],
+)
+def test_no_claim_is_reproduced_by_broken_runs(paper, size, ours, rivals):
+    assert not [c.statement for c in claims(paper, size, ours, rivals) if c.held]
+
+
+@pytest.mark.parametrize("paper", PAPERS)
+def test_each_claim_can_be_reproduced_but_not_against_a_broken_rival(paper):
+    assert not [c for c in claims(paper, "default", "best", "fair") if not c.held]
+    alone = (
+        "Ours: with adaptive",
+        "Ours: th",
+        "C-SOBA has",
+        "Token weights",
+        "(FG)²U finds",
+    )
+    for rivals in "diverged", "untrained":
+        for claim in claims(paper, "default", "best", rivals):
+            assert claim.held is None or claim.statement.startswith(alone), claim
+
+
+@pytest.mark.parametrize("paper", PAPERS)
+def test_stored_step_sizes_cover_each_row(paper):
+    for size in get_args(Size):
+        for points in rows_of(paper, size).values():
+            for _, point, entries in points:
+                names = {entry.name for entry in entries}
+                assert point.step_sizes.keys() in (names, set())
+
+
+@pytest.mark.parametrize(
+    ("paper", "factory"),
+    [
+        ("c2dfb", algorithms.c2dfb),
+        ("csoba", algorithms.ef_soba),
+        ("rabo", federated.rabo),
+        ("cdadam", optim.cd_adam),
+    ],
+)
+def test_a_paper_runs_its_systems_entry_point(paper, factory):
+    points = rows_of(paper, "short").values()
+    assert factory in {e.method.factory for each in points for e in each[0][2]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("paper", ["c2dfb", "csoba", "rabo", "cdadam"])
+def test_the_figures_of_diverged_runs_can_be_drawn(paper):
+    for each in report(paper, "default", "diverged", "fair"):
+        if isinstance(each, Figure):
+            files = figures.files(figures.sheet(each.panels), each.name)
+            assert b"/Type3" not in files[f"{each.name}.pdf"]

@@ -1,0 +1,154 @@
+"""Stored runs and output directories: nothing stale returns, and nothing is lost."""
+
+import dataclasses
+import importlib.metadata
+import json
+import sys
+
+import jax
+import pytest
+
+from dbojax import bench, cli
+from dbojax.bench import command, directory, report, store
+from dbojax.bench.training import Trainer
+from tests.bench import toys
+
+METHOD = """
+import dbojax as dbo
+from factor import FACTOR
+
+def mine(s):
+    {edit}
+    return dbo.algorithms.soba(s.problem, channel=dbo.channels.server(),
+        upper_step=s.upper_step, lower_step={scale} * FACTOR * s.lower_step)
+"""
+
+
+@pytest.fixture
+def no_report(monkeypatch):
+    monkeypatch.setattr(report, "write", lambda results, out: None)
+
+
+def loss(results):
+    return results.comparisons[0].outcomes[0].mean("validation_loss")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_report")
+def test_a_run_belongs_to_the_code_that_was_loaded(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    frozen = METHOD.format(edit="", scale=1e-9)
+    edit = f"__import__('pathlib').Path(__file__).write_text({frozen!r})"
+    (tmp_path / "mine.py").write_text(METHOD.format(edit=edit, scale=1))
+    name = f"{tmp_path / 'mine.py'}:mine"
+    experiment = toys.experiment(methods=[name], seeds=1, step_sizes={name: (1, 0.1)})
+
+    def run(factor):
+        (tmp_path / "factor.py").write_text(f"FACTOR = {factor}")
+        monkeypatch.delitem(sys.modules, "factor", raising=False)
+        return bench.run(experiment, out=tmp_path / "out")
+
+    learning = run(1)  # the file is edited while it runs
+    assert loss(run(1)) > 3 * loss(learning)
+    assert (run(1).computed, run(1).reused) == (0, 1)
+    assert loss(run(1e9)) == pytest.approx(loss(learning))  # an imported module changed
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_report")
+def test_a_run_belongs_to_its_data_versions_and_precision(tmp_path, monkeypatch):
+    def computed(**changes):
+        return bench.run(toys.experiment(seeds=1, **changes), out=tmp_path).computed
+
+    assert (computed(), computed(), computed(title="Other")) == (1, 0, 0)
+    assert (computed(task=toys.ridge(0)), computed(task=toys.ridge(1))) == (1, 1)
+    assert computed(precision="float32") == 1
+    version = importlib.metadata.version
+    upgraded = lambda name: "9.9" if name == "optax" else version(name)  # noqa: E731
+    monkeypatch.setattr(importlib.metadata, "version", upgraded)
+    assert computed() == 1
+    monkeypatch.setattr(jax, "device_count", lambda: 3)
+    assert computed() == 1
+    stored = [json.loads(p.read_text()) for p in tmp_path.glob("finished/run-*")]
+    assert [each["environment"]["optax"] for each in stored].count("9.9") == 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_report")
+def test_discarded_runs_stay_away_after_an_interruption(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(command, "cache_compilations", lambda: None)
+    three, other = toys.experiment(seeds=3), toys.experiment(seeds=1, steps=10)
+    monkeypatch.setattr(command, "experiments_of", lambda flags: [three])
+    bench.run(three, other, out=tmp_path)
+    train, started = Trainer.train, []
+
+    def interrupted(*arguments):
+        started.append(arguments)
+        if len(started) == 2:
+            with pytest.raises(ValueError, match="Another run is writing"):
+                bench.run(other, out=tmp_path)
+            raise KeyboardInterrupt
+        return train(*arguments)
+
+    monkeypatch.setattr(Trainer, "train", interrupted)
+    assert cli.main(["bench", "--fresh", "--out", str(tmp_path)]) == 130
+    log = capsys.readouterr().err
+    assert log.splitlines()[-1].startswith("dbojax: interrupted.")
+    assert "\r" not in log
+    resumed = bench.run(three, other, out=tmp_path)
+    assert (resumed.computed, resumed.reused) == (2, 2)
+    assert "Runs: 2 computed, 2 reused." in str(resumed)
+
+
+@pytest.mark.slow
+def test_a_run_that_calls_python_is_not_stored():
+    def upper(x, y, rows):
+        scale = jax.pure_callback(lambda: 1.0, jax.ShapeDtypeStruct((), float))
+        return scale * toys.squared_error(x, y, rows)
+
+    task = toys.ridge(0)._replace(problem=toys.PROBLEM._replace(upper=upper))
+    experiment = toys.experiment(task=task, seeds=1, steps=2)
+    assert bench.run(experiment, dataclasses.replace(experiment)).reused == 0
+
+
+@pytest.mark.parametrize(
+    "beside", ["finished/chapter1.txt", "finished/data.json", "experiment.toml"]
+)
+def test_a_users_file_is_not_replaced(beside, tmp_path):
+    (tmp_path / "finished").mkdir()
+    for name in beside, "results.csv":
+        (tmp_path / name).write_text("mine")
+    before = sorted(tmp_path.rglob("*"))
+    with (
+        pytest.raises(ValueError, match=r"holds results\.csv, which no benchmark"),
+        directory.claimed(tmp_path, ["results.csv"]),
+    ):
+        pass
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_only_files_that_we_wrote_as_they_are_get_replaced(tmp_path):
+    def write(content, *names):
+        with directory.claimed(tmp_path, names) as claimed:
+            for name in names:
+                claimed.write(name, content)
+
+    write("first", "a.md", "b.md")
+    (tmp_path / "b.md").write_text("edited")
+    write("second", "a.md", "b.md")
+    assert [p.read_text() for p in (tmp_path / "earlier").iterdir()] == ["edited"]
+    (tmp_path / "c.md").write_text("mine")
+    with pytest.raises(ValueError, match=r"holds c\.md"):
+        write("third", "a.md", "c.md")
+    with directory.claimed(tmp_path) as claimed:
+        for name in "a.md", "c.md":
+            claimed.withdraw(name)
+    assert sorted(p.name for p in tmp_path.glob("*.md")) == ["b.md", "c.md"]
+
+
+def test_a_damaged_file_is_computed_again(tmp_path):
+    runs = store.Store(tmp_path)
+    assert runs.remembered("group", 1, lambda: (1, 2)) == [1, 2]
+    [path] = (tmp_path / "finished").iterdir()
+    path.write_text(path.read_text()[:-3])
+    assert runs.remembered("group", 1, lambda: 3) == runs.remembered("group", 1, int)
