@@ -11,7 +11,7 @@ endif
 
 RESULTS = applications.diloco applications.influence applications.mixture_search applications.mixture_federated \
 	applications.source_weights reproduce.c2dfb_complexity reproduce.rabo_rate performance.metagradient_memory \
-	performance.kernels performance.network.wire performance.network.relay
+	performance.kernels performance.network.wire performance.network.relay tuning
 
 .PHONY: demo test lint notebooks docs bench lowcomm results
 

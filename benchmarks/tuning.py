@@ -1,0 +1,110 @@
+"""The default tuning of `dbojax bench` against a full grid of half decades.
+
+    python -m benchmarks.tuning            # about 5 minutes on one core
+    python -m benchmarks.tuning ridge      # one problem
+
+The grid gets what no tuner has: its point is chosen on the eight seeds that are
+reported.
+"""
+
+import dataclasses
+import itertools
+import sys
+
+import jax.numpy as jnp
+import numpy as np
+from sklearn.datasets import load_diabetes
+
+import dbojax as dbo
+from benchmarks.common.report import ROOT, header, insert, table
+from dbojax.bench import Experiment, statistics
+from dbojax.bench.training import Run, Trainer
+
+SEEDS = 8
+
+
+def ridge(seed):
+    """A ridge weight for each feature of the diabetes data and 30 of noise; 4 nodes."""
+    rng = np.random.default_rng(seed)
+    inputs, targets = load_diabetes(return_X_y=True)
+    inputs = np.hstack([inputs / inputs.std(0), rng.normal(size=(442, 30))])
+    targets = (targets - targets.mean()) / targets.std()
+    train, validation, test = np.split(rng.permutation(442), [80, 280])
+
+    def at_nodes(rows):
+        rows = rows[np.argsort(inputs[rows, 2])].reshape(4, -1)
+        return inputs[rows], targets[rows]
+
+    batch = dbo.Batch(upper=at_nodes(validation), lower=at_nodes(train))
+    start = jnp.full(40, -3.0), jnp.zeros(40)
+    return dbo.tasks.from_problem(RIDGE, *start, batch, (inputs[test], targets[test]))
+
+
+def squared_error(x, y, rows):
+    return jnp.mean((rows[0] @ y - rows[1]) ** 2)
+
+
+RIDGE = dbo.Problem(
+    squared_error, lambda x, y, rows: squared_error(x, y, rows) + jnp.exp(x) @ y**2
+)
+# An experiment, and the first and last half decade of its upper and lower step sizes.
+PROBLEMS = {
+    "ridge": (Experiment(task=ridge, methods=["c2dfb"], steps=500), (-4, 6), (-7, -1)),
+    "representation": (
+        Experiment(
+            task="representation", model="mlp:16", methods=["ef_soba"], batch_size=32
+        ),
+        (-5, 2),
+        (-5, 2),
+    ),
+    "cleaning": (Experiment(task="cleaning", methods=["d_soba"]), (2, 12), (-4, 2)),
+}
+
+
+def grid(experiment, *ranges):
+    """Return the mean final validation loss of each point; inf if a seed diverges."""
+    axes = ([10 ** (k / 2) for k in range(low, high + 1)] for low, high in ranges)
+    points = list(itertools.product(*axes))
+    trainer = Trainer(dataclasses.replace(experiment, evaluations=1, jobs=len(points)))
+    values = [{"upper_step": upper, "lower_step": lower} for upper, lower in points]
+    ends = [
+        [
+            curve["validation_loss"][-1]
+            for curve in trainer.train(
+                trainer.entries[0], [Run(seed, each) for each in values], lambda _: None
+            )
+        ]
+        for seed in range(SEEDS)
+    ]
+    means = np.nan_to_num(ends, nan=np.inf, posinf=np.inf).mean(0)
+    return dict(zip(points, means, strict=True))
+
+
+def row(name):
+    experiment, *ranges = PROBLEMS[name]
+    experiment = dataclasses.replace(experiment, seeds=SEEDS, controls="none")
+    [comparison] = dbo.bench.run(experiment).comparisons
+    [tuned], losses = comparison.outcomes, grid(experiment, *ranges)
+    best = min(losses, key=losses.get)
+    loss = statistics.final(tuned, "validation_loss").mean()
+    return {
+        "problem": f"{name}, {tuned.title}",
+        "tuning runs": len(tuned.trials),
+        "step sizes": "{:.3g}, {:.3g}".format(*tuned.step_sizes),
+        "validation loss": f"{loss:.4f}",
+        "broken seeds": statistics.failures(tuned, comparison.score) or "none",
+        "grid points": len(losses),
+        "best of them": "{:.3g}, {:.3g}".format(*best),
+        "its loss": f"{losses[best]:.4f}",
+        "excess": f"{loss / losses[best] - 1:+.1%}",
+    }
+
+
+if __name__ == "__main__":
+    rows = [row(name) for name in sys.argv[1:] or PROBLEMS]
+    lines = [*table(rows), "", f"{header()}."]
+    print(*lines, sep="\n")
+    if not sys.argv[1:]:
+        insert(
+            ROOT / "benchmarks/results/tuning.md", "Tuning against a full grid", lines
+        )
