@@ -50,6 +50,7 @@ _PAGES = [
     (r"(\.\./)+benchmarks/results/", "/results/"),
     (r"(\.\./)+notebooks>", "/notebooks/index.rst>"),
     (r"(\.\./)+notebooks/", "/notebooks/"),
+    (r"\((\.\./)+CHANGELOG\.md\)", "(/changelog.md)"),
     (r"(\.\./)+README\.md>", "/examples.md>"),
     (r"`([^`<>]+?)\s<([\w./]+)\.(?:rst|md|ipynb)>`__", r":doc:`\1 <\2>`"),
 ]
