@@ -203,7 +203,7 @@ def _is_plain(annotation: Any) -> bool:
 
 
 def check_keywords(whose: str, given: Collection[str], known: Collection[str]) -> None:
-    """Refuse an unknown keyword, and list those that exist."""
+    """Check that all keywords exist; the error lists those that do."""
     for name in given:
         choices = f"It has {', '.join(known)}." if known else "It has none."
         _check.that(name in known, f"{whose} has no keyword `{name}`. {choices}")

@@ -39,7 +39,7 @@ class Directory:
             self._digests = None
 
     def check(self, names: Iterable[str]) -> None:
-        """Refuse to replace a file that no benchmark wrote."""
+        """Check that a benchmark wrote each of these files that exists."""
         theirs = [name for name in names if (self.path / name).exists()]
         if self._digests is not None:
             theirs = [name for name in theirs if name not in self._digests]

@@ -49,7 +49,7 @@ class Recipe(NamedTuple):
 
     @property
     def takes_data(self) -> bool:
-        """Whether the function gets the experiment's shards."""
+        """True if the function gets the experiment's shards."""
         return any(
             name not in _SUPPLIED and not isinstance(each.default, int | float | str)
             for name, each in list(self.parameters.items())[:1]
@@ -57,7 +57,7 @@ class Recipe(NamedTuple):
 
     @property
     def takes_model(self) -> bool:
-        """Whether the function gets the experiment's model."""
+        """True if the function gets the experiment's model."""
         return bool({"backbone", "model"} & self.parameters.keys())
 
     @property

@@ -184,8 +184,8 @@ class Trainer:
             solution = program.solution(state)
             for number, (scorer, own) in enumerate(zip(scorers, scores, strict=True)):
                 if not _has_diverged(own):
-                    pick = functools.partial(_row, number) if runs[1:] else _same
-                    own.append(jax.device_get(scorer(*jax.tree.map(pick, solution))))
+                    x, y = solution if len(runs) == 1 else _row(solution, number)
+                    own.append(jax.device_get(scorer(x, y)))
             if all(map(_has_diverged, scores)):
                 raise Stop
 
@@ -284,12 +284,8 @@ def _stacked(trees: Sequence[Tree]) -> Tree:
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *trees)
 
 
-def _row(number: int, leaf: jax.Array) -> np.ndarray:
-    return np.asarray(leaf)[number]
-
-
-def _same(leaf: jax.Array) -> jax.Array:
-    return leaf
+def _row(tree: Tree, number: int) -> Tree:
+    return jax.tree.map(lambda leaf: np.asarray(leaf)[number], tree)
 
 
 def _has_diverged(scores: Sequence[Mapping[str, Any]]) -> bool:
