@@ -24,6 +24,7 @@ import optax
 from dbojax import _check, _trees, mixing, nodes
 from dbojax.base import Channel, State, Strategy, Tree
 from dbojax.mixing import Mix
+from dbojax.nodes.axis import once
 
 __all__ = [
     "allreduce",
@@ -38,6 +39,18 @@ __all__ = [
     "nids",
     "projected",
 ]
+
+
+class _Common(Strategy):
+    """A strategy after whose update all nodes hold the same value."""
+
+    def _replace(self, **fields: Callable) -> Strategy:
+        return Strategy(*self)._replace(**fields)  # another update may not
+
+
+def is_common(strategy: Strategy) -> bool:
+    """Return whether one row of a strategy's variable stands for all, as on a server."""
+    return isinstance(strategy, _Common)
 
 
 class _Plain(NamedTuple):
@@ -85,10 +98,14 @@ def allreduce(
 
     def update(key, v, direction, state, **mask):
         mean, memory, traffic = channel.exchange(key, direction, state.channel, **mask)
-        step, optimizer_state = _step(optimizer, mean, state.optimizer, v)
-        return _add(v, step), _Plain(memory, optimizer_state), traffic
+        v, optimizer_state = once(move)(mean, state.optimizer, v)
+        return v, _Plain(memory, optimizer_state), traffic
 
-    return Strategy(init, update)
+    def move(mean, state, v):
+        step, state = optimizer.update(mean, state, v)
+        return _add(v, step), state
+
+    return _Common(init, update)
 
 
 def diffusion_cta(
@@ -615,7 +632,7 @@ def moving_average(
         v, memory, traffic = strategy.update(key, v, direction, state.strategy, **mask)
         return v, _Average(average, memory, started), traffic
 
-    return Strategy(init, update)
+    return (_Common if is_common(strategy) else Strategy)(init, update)
 
 
 def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
@@ -641,9 +658,10 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
     @functools.wraps(strategy.update)
     def update(*args, **mask):
         v, state, traffic = strategy.update(*args, **mask)
-        return nodes.vmap(project)(v), state, traffic
+        return each(project)(v), state, traffic
 
-    return strategy._replace(update=update)
+    each = once if is_common(strategy) else nodes.vmap
+    return strategy._make((strategy.init, update))
 
 
 def _start(optimizer, v):

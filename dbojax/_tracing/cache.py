@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import jax
 import numpy as np
+from jax.core import ShapedArray
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 from jax.interpreters.partial_eval import dce_jaxpr
 
@@ -327,7 +328,7 @@ def differentiable(f: Callable) -> Callable:
 def _kinds(args: tuple) -> tuple[Any, tuple]:
     """Return the structure of arguments, and shape and dtype of each leaf."""
     leaves, structure = jax.tree.flatten(args)
-    if any(isinstance(leaf, jax.ShapeDtypeStruct) for leaf in leaves):
+    if any(isinstance(leaf, jax.ShapeDtypeStruct | ShapedArray) for leaf in leaves):
         return structure, tuple(jax.make_jaxpr(lambda leaves: None)(leaves).in_avals)
     return structure, tuple(map(jax.typeof, leaves))
 

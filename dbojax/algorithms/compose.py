@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import numbers
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -32,7 +32,7 @@ from dbojax.base import (
 )
 from dbojax.hypergradients._common import check_objective
 from dbojax.oracles import Estimated
-from dbojax.strategies import diffusion_cta, projected
+from dbojax.strategies import diffusion_cta, is_common, projected
 
 __all__ = [
     "BilevelState",
@@ -200,6 +200,7 @@ def compose(
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check.kind(oracle, Oracle, "oracle", "dbo.oracles.soba(problem)")
     _check_phases(phases, participants, shared)
+    common = [n for phase in phases for n, s in phase.moves.items() if is_common(s)]
 
     def init(x, y):
         x, y = _trees.start(x, y)
@@ -238,7 +239,7 @@ def compose(
             mask = {"mask": nodes.participation(key_mask, n, participants)}
         if shared is not None:
             state = _agree(shared, key_shared, state, batch)
-        directions = _at_all_nodes(oracle)
+        directions = _at_all_nodes(oracle, common)
         if len(phases) > 1 and isinstance(state.step, Tracer):
             directions = jax.jit(directions, inline=True)  # one trace for all phases
         for phase, key_phase in zip(phases, keys, strict=True):
@@ -312,9 +313,25 @@ def _one_number(traffic, n):
     return Traffic(size, size * links)
 
 
-def _at_all_nodes(oracle: Oracle) -> Callable:
-    """Return the directions as a function of stacked arguments and stacked keywords."""
-    return nodes.vmap(lambda inputs, keywords: oracle.directions(*inputs, **keywords))
+def _at_all_nodes(oracle: Oracle, common: Sequence[str]) -> Callable:
+    """Return the directions as a function of stacked arguments and stacked keywords.
+
+    Variables that are ``common`` to all nodes enter once. So whatever depends on them
+    alone is computed once, and the nodes' products with them are one product.
+    """
+
+    def at_device(inputs: tuple, keywords: dict[str, Tree]) -> Tree:
+        keys, *variables, memory, batch = inputs
+        own = dict(zip(_VARIABLES, variables, strict=True))
+        shared = {name: jax.tree.map(lambda a: a[0], own.pop(name)) for name in common}
+
+        def at_node(key, own, memory, batch, keywords):
+            x, y, z = map((own | shared).get, _VARIABLES)
+            return oracle.directions(key, x, y, z, memory, batch, **keywords)
+
+        return _trees.by_row(at_node, keys, own, memory, batch, keywords)
+
+    return nodes.on_blocks(at_device)
 
 
 def _run(directions, phase, key, state, batch, mask):

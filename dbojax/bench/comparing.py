@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from dbojax import _check, _text
+from dbojax import _check
 from dbojax.bench import presets, store, tuning
 from dbojax.bench.entries import STEPS, Entry, entries_of, keywords_of
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.families import Family
-from dbojax.bench.results import Comparison, Curve, Outcome, Trial
-from dbojax.bench.training import Run, Trainer
+from dbojax.bench.programs import Run
+from dbojax.bench.results import Comparison, Outcome, Trial
+from dbojax.bench.scheduling import Row, Scheduler
+from dbojax.bench.training import Trainer
 
 # Fields that choose runs, or that a row's name and its traced program cover.
 _CHOOSING = "title", "methods", "compressor", "seeds", "controls", "goal", "keywords"
-_CHOOSING += "tune", "search", "grid", "step_sizes"
+_CHOOSING += "tune", "search", "grid", "step_sizes", "jobs"
 
 
 class Plan(NamedTuple):
@@ -53,14 +55,17 @@ class Job:
         self,
         trainer: Trainer,
         swept: Mapping[str, Any],
-        runs: store.Store,
         groups: Mapping[str, Any],
     ):
-        self.trainer, self.swept, self.store, self.groups = trainer, swept, runs, groups
+        self.trainer, self.swept = trainer, swept
         e, names = trainer.experiment, [entry.name for entry in trainer.entries]
         unknown = e.step_sizes.keys() - names
         _check.that(not unknown, f"`step_sizes` names {unknown}, not one of {names}.")
         self.environment = store.environment(trainer.mesh.size if trainer.mesh else 1)
+        self.rows = [
+            Row(trainer, entry, groups[entry.name], self.environment)
+            for entry in trainer.entries
+        ]
         # Stored step sizes serve all methods or none, and no point of a sweep.
         self.stored = None if swept else presets.stored(e, names)
         known = self.stored.step_sizes if self.stored else e.step_sizes
@@ -68,11 +73,11 @@ class Job:
             entry.name: _plan(entry, e, trainer.problems.family, known.get(entry.name))
             for entry in trainer.entries
         }
-        for entry in trainer.entries:
+        for row in self.rows:
             try:
-                trainer.identity(entry, self.plans[entry.name].run())
+                trainer.parts(row.entry, self.plans[row.entry.name].run())
             except (ValueError, TypeError) as error:
-                error.add_note(f"This concerns the method {entry.name}.")
+                error.add_note(f"This concerns the method {row.entry.name}.")
                 raise
         self.main_score = trainer.problems.scorer(0).main_score()
         self.steps = e.steps * sum(map(self._expected, self.plans.values()))
@@ -83,10 +88,9 @@ class Job:
         tries = e.tune if isinstance(e.tune, int) else tuning.USUAL
         return e.seeds + tries * plan.is_tuned
 
-    def compare(self, bar: Any) -> Comparison:
-        """Tune and run all rows."""
+    def comparison(self, outcomes: list[Outcome]) -> Comparison:
+        """Return the table of the outcomes of all rows."""
         trainer = self.trainer
-        outcomes = [self._outcome(entry, bar) for entry in trainer.entries]
         return Comparison(
             trainer.experiment,
             trainer.problems.dataset,
@@ -96,20 +100,23 @@ class Job:
             trainer.experiment.goal,
             swept=self.swept,
             remarks=tuple(self._remarks()),
+            shared=trainer.layout.runs > 1,
         )
 
-    def _outcome(self, entry: Entry, bar: Any) -> Outcome:
-        trainer, plan, e = self.trainer, self.plans[entry.name], self.trainer.experiment
-        bar.set_description(_text.for_terminal(entry.title))
-        task, before = trainer.problems.instance(0).task, bar.n
+    def outcome(self, scheduler: Scheduler, row: Row) -> Outcome:
+        """Tune a row, and run it on all seeds."""
+        trainer, entry, e = self.trainer, row.entry, self.trainer.experiment
+        plan, task = self.plans[entry.name], trainer.problems.instance(0).task
         choice = tuning.Choice({}, [], [])
         if plan.is_tuned:
             name = task.tuning_score
             goal = e.goal if name == task.main_score and e.goal else 0.0
 
-            def losses(tries: list[tuple[tuning.Values, int]]) -> list[float]:
-                runs = [Run(seed, plan.fixed | values) for values, seed in tries]
-                curves = self._curves(entry, runs, bar)
+            def runs(tries: Iterable[tuple[tuning.Values, int]]) -> Iterator[Run]:
+                return (Run(seed, plan.fixed | values) for values, seed in tries)
+
+            def losses(tries: Iterable, likely: Iterable) -> list[float]:
+                curves = scheduler.curves(row, list(runs(tries)), runs(likely))
                 return [tuning.loss_of(curve, name, goal) for curve in curves]
 
             choice = tuning.search(
@@ -120,11 +127,8 @@ class Job:
                 e.tune if isinstance(e.tune, int) else None,
             )
         values = plan.fixed | choice.values
-        curves = self._curves(entry, [Run(s, values) for s in range(e.seeds)], bar)
-        if bar.total:  # stored runs, and steps after a divergence, are no speed
-            bar.total = max(
-                bar.n, bar.total + bar.n - before - e.steps * self._expected(plan)
-            )
+        curves = scheduler.curves(row, [Run(s, values) for s in range(e.seeds)])
+        scheduler.finish(row, e.steps * self._expected(plan))
         stated = task.maximize is not None and task.main_score
         return Outcome(
             entry.name,
@@ -143,47 +147,6 @@ class Job:
             notes=tuple(self._notes(entry, choice)),
             title=entry.title,
         )
-
-    def _curves(self, entry: Entry, runs: Sequence[Run], bar: Any) -> list[Curve]:
-        """Return the stored curves of runs, after computing those that are missing."""
-        curves: list[Any] = [None] * len(runs)
-        waiting: list[tuple[int, Any]] = []  # runs of one program, with their keys
-        program = None
-
-        def train() -> None:
-            begin, count = bar.n, len(waiting)
-
-            def advance(done: int) -> None:
-                bar.total = bar.total and max(bar.total, begin + count * done)
-                bar.update(begin + count * done - bar.n)
-
-            trained = self.trainer.train(entry, [runs[i] for i, _ in waiting], advance)
-            for (i, key), curve in zip(waiting, trained, strict=True):
-                curves[i] = self.store.put(key, curve) if key else curve
-            self.store.computed += count
-            waiting.clear()
-
-        for number, run in enumerate(runs):
-            key = self._key(entry, run)
-            curves[number] = key and self.store.get(key)
-            if curves[number] is None:
-                before, program = program, self.trainer.program(entry, run)
-                if waiting and program is not before:
-                    train()
-                waiting.append((number, key))
-            if len(waiting) == (self.trainer.experiment.jobs or 1):
-                train()
-        if waiting:
-            train()
-        return curves
-
-    def _key(self, entry: Entry, run: Run) -> store.Key | None:
-        """Return the key of a run in the store; None if it cannot be stored."""
-        program = self.trainer.identity(entry, run)
-        code = entry.code, self.trainer.problems.recipe.code
-        identity = [program, code, entry.method.network, run.seed, dict(run.values)]
-        key = store.Key(self.groups[entry.name], identity, self.environment)
-        return key if program else None
 
     def _origin(self, outcomes: Sequence[Outcome]) -> str:
         """Say in words where the step sizes come from."""
@@ -218,8 +181,6 @@ class Job:
             classes = problems.train.num_classes
             kind = f"{classes} classes" if classes else "a number"
             yield f"The label {e.label} is read as {kind}."
-        if (e.jobs or 1) > 1:
-            yield "Runs advanced together, and share their seconds."
 
 
 def stored_origin(tries: int | str | None) -> str:

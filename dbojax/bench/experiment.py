@@ -107,7 +107,7 @@ class Experiment:
         None, float, "the score whose cost the table shows (default: near the best)"
     )
     precision: str | None = _option(None, ("float32", "float64"), "(default: JAX's)")
-    jobs: int | None = _option(None, int, "runs that advance together, on one device")
+    jobs: int | None = _option(None, int, "runs at once; by default as many as fit")
     tune: int | str | None = _option(
         None, _tries, "tuning runs of each method; auto: as many as the search needs"
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import math
+from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple
 
 import jax
@@ -12,13 +13,13 @@ import numpy as np
 
 from dbojax import _check, data, nodes
 from dbojax.base import Tree
-from dbojax.bench import components, examples, scoring, tuning
+from dbojax.bench import components, examples, scoring, tuning, workers
 from dbojax.bench.experiment import NODES, Experiment
 from dbojax.bench.families import MODELS, TASKS, Family
 from dbojax.data import Dataset, Shards
 from dbojax.tasks import Task, representation
 
-_KEPT = 2**30  # bytes of the tasks in memory; each holds a copy of the data
+_KEPT = 2**27  # bytes of the tasks that stay in memory beside those of the runs
 _SUPPLIED = "seed", "n", "nodes", "backbone", "model"
 
 
@@ -108,6 +109,7 @@ def source_of(experiment: Experiment) -> tuple[Any, ...]:
         "partition",
         "precision",
         "jobs",
+        "seeds",
     )
     values = [getattr(experiment, name) for name in names]
     values += [*sum(recipe_of(experiment).keywords.items(), ())]
@@ -117,8 +119,8 @@ def source_of(experiment: Experiment) -> tuple[Any, ...]:
 class Problems:
     """The data of an experiment, and the tasks that the seeds make of them."""
 
-    def __init__(self, experiment: Experiment, on_devices: bool = True):
-        e, self.on_devices = experiment, on_devices
+    def __init__(self, experiment: Experiment):
+        e = self._experiment = experiment
         self.recipe = recipe_of(e)
         self.family, self.nodes = self.recipe.family, e.nodes
         if e.nodes == NODES and not isinstance(e.graph, str | None):
@@ -134,7 +136,7 @@ class Problems:
             self.used_data = self.family.shared or bool(_data_options(e))
         self._model = self._network(e, shape)
         self._instances: dict[int, Instance] = {}  # the most recently used is last
-        self._scorers: dict[int, scoring.Scorer] = {}
+        self._derived: dict[int, dict[Hashable, Any]] = {}
         self.untrained = functools.cache(lambda seed: self.scorer(seed).untrained())
         self._problem = None
         n = self.instance(0).task.n
@@ -145,10 +147,14 @@ class Problems:
         self.nodes = n
 
     @property
+    def layout(self) -> workers.Layout:
+        """The threads and devices of the runs."""
+        return workers.layout_of(self._experiment, self.nodes)
+
+    @property
     def mesh(self) -> jax.sharding.Mesh | None:
         """The devices of the nodes; None for a single one."""
-        mesh = nodes.mesh(self.nodes)
-        return mesh if mesh.size > 1 and self.on_devices else None
+        return self.layout.mesh
 
     @property
     def dataset(self) -> str:
@@ -157,29 +163,36 @@ class Problems:
 
     def instance(self, seed: int) -> Instance:
         """Return the task with this seed's split, partition and initial parameters."""
-        if seed not in self._instances:
-            self._make_room()
-            task, labels = self._build(seed)
-            if self.family.shared:  # so that all seeds share a trace
-                task = task._replace(problem=self._problem or task.problem)
-                self._problem = task.problem
-            self._instances[seed] = Instance(scoring.completed(task), labels)
-        self._instances[seed] = self._instances.pop(seed)
-        return self._instances[seed]
+        with workers.PYTHON:
+            if seed not in self._instances:
+                self._make_room()
+                task, labels = self._build(seed)
+                if self.family.shared:  # so that all seeds share a trace
+                    task = task._replace(problem=self._problem or task.problem)
+                    self._problem = task.problem
+                self._instances[seed] = Instance(scoring.completed(task), labels)
+            self._instances[seed] = self._instances.pop(seed)
+            return self._instances[seed]
+
+    def derived(self, seed: int, name: Hashable, make: Callable[[Task], Any]) -> Any:
+        """Return ``make(task)``, which is kept as long as the seed's task is."""
+        with workers.PYTHON:
+            task, known = self.instance(seed).task, self._derived.setdefault(seed, {})
+            if name not in known:
+                known[name] = make(task)
+            return known[name]
 
     def scorer(self, seed: int) -> scoring.Scorer:
         """Return the scores of a seed; those of the tuning leave out the test data."""
-        task = self.instance(seed).task
-        if seed not in self._scorers:
-            self._scorers[seed] = scoring.Scorer(task, tested=seed < tuning.SEED)
-        return self._scorers[seed]
+        tested = seed < tuning.SEED
+        return self.derived(seed, "scorer", lambda task: scoring.Scorer(task, tested))
 
     def _make_room(self) -> None:
-        for seed in list(self._instances):
+        for seed in list(self._instances)[: -self.layout.runs]:
             held = [(task.batch, task.test) for task, _ in self._instances.values()]
             if sum(getattr(a, "nbytes", 0) for a in jax.tree.leaves(held)) > _KEPT:
                 del self._instances[seed]
-                self._scorers.pop(seed, None)
+                self._derived.pop(seed, None)
 
     def _network(self, e: Experiment, shape: tuple[int, ...]) -> dict[str, Any]:
         """Return the argument ``model`` or ``backbone`` of the task's function."""

@@ -113,6 +113,7 @@ class Comparison:
     swept: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     difference: str = ""  # from other experiments with the same title
     remarks: tuple[str, ...] = ()  # sentences for the caption
+    shared: bool = False  # whether other work ran beside a run, and changed `seconds`
 
     def outcome(self, name: str) -> Outcome:
         """Return a method's outcome; the control's name is ``frozen <method>``."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -16,6 +17,7 @@ from dbojax.bench import directory, problems, report, statistics, sweeps
 from dbojax.bench.comparing import Job, groups_of
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.results import Comparison, Results
+from dbojax.bench.scheduling import Scheduler
 from dbojax.bench.store import Store
 from dbojax.bench.training import Trainer
 
@@ -55,27 +57,42 @@ def run(
     path = None if out is None else Path(out).expanduser()
     if path is not None:
         report.require()
-    store = Store(path)
-    tables = [list(jobs_of(experiment, store)) for experiment in experiments]
-    plans = [plan for jobs in tables for job in jobs for plan in job.plans.values()]
+    with Scheduler(Store(path), resume) as scheduler:
+        tables = [[_expected(j, scheduler) for j in jobs_of(e)] for e in experiments]
+        return _run(experiments, tables, scheduler, path, progress)
+
+
+def _run(
+    experiments: tuple[Experiment, ...],
+    tables: list[list[Job]],
+    scheduler: Scheduler,
+    path: Path | None,
+    progress: bool,
+) -> Results:
+    every = [job for jobs in tables for job in jobs]
+    plans = [plan for job in every for plan in job.plans.values()]
     names = report.files(
         any(e.sweep for e in experiments), any(p.is_tuned for p in plans)
     )
+    # The scheduler ends first, so that no run is stored after the lock is gone.
     with directory.claimed(path, names) as claimed:
-        for experiment in () if resume else experiments:
-            discard(experiment, store)
-        steps = sum(job.steps for jobs in tables for job in jobs)
-        with _progress.bar(steps, progress) as bar:
-            groups = [[_compared(job, bar) for job in jobs] for jobs in tables]
-        environment = merged(job.environment for jobs in tables for job in jobs)
+        for experiment in () if scheduler.resume else experiments:
+            discard(experiment, scheduler.store)
+        steps = sum(job.steps for job in every)
+        with _progress.bar(steps, progress) as scheduler.bar, scheduler:
+            compared = _compared(every, scheduler)
+            groups = [[next(compared) for _ in jobs] for jobs in tables]
+        environment = merged(job.environment for job in every)
         comparisons = list(_titled(experiments, groups))
-        results = Results(comparisons, environment, store.computed, store.reused)
+        results = Results(
+            comparisons, environment, scheduler.computed, scheduler.reused
+        )
         if claimed is not None:
             report.write(results, claimed)
     return results
 
 
-def jobs_of(experiment: Experiment, store: Store) -> Iterator[Job]:
+def jobs_of(experiment: Experiment) -> Iterator[Job]:
     """Yield a checked job for each point of an experiment's sweep, or for itself."""
     shared: dict[Any, problems.Problems] = {}
     kinds = set()
@@ -83,7 +100,7 @@ def jobs_of(experiment: Experiment, store: Store) -> Iterator[Job]:
         with precision(point):
             trainer = Trainer(point, shared.get(source := problems.source_of(point)))
             shared[source] = trainer.problems
-            job = Job(trainer, swept, store, groups_of(point))
+            job = Job(trainer, swept, groups_of(point))
         rows = [entry.name for entry in trainer.entries]
         kinds.add((job.main_score, *rows))
         _check.that(
@@ -116,9 +133,24 @@ def merged(environments: Iterable[Mapping[str, str]]) -> dict[str, str]:
     return {name: " or ".join(values) for name, values in found.items()}
 
 
-def _compared(job: Job, bar: Any) -> Comparison:
+def _expected(job: Job, scheduler: Scheduler) -> Job:
     with precision(job.trainer.experiment):
-        return job.compare(bar)
+        for row in job.rows:
+            scheduler.expect(row, job.plans[row.entry.name].run())
+    return job
+
+
+def _compared(jobs: list[Job], scheduler: Scheduler) -> Iterator[Comparison]:
+    """Yield the comparisons. Only jobs with equal layouts run at the same time."""
+    for _, together in itertools.groupby(jobs, lambda job: job.trainer.layout[:2]):
+        started = []
+        for job in together:
+            with precision(job.trainer.experiment):
+                rows = [scheduler.drive(job.outcome, row) for row in job.rows]
+            started.append((job, rows))
+        scheduler.wait([row for _, rows in started for row in rows])
+        for job, rows in started:
+            yield job.comparison([row.result() for row in rows])
 
 
 def _titled(

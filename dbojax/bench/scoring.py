@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -9,8 +10,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _check, nodes
-from dbojax._tracing.cache import jit
+from dbojax._tracing import cache
 from dbojax.base import Tree
+from dbojax.bench import workers
+from dbojax.bench.programs import Traced
 from dbojax.bench.results import usual_score
 from dbojax.tasks import Task
 from dbojax.tasks.task import upper_losses
@@ -44,14 +47,28 @@ class Scorer:
         validation = task.batch
         sizes = (leaf.shape[1:2] for leaf in jax.tree.leaves(validation))
         if task.exact is None and any(size > (_VALIDATION,) for size in sizes):
-            draw = jit(task.sampler(_VALIDATION))
+            draw = cache.jit(task.sampler(_VALIDATION))
             validation = draw(jax.random.key(0), np.int32(0))
-        self.data = _on_one_device((validation, task.test))
-        self._compiled = jit(self.scores)
+        self.data = on_one_device((validation, task.test))
+        self._traces: dict[Any, Traced] = {}
 
     def __call__(self, x: Tree, y: Tree) -> dict[str, jax.Array]:
         """Score stacked variables."""
-        return self._compiled(*_distinct(_on_one_device((x, y))), *self.data)
+        score, variables = self.traced((x, y)).call, on_one_device((x, y))
+        return workers.compiled(_call, score, *variables)(score, *variables)
+
+    def traced(self, variables: tuple[Tree, Tree]) -> Traced:
+        """Return the function ``(x, y) -> scores`` for variables of these shapes."""
+        leaves, structure = jax.tree.flatten(variables)
+        shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]
+        with workers.PYTHON:
+            if (kind := (structure, *shapes)) not in self._traces:
+                program, arrays = cache.trace(
+                    lambda x, y: self.scores(x, y, *self.data),
+                    *structure.unflatten(shapes),
+                )
+                self._traces[kind] = Traced(program, on_one_device(arrays))
+            return self._traces[kind]
 
     def main_score(self) -> str:
         """Return the name of the score that tables show."""
@@ -61,41 +78,85 @@ class Scorer:
 
     def untrained(self) -> dict[str, Any]:
         """Return the scores of the task's start, as Python numbers."""
-        start = nodes.replicate((self.task.x0, self.task.y0), 1)
+        start = jax.tree.map(
+            lambda a: np.asarray(a)[None], (self.task.x0, self.task.y0)
+        )
         return {name: np.asarray(v).tolist() for name, v in self(*start).items()}
 
     def scores(self, x: Tree, y: Tree, validation: Tree, test: Tree) -> dict[str, Any]:
         """Compute the scores; this function can be traced."""
         task: Any = self.task
-        # A server's variable has one row, also next to the clients' own.
         rows = max(len(leaf) for leaf in jax.tree.leaves((x, y)))
-        own = jax.tree.map(lambda a: jnp.broadcast_to(a, (rows, *a.shape[1:])), (x, y))
-        each = jax.lax.map(lambda xy: task.score(*xy, validation, test), own)
+        with_mean = self.tested and rows > 1
+        each = _of_models(
+            lambda x, y: task.score(x, y, validation, test), (x, y), rows, with_mean
+        )
         for name in filter(
             None, ("validation_loss", task.tuning_score, task.main_score)
         ):
             _check.that(name in each, f"The task must score `{name}`; got {[*each]}.")
-        means = {name: each[name].mean(0) for name in each}
+        means = {name: _mean(each[name][:rows]) for name in each}
         if not self.tested:
             return {
                 name: means[name] for name in ("validation_loss", task.tuning_score)
             }
-        of_mean = (
-            means if rows == 1 else task.score(*nodes.node_mean(own), validation, test)
-        )
+        of_mean = {name: each[name][-1] for name in each} if with_mean else means
         return means | {
             f"mean_model_{k}": v for k, v in of_mean.items() if not jnp.ndim(v)
         }
 
 
-def _on_one_device(tree: Tree) -> Tree:
-    return jax.device_put(tree, jax.devices()[0])
+def _of_models(score: Callable, variables: Tree, rows: int, with_mean: bool) -> Tree:
+    """Return the scores of each node's model, and after them those of the mean model.
+
+    One loop computes all, so ``score`` is compiled once. It ends after the first model
+    if all nodes hold the same values, as they do with a server.
+    """
+    score, mean = cache.jit(score), with_mean and nodes.node_mean(variables)
+
+    def of_model(i: Any) -> Tree:
+        # A server's variable has one row, also next to the clients' own.
+        own = jax.tree.map(lambda a: a[jnp.minimum(i, len(a) - 1)], variables)
+        if with_mean:
+            own = jax.tree.map(lambda a, m: jnp.where(i < rows, a, m), own, mean)
+        return score(*own)
+
+    def add(i: jax.Array, table: Tree) -> Tree:
+        later = np.arange(rows + with_mean) >= i
+
+        def filled(column: jax.Array, value: jax.Array) -> jax.Array:
+            return jnp.where(later.reshape(-1, *[1] * value.ndim), value, column)
+
+        return jax.tree.map(filled, table, of_model(i))
+
+    if rows == 1:
+        return jax.tree.map(lambda value: value[None], of_model(0))
+    equal = jnp.array([(a == a[:1]).all() for a in jax.tree.leaves(variables)]).all()
+    table = jax.tree.map(
+        lambda a: jnp.zeros((rows + with_mean, *a.shape), a.dtype),
+        jax.eval_shape(of_model, 0),
+    )
+    return jax.lax.fori_loop(0, jnp.where(equal, 1, rows + with_mean), add, table)
 
 
-def _distinct(variables: Tree) -> Tree:
-    """Return one row if all nodes hold the same values, as they do with a server."""
-    leaves, structure = jax.tree.flatten(variables)
-    arrays = list(map(np.asarray, leaves))
-    if all((array == array[:1]).all() for array in arrays):
-        return _on_one_device(structure.unflatten(array[:1] for array in arrays))
-    return variables
+def _mean(values: jax.Array) -> jax.Array:
+    """Return the mean over axis 0; that of equal values has no rounding error."""
+    return jnp.where((values == values[:1]).all(0), values[0], values.mean(0))
+
+
+@jax.jit
+def _call(f: Callable, *args: Tree) -> Tree:
+    return f(*args)
+
+
+def on_one_device(tree: Tree) -> Tree:
+    """Move arrays, or their shapes, to the device that scores."""
+    there = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+
+    def moved(leaf: Any) -> Any:
+        if isinstance(leaf, jax.ShapeDtypeStruct):
+            return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=there)
+        is_there = getattr(leaf, "sharding", None) == there
+        return leaf if is_there else jax.device_put(leaf, there)
+
+    return jax.tree.map(moved, tree)

@@ -16,10 +16,10 @@ from dbojax import _check, _trees, channels, compressors, nodes, oracles
 from dbojax.algorithms import Phase, compose, source_weighting
 from dbojax.algorithms.compose import local_update
 from dbojax.base import Algorithm, Calls, Compressor, Oracle, Traffic, Tree, by_level
-from dbojax.bench.training import loop
 from dbojax.channels.relay import flooding
 from dbojax.compressors.direct import message_bytes
 from dbojax.data import samplers
+from dbojax.runner import run
 from dbojax.strategies import allreduce
 from dbojax.tasks import Task
 
@@ -194,7 +194,8 @@ def train(
     start = nodes.replicate((task.x0, task.y0), task.n)
     state = recipe.method.init(*(start if mesh is None else nodes.place(start, mesh)))
     options = {"callbacks": callbacks, "checkpoint": checkpoint, "resume": resume}
-    state, history = loop(step, seed, state, batches, rounds, _CHUNKS, **options)
+    key, every = jax.random.key(seed), _trees.ceil_div(rounds, _CHUNKS)
+    state, history = run(step, key, state, batches, rounds, every=every, **options)
     state = state._replace(y=getattr(state, recipe.model))
     link_bytes = history["message_bytes"][-1]
     if history["down_bytes"][-1]:  # an all-reduce, spread evenly over the links

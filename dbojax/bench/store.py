@@ -7,7 +7,7 @@ import importlib.metadata
 import json
 import os
 import platform
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -39,7 +39,6 @@ class Store:
 
     def __init__(self, out: Path | None):
         self.runs = out and out / directory.RUNS
-        self.computed = self.reused = 0
         self._memory: dict[str, str] = {}
 
     def get(self, key: Key) -> Any:
@@ -47,11 +46,9 @@ class Store:
         name = key.name
         try:
             text = (self.runs / name).read_text() if self.runs else self._memory[name]
-            value = json.loads(text)["value"]
+            return json.loads(text)["value"]
         except (FileNotFoundError, KeyError, ValueError):
             return None
-        self.reused += 1
-        return value
 
     def put(self, key: Key, value: Any) -> Any:
         """Store a value with its provenance; return it as `get` would."""
@@ -68,15 +65,20 @@ class Store:
     def remembered(self, group: Any, identity: Any, compute: Callable[[], Any]) -> Any:
         """Return the stored value of a computation on one device, or compute it."""
         key = Key(group, identity, environment())
-        if (value := self.get(key)) is not None:
-            return value
-        self.computed += 1
-        return self.put(key, compute())
+        value = self.get(key)
+        return self.put(key, compute()) if value is None else value
 
     def discard(self, group: Any) -> None:
         """Delete the values of a group."""
-        for path in self.runs.glob(f"run-{_digest(group)}-*.json") if self.runs else ():
+        for path in self._files(group):
             path.unlink()
+
+    def has(self, group: Any) -> bool:
+        """Return whether the disk holds any value of a group."""
+        return any(self._files(group))
+
+    def _files(self, group: Any) -> Iterable[Path]:
+        return self.runs.glob(f"run-{_digest(group)}-*.json") if self.runs else ()
 
 
 def environment(devices: int = 1) -> dict[str, str]:

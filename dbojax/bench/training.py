@@ -4,100 +4,88 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping, Sequence
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.sharding import Mesh
 
-from dbojax import _check, _trees, nodes
-from dbojax._tracing import cache, fingerprint, jaxprs
-from dbojax.base import Algorithm, Calls, Problem, State, Tree
-from dbojax.bench import components
+from dbojax import _check, _trees
+from dbojax._tracing import fingerprint
+from dbojax.base import State, Tree
+from dbojax.bench import components, programs, stacking, workers
 from dbojax.bench.entries import STEPS, Entry, entries_of
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.methods import Setting
 from dbojax.bench.problems import Problems
+from dbojax.bench.programs import Program, Run, Traced
 from dbojax.bench.results import Curve
-from dbojax.runner import History, Stop, run
-from dbojax.runner.callbacks import Watcher
+from dbojax.runner import batches as batching
+from dbojax.runner.loop import take_step
+from dbojax.tasks import Task
 
 
-class Run(NamedTuple):
-    """One run of a method."""
+class _Parts(NamedTuple):
+    """The traced functions of a run; or their `call`, as arguments of a program."""
 
-    # Of the data's split, the initial parameters and the minibatches. With the seeds of
-    # the tuning, the test data are not scored.
-    seed: int
-    values: Mapping[str, Any]  # step sizes and other keywords
-
-    @property
-    def sizes(self) -> jax.Array:
-        """The step sizes of x and y, and that of z if it has its own."""
-        values = {"upper_step": 0, "lower_step": 0} | dict(self.values)
-        return jnp.asarray(np.array([values[n] for n in STEPS if n in values], float))
+    init: Any
+    step: Any
+    solution: Any
+    draw: Any
+    score: Any
 
 
-class Program(NamedTuple):
-    """A method's traced functions. The step sizes are arguments of the first two."""
+class _Inputs(NamedTuple):
+    """All that the steps of a run read."""
 
-    init: Any  # (sizes, x, y) -> state, from the variables of one node
-    step: Any  # (sizes, key, state, batch) -> (state, costs)
-    solution: Callable[[State], tuple[Tree, Tree]]
-
-
-def loop(
-    step: Callable,
-    seed: int,
-    state: State,
-    batches: Any,
-    steps: int,
-    evaluations: int,
-    **options: Any,
-) -> tuple[State, History]:
-    """Run the steps of a seed in so many chunks; ``options`` are those of `dbo.run`."""
-    every = _trees.ceil_div(steps, evaluations)
-    return run(
-        step, jax.random.key(seed), state, batches, steps, every=every, **options
-    )
+    parts: _Parts
+    sizes: jax.Array
+    key: jax.Array
+    start: tuple[Tree, Tree]
 
 
 class Trainer:
-    """Runs the methods of one experiment.
+    """Runs the methods of one experiment, from any number of threads.
 
-    Step sizes and data are arguments of the compiled programs. So all tries and seeds
-    of a method, and its control, share one executable if their shapes agree.
+    A method is traced once, and a seed's sampler and scores are. Step sizes and data
+    are arguments. So all tries and seeds of a method, and its control, share one
+    executable if their shapes agree, and all methods share that of the scores.
     """
 
     def __init__(self, experiment: Experiment, problems: Problems | None = None):
         self.entries = entries_of(experiment)
-        self.problems = problems or Problems(experiment, (experiment.jobs or 1) == 1)
-        n, self.mesh = self.problems.nodes, self.problems.mesh
+        self.problems = problems or Problems(experiment)
+        n, self.layout = self.problems.nodes, self.problems.layout
+        self.mesh = self.layout.mesh
         self.experiment = dataclasses.replace(experiment, nodes=n)
         self.mix = components.mixer(experiment.graph, n)
         size = len(self.mix.neighbours)
         _check.that(size == n, f"`graph` has {size} nodes, and the task {n}.")
-        self._programs: dict[Any, Program] = {}
-        self._identities: dict[Any, str | None] = {}
+        self._every = _trees.ceil_div(experiment.steps, experiment.evaluations)
+        # A program may hold the data of its seed, so only the first ones stay for good.
+        self._programs = weakref.WeakValueDictionary[Any, Program]()
+        self._first: dict[Any, Program] = {}
+        self._fitting: dict[str, int] = {}  # runs of a method that fit into memory
 
     def program(self, entry: Entry, run: Run) -> Program:
-        """Return a method's functions, traced once for equal shapes and keywords."""
-        e, (task, labels) = self.experiment, self.problems.instance(run.seed)
+        """Return a method's functions, which seeds with equal objectives share."""
         keywords = {k: v for k, v in run.values.items() if k not in STEPS}
         # Without an upper step size of zero, only the objectives can freeze x.
         blind = entry.control and "upper_step" not in entry.method.tuned
-        arrays = task.x0, task.y0, task.batch
-        key = (
-            *(entry.method, entry.compression, task.problem, blind, len(run.sizes)),
-            *(repr(keywords), *map(np.shape, jax.tree.leaves(arrays))),
-        )
-        if key not in self._programs:
+        kind = entry.method, entry.compression, blind, len(run.sizes), repr(keywords)
+
+        def make(task: Task) -> Program:
+            e, arrays = self.experiment, (task.x0, task.y0, task.batch)
+            key = *kind, task.problem, *map(np.shape, jax.tree.leaves(arrays))
+            if known := self._programs.get(key):
+                return known
             setting = functools.partial(
                 Setting,
-                problem=_without_x(task.problem) if blind else task.problem,
+                problem=programs.without_x(task.problem) if blind else task.problem,
                 nodes=e.nodes,
                 steps=e.steps,
                 mix=self.mix,
@@ -105,211 +93,209 @@ class Trainer:
                 gamma=e.gamma or entry.consensus_step(optax.tree.size(task.y0)),
                 shapes=jax.eval_shape(lambda tree: tree, arrays),
                 capacities=np.resize(e.capacities, e.nodes),
-                labels=labels,
+                labels=self.problems.instance(run.seed).labels,
                 mesh=self.mesh,
                 schedule=e.schedule,
                 clip=self.problems.family.clip,
                 inner=task.inner,
             )
-            build = functools.partial(_build, entry, setting, keywords)
-            self._programs[key] = _program(build, len(run.sizes), e.nodes, self.mesh)
-        return self._programs[key]
+            program = Program(entry, setting, keywords, len(run.sizes))
+            self._programs[key] = program
+            self._first.setdefault(kind, program)
+            return program
+
+        return self.problems.derived(run.seed, (self, *kind), make)
 
     def batches(self, entry: Entry, seed: int) -> Any:
         """Return a method's batch, or its sampler."""
         task = self.problems.instance(seed).task
         return entry.method.batches(task, self.experiment.batch_size)
 
-    def identity(self, entry: Entry, run: Run) -> str | None:
-        """Return a digest of the traced start, step and scores, and of all their data.
+    def parts(self, entry: Entry, run: Run) -> _Parts:
+        """Return the traced functions of a run."""
+        e = self.experiment
 
-        It changes with any code or option that changes a run, but for its length and
+        def sampler(_: Task) -> Traced:
+            return programs.drawing(self.batches(entry, run.seed), e.steps, self.mesh)
+
+        with workers.PYTHON:
+            kind = "draw", entry.method.indexed, e.batch_size, e.steps
+            draw = self.problems.derived(run.seed, kind, sampler)
+            start = self._start(run.seed)[0]
+            method = self.program(entry, run).traced(run.sizes, start, draw.results)
+            score = self.problems.scorer(run.seed).traced(method[-1].results)
+        return _Parts(*method, draw, score)
+
+    def _start(self, seed: int) -> tuple[tuple[Tree, Tree], str]:
+        """Return a seed's x and y on the devices, and their digest."""
+
+        def placed(task: Task) -> Any:
+            start = _trees.arrays((task.x0, task.y0), "start")
+            everywhere = self.mesh and jax.NamedSharding(self.mesh, jax.P())
+            return batching.placed(start, everywhere), fingerprint.digest(start)
+
+        return self.problems.derived(seed, "start", placed)
+
+    def identity(self, entry: Entry, run: Run) -> list[str] | None:
+        """Return digests of the traced start, step and scores, and of all their data.
+
+        They change with any code or option that changes a run, but for its length and
         its step sizes. None: the run calls Python functions, which may have changed.
         """
-        key = id(program := self.program(entry, run)), run.seed
-        if key not in self._identities:
-            task, scorer = (
-                self.problems.instance(run.seed).task,
-                self.problems.scorer(run.seed),
-            )
-            batches = self.batches(entry, run.seed)
+        digests = [part.digest for part in self.parts(entry, run)]
+        return [*digests, self._start(run.seed)[1]] if all(digests) else None
 
-            def first_step(sizes: jax.Array, key: jax.Array, step: jax.Array) -> Tree:
-                state = program.init(sizes, task.x0, task.y0)
-                batch = batches(key, step) if callable(batches) else batches
-                state, costs = program.step(sizes, key, state, batch)
-                return costs, scorer.scores(*program.solution(state), *scorer.data)
+    def _stacks(
+        self, entry: Entry, runs: Sequence[Run]
+    ) -> tuple[stacking.Stack, stacking.Stack]:
+        """Return the inputs of the steps, and those of the scores."""
+        inputs, scores, first = [], [], {}
+        for run in runs:
+            # Seeds with equal data read one copy.
+            parts = (first.setdefault(p.digest or p, p) for p in self.parts(entry, run))
+            calls = _Parts(*(part.call for part in parts))
+            key, start = jax.random.key(run.seed), self._start(run.seed)[0]
+            inputs.append(_Inputs(calls._replace(score=None), run.sizes, key, start))
+            scores.append(calls.score)
+        spread = self.mesh is None
+        return stacking.Stack(inputs, spread), stacking.Stack(scores, spread)
 
-            arguments = run.sizes, jax.random.key(0), np.int32(0)
-            traced, arrays = cache.trace(first_step, *arguments)
-            self._identities[key] = fingerprint.of_program(traced.content, arrays)
-            hidden = ("pure_callback", "io_callback")
-            if any(jaxprs.contains(traced.jaxpr, name) for name in hidden):
-                self._identities[key] = None
-        return self._identities[key]
+    def _calls(
+        self, steps: stacking.Stack, scores: stacking.Stack
+    ) -> Iterator[stacking.Call]:
+        """Yield the start, a chunk of steps, and the scores."""
+        yield (start := steps.call(_start))
+        state, number = start.compiled().out_info, np.int32(0)
+        chunk = _chunk_of(self._every)
+        yield (advance := steps.call(chunk, state, number, number, carried=True))
+        yield scores.call(_score, scores.beside(advance.compiled().out_info[1][0]))
 
-    def compile(self, entry: Entry, run: Run) -> None:
-        """Compile a method's step from shapes alone."""
-        task, program = self.problems.instance(run.seed).task, self.program(entry, run)
-        key, batch = jax.random.key(0), self.batches(entry, run.seed)
-        if callable(batch):
-            batch = jax.eval_shape(batch, key, np.int32(0))
-        state = jax.eval_shape(program.init, run.sizes, task.x0, task.y0)
-        program.step.lower(run.sizes, key, state, batch).compile()
+    def compile(self, entry: Entry, *runs: Run) -> jax.stages.Compiled:
+        """Compile a batch without running it; return the program of its steps."""
+        calls = self._calls(*self._stacks(entry, runs))
+        return [call.compiled() for call in calls][1]
+
+    def prepare(self, entry: Entry, runs: Sequence[Run]) -> None:
+        """Compile a batch, unless it is too large."""
+        self._if_it_fits(entry, runs, lambda: self.compile(entry, *runs))
+
+    def _if_it_fits(self, entry: Entry, runs: Sequence[Run], f: Callable) -> Any:
+        """Return ``f()``, or None if several runs are too many for the memory."""
+        if len(runs) > self._fitting.get(entry.name, len(runs)):
+            return None
+        try:
+            return f()
+        except (jax.errors.JaxRuntimeError, MemoryError) as error:
+            if len(runs) == 1 or not _lacks_memory(error):
+                raise
+        self._fitting[entry.name] = _trees.ceil_div(len(runs), 2)
+        return None
+
+    def lower(
+        self, entry: Entry, run: Run, platforms: Sequence[str], width: int = 1
+    ) -> list[jax.stages.Lowered]:
+        """Return the start, the steps and the scores of a batch for other platforms."""
+        runs = [run._replace(seed=run.seed + i) for i in range(width)]
+        calls = self._calls(*self._stacks(entry, runs))
+        return [call.lowered(platforms) for call in calls]
 
     def train(
         self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
     ) -> list[Curve]:
-        """Advance runs of one program together, until all have ended or diverged.
+        """Advance runs with equal programs together, until all have ended or diverged.
 
-        ``advance`` is told the number of steps that are done.
+        ``advance`` is told after each chunk how many steps all runs have added. A batch
+        that does not fit into memory is halved.
         """
-        e, program = self.experiment, self.program(entry, runs[0])
-        tasks = [self.problems.instance(each.seed).task for each in runs]
-        scorers = [self.problems.scorer(each.seed) for each in runs]
-        sources = {each.seed: self.batches(entry, each.seed) for each in runs}
-        starts = [
-            program.init(each.sizes, task.x0, task.y0)
-            for each, task in zip(runs, tasks, strict=True)
-        ]
-        if len(runs) == 1:
-            step = functools.partial(program.step, runs[0].sizes)
-            [state], [batches] = starts, sources.values()
-        else:
-            state, (step, batches) = _stacked(starts), _together(program, runs, sources)
-        scores: list[list[dict[str, Any]]] = [[] for _ in runs]
+        whole = functools.partial(self._train, entry, runs, advance)
+        if curves := self._if_it_fits(entry, runs, whole):
+            return curves
+        half = _trees.ceil_div(len(runs), 2)
+        halves = runs[:half], runs[half:]
+        return [curve for each in halves for curve in self.train(entry, each, advance)]
 
-        def watch(state: State, history: History) -> None:
-            advance(len(history))
-            solution = program.solution(state)
-            for number, (scorer, own) in enumerate(zip(scorers, scores, strict=True)):
+    def _train(
+        self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
+    ) -> list[Curve]:
+        steps, scores = self._stacks(entry, runs)
+        start, chunk, score = (call.bound() for call in self._calls(steps, scores))
+        costs = self.parts(entry, runs[0]).step.results[1]
+        state, length = jax.block_until_ready(start()), self.experiment.steps
+        rows: list[list[dict[str, Any]]] = [[] for _ in runs]
+        seconds, extra = 0.0, np.zeros((len(runs), 2))
+        for first in range(0, length, self._every):
+            last = min(first + self._every, length)
+            begin = time.perf_counter()
+            state, (solution, more) = chunk(state, np.int32(first), np.int32(last))
+            more = steps.rows(more)  # waits for the device
+            seconds += (time.perf_counter() - begin) / len(runs)
+            extra += np.sum(more, 1, float)
+            scored = scores.rows(score(scores.beside(solution)))
+            for own, sent, row in zip(rows, extra, scored, strict=True):
                 if not _has_diverged(own):
-                    x, y = solution if len(runs) == 1 else _row(solution, number)
-                    own.append(jax.device_get(scorer(x, y)))
-            if all(map(_has_diverged, scores)):
-                raise Stop
-
-        options = {"callbacks": [Watcher(watch)], "stop_on_nonfinite": False}
-        length = e.steps, e.evaluations
-        _, history = loop(step, runs[0].seed, state, batches, *length, **options)
-        costs = _costs(history, entry, e, len(runs))
+                    spent = _spent(costs, last, sent, entry, self.experiment.nodes)
+                    own.append(spent | {"seconds": seconds} | row)
+            advance(len(runs) * (last - first))
+            if all(map(_has_diverged, rows)):
+                break
         return [
-            {name: column[: len(own)].tolist() for name, column in costs.items()}
-            | {name: [row[name].tolist() for row in own] for name in own[0]}
-            for own in scores
+            {name: [np.asarray(row[name]).tolist() for row in own] for name in own[0]}
+            for own in rows
         ]
 
 
-def _build(
-    entry: Entry, setting: Callable[..., Setting], keywords: dict, sizes: jax.Array
-) -> Algorithm:
-    given = setting(upper_step=sizes[0], lower_step=sizes[1])
-    if len(sizes) == len(STEPS):
-        keywords = keywords | {"linear_step": given.scheduled(sizes[2])}
-    algorithm = entry.method.build(given, **keywords)
-    _check.that(isinstance(algorithm, Algorithm), "Return a `dbojax.Algorithm`.")
-    return algorithm
+def _start(inputs: _Inputs) -> State:
+    return inputs.parts.init(inputs.sizes, *inputs.start)
 
 
-def _program(
-    build: Callable[[jax.Array], Algorithm], sizes: int, n: int, mesh: Mesh | None
-) -> Program:
-    def init(sizes: jax.Array, x: Tree, y: Tree) -> State:
-        if mesh is None:
-            return build(sizes).init(*nodes.replicate((x, y), n))
-        return nodes.start(build(sizes), x, y, mesh, n)
+@functools.cache
+def _chunk_of(longest: int) -> Callable:
+    """Return the loop over any steps of a run, but not more than ``longest``."""
 
-    def step(sizes: jax.Array, key: jax.Array, state: State, batch: Tree) -> Any:
-        state, metrics = build(sizes).step(key, state, batch)
-        # Without the other metrics, the compiler removes their cost from `seconds`.
-        fields: Any = getattr(metrics, "_asdict", lambda: metrics)()
-        _check.that(
-            isinstance(fields, dict) and "traffic" in fields,
-            "The metrics need `traffic`, a `dbojax.Traffic`.",
-        )
-        kept = {
-            name: fields[name] for name in fields.keys() & {"traffic", "extra_bytes"}
-        }
-        return state, kept | {"calls": fields.get("calls", Calls())}
+    def chunk(inputs: _Inputs, state: State, first: jax.Array, last: jax.Array) -> Any:
+        step = functools.partial(inputs.parts.step, inputs.sizes)
 
-    example = build(jnp.full(sizes, 0.1))
+        def body(t: jax.Array, carry: tuple[State, jax.Array]) -> Any:
+            state, extra = carry
+            state, costs = take_step(step, inputs.parts.draw, t, inputs.key, state, ())
+            if "extra_bytes" in costs:
+                extra = extra.at[t - first].set(costs["extra_bytes"])
+            return state, extra
 
-    def solution(state: State) -> tuple[Tree, Tree]:
-        try:
-            return example.solution(state)
-        except AttributeError as error:
-            raise ValueError("The state must have the fields `x` and `y`.") from error
+        extra = jnp.zeros((longest, 2))
+        state, extra = jax.lax.fori_loop(first, last, body, (state, extra))
+        return state, (inputs.parts.solution(state), extra)
 
-    return Program(cache.jit(init), jax.jit(step), solution)
+    return chunk
 
 
-def _without_x(problem: Problem) -> Problem:
-    """Return objectives whose derivatives in x are zero."""
-
-    def blind(objective: Callable) -> Callable:
-        return lambda x, y, batch: objective(jax.lax.stop_gradient(x), y, batch)
-
-    return Problem(*map(blind, problem))
+def _score(score: Callable, solution: tuple[Tree, Tree]) -> dict[str, jax.Array]:
+    return score(*solution)
 
 
-def _together(
-    program: Program, runs: Sequence[Run], sources: Mapping[int, Any]
-) -> tuple[Callable, Callable]:
-    """Return the step and the sampler of stacked runs, with the keys of single ones."""
-    sizes = jnp.stack([each.sizes for each in runs])
-    keys = {seed: jax.random.split(jax.random.key(seed)) for seed in sources}
-    step_keys = jnp.stack([keys[each.seed][0] for each in runs])
-    first, *others = sources.values()
-    axis = 0 if others else None
-    if not callable(first) and len(set(map(fingerprint.digest, sources.values()))) == 1:
-        axis = None  # a step then reads the data once for all runs
-    elif not callable(first):
-        first = _stacked([sources[each.seed] for each in runs])
-
-    def draw(_: jax.Array, t: jax.Array) -> Tree:
-        batch = first
-        if callable(first):
-            drawn = {seed: sources[seed](keys[seed][1], t) for seed in sources}
-            rows = [drawn[each.seed] for each in runs]
-            batch = _stacked(rows) if others else rows[0]
-        return jax.vmap(jax.random.fold_in, (0, None))(step_keys, t), batch
-
-    def step(_: jax.Array, state: State, batch: Tree) -> Any:
-        return jax.vmap(program.step, (0, 0, 0, axis))(sizes, batch[0], state, batch[1])
-
-    return step, draw
-
-
-def _stacked(trees: Sequence[Tree]) -> Tree:
-    return jax.tree.map(lambda *leaves: jnp.stack(leaves), *trees)
-
-
-def _row(tree: Tree, number: int) -> Tree:
-    return jax.tree.map(lambda leaf: np.asarray(leaf)[number], tree)
+def _lacks_memory(error: Exception) -> bool:
+    words = "RESOURCE_EXHAUSTED", "Out of memory"
+    return isinstance(error, MemoryError) or any(each in str(error) for each in words)
 
 
 def _has_diverged(scores: Sequence[Mapping[str, Any]]) -> bool:
     return bool(scores) and not np.isfinite(scores[-1]["validation_loss"])
 
 
-def _costs(
-    history: History, entry: Entry, experiment: Experiment, runs: int
-) -> dict[str, np.ndarray]:
-    """Return the costs of one run at the end of each chunk."""
-    sent, total = history["message_bytes"], history["total_bytes"]
+def _spent(
+    costs: Mapping[str, Any], steps: int, extra: np.ndarray, entry: Entry, n: int
+) -> dict[str, float]:
+    """Return the costs of a run after so many steps."""
+    traffic, calls = costs["traffic"] * steps, costs["calls"] * steps
+    sent = traffic.message
     if entry.method.network == "clients":  # the mean client, not the largest one
-        sent = sent / (sent + history["down_bytes"]) * total / experiment.nodes
-    if "extra_bytes" in history:
-        extra = history["extra_bytes"].reshape(len(history), -1, 2)[:, 0].cumsum(0)
-        sent, total = sent + extra[:, 0], total + extra[:, 1]
-    counts = "rounds", "gradients", "products", "tangents"
-    columns = {
-        "step": history["step"],
-        "megabytes": sent / 1e6,
-        "total_megabytes": total / 1e6,
-        **{name: history[name] for name in counts},
-        "seconds": history["seconds"] / runs,
+        sent = sent / (sent + traffic.down) * traffic.total / n
+    return {
+        "step": steps,
+        "megabytes": (sent + extra[0]) / 1e6,
+        "total_megabytes": (traffic.total + extra[1]) / 1e6,
+        "rounds": traffic.rounds,
+        **{
+            name: getattr(calls, name) for name in ("gradients", "products", "tangents")
+        },
     }
-    every = _trees.ceil_div(experiment.steps, experiment.evaluations)
-    ends = (history["step"] % every == 0) | (history["step"] == experiment.steps)
-    return {name: column[ends] for name, column in columns.items()}

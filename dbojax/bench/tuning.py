@@ -30,6 +30,10 @@ _FARTHEST, _FARTHEST_INTEGER = 24, 2
 _LEAST_PROGRESS = 0.1  # of that on the first seed; with less, a run has collapsed
 
 Values = dict[str, Any]  # hyperparameters by name
+# (pairs of values and seed, pairs that may be needed next) -> the losses of the first
+Losses = Callable[
+    [list[tuple[Values, int]], Iterator[tuple[Values, int]]], Sequence[float]
+]
 # The row of the grid, and the half decades from the start of each searched value.
 _Point = tuple[int, tuple[float, ...]]
 
@@ -67,7 +71,7 @@ def loss_of(curve: Curve, name: str = "validation_loss", goal: float = 0.0) -> f
 
 
 def search(
-    losses: Callable[[list[tuple[Values, int]]], Sequence[float]],
+    losses: Losses,
     untrained: Callable[[int], float],
     start: Mapping[str, float],
     grid: Mapping[str, Sequence[Any]] | None = None,
@@ -76,7 +80,8 @@ def search(
     """Return the hyperparameters with the lowest mean loss that never collapsed.
 
     Args:
-        losses: runs pairs of values and seed, and returns the loss of each.
+        losses: runs pairs of values and seed, and returns the loss of each. It also
+            gets the pairs that are likely to follow, as work for idle hardware.
         untrained: the loss of a seed before the first step.
         start: positive values to search from; an integer stays an integer, within a
             factor of 10.
@@ -108,7 +113,7 @@ class _Search:
 
     def __init__(
         self,
-        measure: Callable[[list[tuple[Values, int]]], Sequence[float]],
+        measure: Losses,
         untrained: Callable[[int], float],
         start: Mapping[str, float],
         grid: Mapping[str, Sequence[Any]],
@@ -129,7 +134,7 @@ class _Search:
             self.exploring = runs if runs < 8 else runs - runs // 3
         self.losses: dict[_Point, list[float]] = {}  # by seed
         self.tries: list[Try] = []
-        self.cut_short = False
+        self.cut_short, self.spacing = False, 1.0
 
     def values(self, point: _Point) -> Values:
         row, place = point
@@ -148,12 +153,25 @@ class _Search:
         ]
         taken = missing[: int(min(len(missing), self.runs - len(self.tries)))]
         runs = [(self.values(point), seed) for point, seed in taken]
-        losses = self.measure(runs) if runs else []
+        losses = self.measure(runs, self.likely(*taken[-1])) if runs else []
         for (point, _), run, loss in zip(taken, runs, losses, strict=True):
             self.losses.setdefault(point, []).append(loss)
             self.tries.append(Try(*run, loss))
         if len(taken) < len(missing):
             raise _Spent
+
+    def likely(self, point: _Point, seed: int) -> Iterator[tuple[Values, int]]:
+        """Yield runs that may follow this one: its neighbors, or other finalists."""
+        if seed > SEED:
+            ranked = sorted(self.losses, key=lambda each: self.losses[each][0])
+            for each in ranked[:_FINALISTS]:
+                for number in range(len(self.losses[each]), _SEEDS):
+                    yield self.values(each), SEED + number
+            return
+        for axes in (1, 2):
+            for each in self.neighbors(point, self.spacing, axes):
+                if each not in self.losses:
+                    yield self.values(each), SEED
 
     def loss(self, point: _Point) -> float:
         """Return the loss on the first seed; inf if the point is ruled out."""
@@ -273,6 +291,7 @@ class _Search:
 
     def settle(self, spacing: float, seeds: int) -> None:
         """Bracket and repeat in turn, until the winner stands."""
+        self.spacing = spacing
         self.run([(row, (0.0,) * len(self.start)) for row in range(len(self.rows))])
         while True:
             before = len(self.tries)

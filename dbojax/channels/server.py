@@ -145,10 +145,12 @@ def _upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Uploads:
 
 def _simulate_upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Uploads:
     """Like :func:`_upload` on one device."""
+    vectors = on_vectors(link.compressor)
+    is_finite = vectors.is_finite if vectors else _trees.finite
 
     def worker(key, v, before):
         sent, after = _simulate(link, key, v, before)
-        present = _trees.finite(sent) if some else jnp.array(True)
+        present = is_finite(sent) if some else jnp.array(True)
         sent = jax.tree.map(lambda c: jnp.where(present, c, 0), sent)
         senders = jax.tree.map(lambda c: (c != 0).astype(c.dtype), sent)
         shares = sent, senders if per_sender else (), present.astype(float)

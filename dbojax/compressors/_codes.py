@@ -116,6 +116,10 @@ class _Quantizer(OnVectors):
     def as_tree(self, total: Tree, like: Tree) -> Tree:
         return _trees.shaped(total, like)
 
+    def is_finite(self, decoded: Tree) -> jax.Array:
+        # All entries share one scale, so the first of them tells.
+        return _trees.finite([leaf.ravel()[:1] for leaf in jax.tree.leaves(decoded)])
+
 
 def from_codes(
     encode: Callable[[jax.Array, jax.Array], tuple[jax.Array, jax.Array]],

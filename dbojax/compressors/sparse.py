@@ -94,6 +94,10 @@ class OnVectors(Compressor):
         """Return a total in the shapes of the tree."""
         return _vectors.split(total, like)
 
+    def is_finite(self, decoded: Tree) -> jax.Array:
+        """Return whether all entries of a decoded message are finite."""
+        return _trees.finite(decoded)
+
 
 def on_vectors(compressor: Compressor) -> OnVectors | None:
     """Return the compressor if it has the functions of :class:`OnVectors`.

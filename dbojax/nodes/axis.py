@@ -136,6 +136,17 @@ def vmap(f: Callable) -> Callable:
     return on_blocks(functools.partial(_trees.by_row, f))
 
 
+def once(f: Callable) -> Callable:
+    """Like `vmap` for arguments whose rows are equal: each device computes one row."""
+
+    def first_for_all(*args: Tree) -> Tree:
+        rows = len(jax.tree.leaves(args)[0])
+        result = f(*jax.tree.map(lambda leaf: leaf[0], args))
+        return jax.tree.map(lambda a: jnp.broadcast_to(a, (rows, *jnp.shape(a))), result)
+
+    return on_blocks(first_for_all)
+
+
 def count(tree: Tree) -> int:
     """Return the number of nodes on all devices, even inside `shard_map`."""
     rows, axis = len(jax.tree.leaves(tree)[0]), _inside()

@@ -253,6 +253,11 @@ def finite_difference(
                 d_y = jax.tree.map(lambda a, b: (a + b) / 2, d_y, g_y)
             return optax.tree.sub(ahead_x, g_x), d_y, optax.tree.sub(ahead_y, g_y)
 
+        def both_sides(carry):
+            g_x, (ahead, behind) = _both_sides(problem, x, y, delta, z, lower_batch)
+            mean = jax.tree.map(lambda a, b: (a + b) / 2, ahead, behind)
+            return g_x, mean if reuse else carry[1], optax.tree.sub(ahead, behind)
+
         def lower_gradient(carry):
             change_x, _, change_y = carry
             d_y = jax.grad(problem.lower, 1)(x, y, lower_batch)
@@ -264,9 +269,7 @@ def finite_difference(
             cross, hessian = _trees.scaled(1 / (2 * delta), (change_x, change_y))
             return optax.tree.sub(f_x, cross), d_y, optax.tree.sub(hessian, f_y)
 
-        passes = [add_ahead, subtract_behind]
-        if at_once:
-            passes = [lambda carry: subtract_behind(add_ahead(carry))]
+        passes = [both_sides] if at_once else [add_ahead, subtract_behind]
         if not reuse:
             passes.append(lower_gradient)
         passes.append(upper_gradients)
@@ -275,6 +278,25 @@ def finite_difference(
     calls_y = Calls() if reuse else Calls(gradients=1)
     calls = Calls(gradients=3), calls_y, Calls(gradients=3)
     return Oracle(zeros, directions, calls)
+
+
+def _both_sides(
+    problem: Problem, x: Tree, y: Tree, delta: jax.Array, z: Tree, batch: Tree
+) -> tuple[Tree, tuple[Tree, Tree]]:
+    """Return the difference of g's gradients in x at ``y ± delta z``, and both in y.
+
+    Whatever depends on x alone, e.g. a network's features, is passed once each way.
+    """
+
+    def difference(x, sides):
+        ahead, behind = jax.vmap(problem.lower, (None, 0, None))(x, sides, batch)
+        return ahead - behind
+
+    shifted = plus(y, delta, z), plus(y, -delta, z)
+    sides = jax.tree.map(lambda *leaves: jnp.stack(leaves), *shifted)
+    with jax.default_matmul_precision("highest"):
+        g_x, g_y = jax.grad(difference, (0, 1))(x, sides)
+    return g_x, (jax.tree.map(lambda a: a[0], g_y), jax.tree.map(lambda a: -a[1], g_y))
 
 
 def _in_turn(passes: Sequence[Callable], x: Tree, y: Tree) -> tuple[Tree, Tree, Tree]:

@@ -69,11 +69,14 @@ def source(batches: Tree | Callable, key: jax.Array, replicated, last: int) -> S
         advice += "`dbo.from_host(batch_at)`."
         data = placed(_trees.arrays(batches, "batches", advice), replicated)
         return Source(lambda first, length: data, data)
-    return Source(lambda first, length: (), _check_sampler(batches, key, last), batches)
+    _, data = traced_sampler(batches, key, last)
+    return Source(lambda first, length: (), data, batches)
 
 
-def _check_sampler(sampler: Callable, key: jax.Array, last: int) -> list:
-    """Check that a sampler draws new batches; return the arrays that it reads."""
+def traced_sampler(
+    sampler: Callable, key: jax.Array, last: int
+) -> tuple[programs.Program, list]:
+    """Check that a sampler draws new batches; return its program and its arrays."""
     advice = "For batches that are loaded on the host, write `dbo.from_host(batch_at)`."
     _check.function(sampler, "batches", "key", "step", advice=advice)
     program, data = programs.trace(sampler, key, np.int32(0))
@@ -84,7 +87,7 @@ def _check_sampler(sampler: Callable, key: jax.Array, last: int) -> list:
     _check.that(moves, f"`batches` gives the same batch in every step. {advice}")
     if (used[:, -1] & ~used[:, 0]).any():  # data in a fixed order
         check_last(functools.partial(sampler, key), np.int32(last))
-    return data
+    return program, data
 
 
 def check_last(batch_at: Callable[..., Tree], last: int | np.integer) -> None:

@@ -213,7 +213,7 @@ class _Steps:
 
     def trace(self, key: jax.Array, state: State, data: Tree) -> None:
         """Trace a step, which reads the present values of everything that it uses."""
-        step = functools.partial(_step, self.step, self.source.sampler)
+        step = functools.partial(take_step, self.step, self.source.sampler)
         batch = _batch(self.source.on_host, data, np.int32(len(self.history)))
         program, arrays = programs.trace(step, np.int32(0), key, state, batch)
         if self.program is None or program.content != self.program.content:
@@ -251,10 +251,10 @@ class _Steps:
         return chunk.lower(*settings, on_host, leaves, *others).compile()
 
 
-def _step(step, sampler, t, key: jax.Array, state: State, batch: Tree):
+def take_step(step, sampler, t, key: jax.Array, state: State, batch: Tree):
     """Take step ``t = 0, 1, ...``; with several keys, take it in one run for each."""
     if key.ndim:
-        each = functools.partial(_step, step, sampler, t)
+        each = functools.partial(take_step, step, sampler, t)
         return jax.vmap(each, (0, 0, None))(key, state, batch)
     step_key, batch_key = jax.random.split(key)
     batch = sampler(batch_key, t) if sampler else batch

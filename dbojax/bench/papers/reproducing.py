@@ -89,7 +89,7 @@ def run_part(
 def compile_part(part: Experiment | Measurement) -> bool:
     """Compile the steps of a part without running them; return whether it has any."""
     if isinstance(part, Experiment):
-        for job in running.jobs_of(part, store.Store(None)):
+        for job in running.jobs_of(part):
             with running.precision(job.trainer.experiment):
                 for entry in job.trainer.entries:
                     job.trainer.compile(entry, job.plans[entry.name].run())

@@ -1,0 +1,165 @@
+"""A method's functions for the runs of an experiment, and their traces."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh
+
+from dbojax import _check, _trees, nodes
+from dbojax._tracing import cache, fingerprint, jaxprs
+from dbojax.base import Algorithm, Calls, Problem, State, Tree
+from dbojax.bench.entries import STEPS, Entry
+from dbojax.bench.methods import Setting
+from dbojax.runner import batches as batching
+
+
+class Run(NamedTuple):
+    """One run of a method."""
+
+    # Of the data's split, the initial parameters and the minibatches. With the seeds of
+    # the tuning, the test data are not scored.
+    seed: int
+    values: Mapping[str, Any]  # step sizes and other keywords
+
+    @property
+    def sizes(self) -> np.ndarray:
+        """The step sizes of x and y, and that of z if it has its own."""
+        values = {"upper_step": 0, "lower_step": 0} | dict(self.values)
+        return np.array(
+            [values[n] for n in STEPS if n in values], jnp.result_type(float)
+        )
+
+
+class Traced:
+    """A traced function, bound to the arrays that it reads.
+
+    ``call`` is a pytree of these arrays. So equal programs with other data share an
+    executable, and can be stacked for ``vmap``.
+    """
+
+    def __init__(self, program: cache.Program, arrays: list, mesh: Mesh | None = None):
+        self.program = _first_equal(program)
+        cache.check_repeats(self.program)
+        everywhere = mesh and jax.NamedSharding(mesh, jax.P())
+        self.arrays = batching.reader(everywhere)(arrays)
+        self.call = jax.tree_util.Partial(self.program, self.arrays)
+
+    @property
+    def results(self) -> Tree:
+        """The types of the function's results."""
+        types = (variable.aval for variable in self.program.jaxpr.outvars)
+        return self.program.results.unflatten(types)
+
+    @functools.cached_property
+    def digest(self) -> str | None:
+        """A digest of code and data; None if it calls Python, which may change."""
+        hidden = "pure_callback", "io_callback"
+        if any(jaxprs.contains(self.program.jaxpr, name) for name in hidden):
+            return None
+        return fingerprint.of_program(self.program.content, self.arrays)
+
+
+@functools.lru_cache(256)
+def _first_equal(program: cache.Program) -> cache.Program:
+    """Return one object for equal programs, which each call then compares quickly."""
+    return program
+
+
+class Program:
+    """A method's functions. The step sizes are arguments, so all tries share them."""
+
+    def __init__(
+        self,
+        entry: Entry,
+        setting: Callable[..., Setting],
+        keywords: dict[str, Any],
+        sizes: int,
+    ):
+        self._build = functools.partial(_build, entry, setting, keywords)
+        self._setting = setting(upper_step=None, lower_step=None)
+        self._example = self._build(jnp.asarray(np.full(sizes, 0.1)))
+        self.init, self.step = cache.jit(self._init), jax.jit(self._step)
+        self._traces: dict[Any, tuple[Traced, Traced, Traced]] = {}
+
+    def _init(self, sizes: jax.Array, x: Tree, y: Tree) -> State:
+        """Return the first state, from the variables of one node."""
+        mesh, n, method = self._setting.mesh, self._setting.nodes, self._build(sizes)
+        if mesh is None:
+            state = method.init(*nodes.replicate((x, y), n))
+        else:
+            state = nodes.start(method, x, y, mesh, n)
+        # The steps reuse its memory. Naming the dtype makes weak types strong.
+        state = _trees.arrays(state, "state")
+        return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
+
+    def _step(
+        self, sizes: jax.Array, key: jax.Array, state: State, batch: Tree
+    ) -> tuple[State, dict[str, Any]]:
+        """Return the next state, and the costs of the step."""
+        state, metrics = self._build(sizes).step(key, state, batch)
+        # Without the other metrics, the compiler removes their cost from `seconds`.
+        fields: Any = getattr(metrics, "_asdict", lambda: metrics)()
+        _check.that(
+            isinstance(fields, dict) and "traffic" in fields,
+            "The metrics need `traffic`, a `dbojax.Traffic`.",
+        )
+        kept = {
+            name: fields[name] for name in fields.keys() & {"traffic", "extra_bytes"}
+        }
+        return state, kept | {"calls": fields.get("calls", Calls())}
+
+    def solution(self, state: State) -> tuple[Tree, Tree]:
+        """Return the x and y that are scored."""
+        try:
+            return self._example.solution(state)
+        except AttributeError as error:
+            raise ValueError("The state must have the fields `x` and `y`.") from error
+
+    def traced(
+        self, sizes: np.ndarray, start: tuple[Tree, Tree], batch: Tree
+    ) -> tuple[Traced, Traced, Traced]:
+        """Return ``init``, ``step`` and ``solution``, traced once for equal batches."""
+        leaves, structure = jax.tree.flatten(batch)
+        if (kind := (structure, *leaves)) not in self._traces:
+            mesh, key = self._setting.mesh, jax.eval_shape(jax.random.key, 0)
+            init = Traced(*cache.trace(self.init, sizes, *start), mesh)
+            arguments = sizes, key, init.results, batch
+            step = Traced(*cache.trace(self.step, *arguments), mesh)
+            solution = Traced(*cache.trace(self.solution, init.results), mesh)
+            self._traces[kind] = init, step, solution
+        return self._traces[kind]
+
+
+def drawing(batches: Tree | Callable, steps: int, mesh: Mesh | None) -> Traced:
+    """Return a checked sampler ``(key, step) -> batch``, also for a fixed batch."""
+    key = jax.random.key(0)
+    if callable(batches):
+        return Traced(*batching.traced_sampler(batches, key, steps - 1), mesh)
+    batch = _trees.arrays(batches, "batches")
+    return Traced(*cache.trace(lambda *_: batch, key, np.int32(0)), mesh)
+
+
+def _build(
+    entry: Entry, setting: Callable[..., Setting], keywords: dict, sizes: jax.Array
+) -> Algorithm:
+    given = setting(upper_step=sizes[0], lower_step=sizes[1])
+    if len(sizes) == len(STEPS):
+        keywords = keywords | {"linear_step": given.scheduled(sizes[2])}
+    algorithm = entry.method.build(given, **keywords)
+    _check.that(isinstance(algorithm, Algorithm), "Return a `dbojax.Algorithm`.")
+    return algorithm
+
+
+def without_x(problem: Problem) -> Problem:
+    """Return objectives whose derivatives in x are zero."""
+
+    def blind(objective: Callable) -> Callable:
+        return lambda x, y, batch: objective(jax.lax.stop_gradient(x), y, batch)
+
+    return Problem(*map(blind, problem))

@@ -1,0 +1,128 @@
+"""Several runs in one program: a ``vmap`` over their inputs, spread over devices."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import Mesh
+
+from dbojax import _trees
+from dbojax.base import Tree
+from dbojax.bench import scoring, workers
+
+
+class Call(NamedTuple):
+    """A jitted function, its inputs, and the shapes of its further arguments."""
+
+    jitted: Any
+    inputs: Tree
+    arguments: tuple
+
+    def compiled(self) -> jax.stages.Compiled:
+        """Return the executable, which is compiled once."""
+        return workers.compiled(self.jitted, self.inputs, *self.arguments)
+
+    def bound(self) -> Callable:
+        """Return the executable as a function of the further arguments."""
+        return functools.partial(self.compiled(), self.inputs)
+
+    def lowered(self, platforms: Sequence[str]) -> jax.stages.Lowered:
+        """Return the program for platforms that this machine need not have."""
+        traced = self.jitted.trace(self.inputs, *self.arguments)
+        return traced.lower(lowering_platforms=tuple(platforms))
+
+
+class Stack:
+    """The inputs of runs with equal programs. An array that all have is not copied.
+
+    Args:
+        rows: the inputs of each run. Those of a single run stay as they are.
+        spread: divide the runs among the devices; the last run fills the last device.
+    """
+
+    def __init__(self, rows: Sequence[Tree], spread: bool):
+        self.count, self.mesh, self.own, self.inputs = len(rows), None, None, rows[0]
+        if len(rows) == 1:
+            return
+        each = _trees.ceil_div(len(rows), jax.device_count() if spread else 1)
+        devices = jax.devices()[: _trees.ceil_div(len(rows), each)]
+        rows = [*rows, *rows[-1:] * (each * len(devices) - len(rows))]
+        self.mesh = Mesh(devices, "runs") if len(devices) > 1 else None
+        self.width = len(rows)
+        columns = list(zip(*map(jax.tree.leaves, rows), strict=True))
+        self.own = tuple(any(a is not column[0] for a in column) for column in columns)
+        leaves = map(self._stacked, columns, self.own)
+        self.inputs = jax.tree.structure(rows[0]).unflatten(leaves)
+
+    def _stacked(self, column: Sequence[Any], own: bool) -> jax.Array:
+        array = jnp.stack(column) if own else column[0]
+        if self.mesh is None:
+            return array
+        return jax.device_put(array, jax.NamedSharding(self.mesh, _spec(own)))
+
+    def call(self, f: Callable, *arguments: Tree, carried: bool = False) -> Call:
+        """Return ``f(inputs, *arguments)`` for all runs.
+
+        Each run has its own row of the first argument. If that is ``carried``, the
+        first result replaces it, in the same memory and on the same devices.
+        """
+        placement = None
+        if carried:
+            placement = tuple(leaf.sharding for leaf in jax.tree.leaves(arguments[0]))
+        width = self.own and self.width // (self.mesh.size if self.mesh else 1)
+        jitted = _jitted(f, self.own, width, self.mesh, placement)
+        return Call(jitted, self.inputs, arguments)
+
+    def beside(self, results: Tree) -> Tree:
+        """Move results of other runs' programs to the devices that score them."""
+        return results if self.mesh else scoring.on_one_device(results)
+
+    def rows(self, results: Tree) -> list[Tree]:
+        """Return the results of each run, on the host."""
+        results = jax.tree.map(np.asarray, results)
+        if self.own is None:
+            return [results]
+        return [jax.tree.map(lambda a, i=i: a[i], results) for i in range(self.count)]
+
+
+def _spec(own: bool) -> jax.P:
+    return jax.P("runs") if own else jax.P()
+
+
+@functools.lru_cache(256)
+def _jitted(
+    f: Callable,
+    own: tuple[bool, ...] | None,
+    width: int | None,
+    mesh: Mesh | None,
+    placement: tuple | None,
+) -> Any:
+    def of_all(inputs: Tree, *arguments: Tree) -> Tree:
+        if own is None:
+            return f(inputs, *arguments)
+        leaves, structure = jax.tree.flatten(inputs)
+        mapped = list(own), *(i == 0 for i in range(len(arguments)))
+        each = jax.vmap(
+            lambda leaves, *arguments: f(structure.unflatten(leaves), *arguments),
+            jax.tree.map(lambda own: 0 if own else None, mapped),
+            axis_size=width,
+        )
+        if mesh is not None:
+            specs = {"in_specs": jax.tree.map(_spec, mapped), "out_specs": _spec(True)}
+            each = jax.shard_map(each, mesh=mesh, check_vma=False, **specs)
+        return each(leaves, *arguments)
+
+    def placed(*arguments: Tree) -> Tree:
+        state, others = of_all(*arguments)
+        leaves, structure = jax.tree.flatten(state)
+        if any(len(sharding.device_set) > 1 for sharding in placement or ()):
+            leaves = jax.lax.with_sharding_constraint(leaves, list(placement or ()))
+        return structure.unflatten(leaves), others
+
+    of_all.__name__ = placed.__name__ = f.__name__  # for profiles
+    return jax.jit(of_all) if placement is None else jax.jit(placed, donate_argnums=1)
