@@ -18,7 +18,8 @@ from sklearn.datasets import load_diabetes
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
 from dbojax.bench import Experiment, statistics
-from dbojax.bench.training import Run, Trainer
+from dbojax.bench.programs import Run
+from dbojax.bench.training import Trainer
 
 SEEDS = 8
 

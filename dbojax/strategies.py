@@ -49,7 +49,7 @@ class _Common(Strategy):
 
 
 def is_common(strategy: Strategy) -> bool:
-    """Return whether one row of a strategy's variable stands for all, as on a server."""
+    """Return whether one row of a strategy's variable stands for all nodes."""
     return isinstance(strategy, _Common)
 
 

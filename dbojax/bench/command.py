@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import gc
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -112,6 +113,7 @@ def main(flags: argparse.Namespace) -> int:
         print(_names())
         return 0
     cache_compilations()
+    gc.set_threshold(100_000)  # tracing makes many objects; this saves a tenth of it
     if sources_command.is_requested(flags):
         return sources_command.main(flags)
     experiments = experiments_of(flags)
@@ -128,6 +130,7 @@ def cache_compilations() -> None:
     """Keep compiled programs in the package's cache, unless JAX has its own."""
     if jax.config.jax_compilation_cache_dir is None:  # type: ignore[attr-defined]
         jax.config.update("jax_compilation_cache_dir", str(downloads.cache() / "xla"))
+        jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
 
 
 def _names() -> str:

@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from dbojax import _check, data, nodes
-from dbojax.base import Tree
+from dbojax.base import Problem, Tree
 from dbojax.bench import components, examples, scoring, tuning, workers
 from dbojax.bench.experiment import NODES, Experiment
 from dbojax.bench.families import MODELS, TASKS, Family
@@ -167,9 +167,11 @@ class Problems:
             if seed not in self._instances:
                 self._make_room()
                 task, labels = self._build(seed)
-                if self.family.shared:  # so that all seeds share a trace
-                    task = task._replace(problem=self._problem or task.problem)
-                    self._problem = task.problem
+                if self.family.shared:  # so that all seeds and methods share a trace
+                    self._problem = self._problem or Problem(
+                        *map(jax.jit, task.problem)
+                    )
+                    task = task._replace(problem=self._problem)
                 self._instances[seed] = Instance(scoring.completed(task), labels)
             self._instances[seed] = self._instances.pop(seed)
             return self._instances[seed]

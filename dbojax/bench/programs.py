@@ -45,7 +45,7 @@ class Traced:
 
     def __init__(self, program: cache.Program, arrays: list, mesh: Mesh | None = None):
         self.program = _first_equal(program)
-        cache.check_repeats(self.program)
+        self.program.check = None  # no second trace: it would come from `jit`'s cache
         everywhere = mesh and jax.NamedSharding(mesh, jax.P())
         self.arrays = batching.reader(everywhere)(arrays)
         self.call = jax.tree_util.Partial(self.program, self.arrays)
@@ -84,7 +84,7 @@ class Program:
         self._build = functools.partial(_build, entry, setting, keywords)
         self._setting = setting(upper_step=None, lower_step=None)
         self._example = self._build(jnp.asarray(np.full(sizes, 0.1)))
-        self.init, self.step = cache.jit(self._init), jax.jit(self._step)
+        self.init, self.step = jax.jit(self._init), jax.jit(self._step)
         self._traces: dict[Any, tuple[Traced, Traced, Traced]] = {}
 
     def _init(self, sizes: jax.Array, x: Tree, y: Tree) -> State:

@@ -177,3 +177,4 @@ class Scheduler(workers.Workers):
             for claim in batch:
                 if not claim.curve.done():
                     claim.curve.set_exception(error)
+            raise

@@ -50,6 +50,8 @@ class Scorer:
             draw = cache.jit(task.sampler(_VALIDATION))
             validation = draw(jax.random.key(0), np.int32(0))
         self.data = on_one_device((validation, task.test))
+        score: Any = task.score
+        self._of_one = cache.jit(lambda x, y: score(x, y, *self.data))
         self._traces: dict[Any, Traced] = {}
 
     def __call__(self, x: Tree, y: Tree) -> dict[str, jax.Array]:
@@ -63,17 +65,14 @@ class Scorer:
         shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]
         with workers.PYTHON:
             if (kind := (structure, *shapes)) not in self._traces:
-                program, arrays = cache.trace(
-                    lambda x, y: self.scores(x, y, *self.data),
-                    *structure.unflatten(shapes),
-                )
+                program, arrays = cache.trace(self.scores, *structure.unflatten(shapes))
                 self._traces[kind] = Traced(program, on_one_device(arrays))
             return self._traces[kind]
 
     def main_score(self) -> str:
         """Return the name of the score that tables show."""
         task: Any = self.task
-        shapes = jax.eval_shape(task.score, task.x0, task.y0, *self.data)
+        shapes = jax.eval_shape(self._of_one, task.x0, task.y0)
         return task.main_score or usual_score([k for k in shapes if not shapes[k].ndim])
 
     def untrained(self) -> dict[str, Any]:
@@ -83,14 +82,12 @@ class Scorer:
         )
         return {name: np.asarray(v).tolist() for name, v in self(*start).items()}
 
-    def scores(self, x: Tree, y: Tree, validation: Tree, test: Tree) -> dict[str, Any]:
+    def scores(self, x: Tree, y: Tree) -> dict[str, Any]:
         """Compute the scores; this function can be traced."""
         task: Any = self.task
         rows = max(len(leaf) for leaf in jax.tree.leaves((x, y)))
         with_mean = self.tested and rows > 1
-        each = _of_models(
-            lambda x, y: task.score(x, y, validation, test), (x, y), rows, with_mean
-        )
+        each = _of_models(self._of_one, (x, y), rows, with_mean)
         for name in filter(
             None, ("validation_loss", task.tuning_score, task.main_score)
         ):
@@ -112,7 +109,7 @@ def _of_models(score: Callable, variables: Tree, rows: int, with_mean: bool) -> 
     One loop computes all, so ``score`` is compiled once. It ends after the first model
     if all nodes hold the same values, as they do with a server.
     """
-    score, mean = cache.jit(score), with_mean and nodes.node_mean(variables)
+    mean = with_mean and nodes.node_mean(variables)
 
     def of_model(i: Any) -> Tree:
         # A server's variable has one row, also next to the clients' own.

@@ -20,20 +20,24 @@ class Call(NamedTuple):
     """A jitted function, its inputs, and the shapes of its further arguments."""
 
     jitted: Any
-    inputs: Tree
+    stack: Stack
     arguments: tuple
 
     def compiled(self) -> jax.stages.Compiled:
         """Return the executable, which is compiled once."""
-        return workers.compiled(self.jitted, self.inputs, *self.arguments)
+        return workers.compiled(self.jitted, self.stack.inputs, *self.arguments)
+
+    def results(self) -> Tree:
+        """Return the shapes of the results, and the devices that they lie on."""
+        return self.compiled().out_info
 
     def bound(self) -> Callable:
         """Return the executable as a function of the further arguments."""
-        return functools.partial(self.compiled(), self.inputs)
+        return functools.partial(self.compiled(), self.stack.inputs)
 
     def lowered(self, platforms: Sequence[str]) -> jax.stages.Lowered:
         """Return the program for platforms that this machine need not have."""
-        traced = self.jitted.trace(self.inputs, *self.arguments)
+        traced = self.jitted.trace(self.stack.inputs, *self.arguments)
         return traced.lower(lowering_platforms=tuple(platforms))
 
 
@@ -68,18 +72,27 @@ class Stack:
     def call(self, f: Callable, *arguments: Tree, carried: bool = False) -> Call:
         """Return ``f(inputs, *arguments)`` for all runs.
 
-        Each run has its own row of the first argument. If that is ``carried``, the
-        first result replaces it, in the same memory and on the same devices.
+        Each run has its own row of all arguments but the scalars. If the first is
+        ``carried``, the first result replaces it, in the same memory.
         """
         placement = None
         if carried:
             placement = tuple(leaf.sharding for leaf in jax.tree.leaves(arguments[0]))
         width = self.own and self.width // (self.mesh.size if self.mesh else 1)
         jitted = _jitted(f, self.own, width, self.mesh, placement)
-        return Call(jitted, self.inputs, arguments)
+        return Call(jitted, self, arguments)
+
+    def shapes(self, types: Tree) -> Tree:
+        """Return the shapes of all runs' results for the scores, given those of one."""
+        axis = () if self.own is None else (self.width,)
+        sharding = self.mesh and jax.NamedSharding(self.mesh, _spec(True))
+        shape = functools.partial(jax.ShapeDtypeStruct, sharding=sharding)
+        return self.beside(
+            jax.tree.map(lambda a: shape(axis + a.shape, a.dtype), types)
+        )
 
     def beside(self, results: Tree) -> Tree:
-        """Move results of other runs' programs to the devices that score them."""
+        """Move results of the runs to the devices that score them."""
         return results if self.mesh else scoring.on_one_device(results)
 
     def rows(self, results: Tree) -> list[Tree]:
@@ -106,7 +119,7 @@ def _jitted(
         if own is None:
             return f(inputs, *arguments)
         leaves, structure = jax.tree.flatten(inputs)
-        mapped = list(own), *(i == 0 for i in range(len(arguments)))
+        mapped = list(own), *jax.tree.map(lambda a: a.ndim > 0, arguments)
         each = jax.vmap(
             lambda leaves, *arguments: f(structure.unflatten(leaves), *arguments),
             jax.tree.map(lambda own: 0 if own else None, mapped),

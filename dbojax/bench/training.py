@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -28,24 +28,40 @@ from dbojax.runner import batches as batching
 from dbojax.runner.loop import take_step
 from dbojax.tasks import Task
 
+# Bytes of a chunk's batches up to which a program of their own draws them. All methods
+# share that one; with small batches, a sampler is a third of the compilation.
+_AHEAD = 2**23
+
 
 class _Parts(NamedTuple):
-    """The traced functions of a run; or their `call`, as arguments of a program."""
+    """The traced functions of a run."""
 
-    init: Any
-    step: Any
-    solution: Any
-    draw: Any
-    score: Any
+    init: Traced
+    step: Traced
+    solution: Traced
+    draw: Traced
+    score: Traced
 
 
 class _Inputs(NamedTuple):
     """All that the steps of a run read."""
 
-    parts: _Parts
-    sizes: jax.Array
+    init: Callable
+    step: Callable
+    solution: Callable
+    draw: Callable | None  # None if the batches are drawn ahead
+    sizes: np.ndarray
     key: jax.Array
     start: tuple[Tree, Tree]
+
+
+class _Calls(NamedTuple):
+    """The programs of a batch of runs."""
+
+    start: stacking.Call
+    draw: stacking.Call | None
+    chunk: stacking.Call
+    score: stacking.Call
 
 
 class Trainer:
@@ -145,35 +161,40 @@ class Trainer:
         digests = [part.digest for part in self.parts(entry, run)]
         return [*digests, self._start(run.seed)[1]] if all(digests) else None
 
-    def _stacks(
-        self, entry: Entry, runs: Sequence[Run]
-    ) -> tuple[stacking.Stack, stacking.Stack]:
-        """Return the inputs of the steps, and those of the scores."""
-        inputs, scores, first = [], [], {}
+    def _calls(self, entry: Entry, runs: Sequence[Run]) -> _Calls:
+        """Return the programs of a batch with their inputs; this compiles `start`."""
+        inputs, samplers, scores, equal = [], [], [], {}
+        keys = {run.seed: jax.random.key(run.seed) for run in runs}
+        batch = self.parts(entry, runs[0]).draw.results
+        size = len(runs) * self._every * _trees.nbytes(batch)
+        ahead = self.experiment.batch_size and size <= _AHEAD and not self.mesh
         for run in runs:
             # Seeds with equal data read one copy.
-            parts = (first.setdefault(p.digest or p, p) for p in self.parts(entry, run))
-            calls = _Parts(*(part.call for part in parts))
-            key, start = jax.random.key(run.seed), self._start(run.seed)[0]
-            inputs.append(_Inputs(calls._replace(score=None), run.sizes, key, start))
-            scores.append(calls.score)
-        spread = self.mesh is None
-        return stacking.Stack(inputs, spread), stacking.Stack(scores, spread)
+            parts = (equal.setdefault(p.digest or p, p) for p in self.parts(entry, run))
+            init, step, solution, draw, score = (part.call for part in parts)
+            key, start = keys[run.seed], self._start(run.seed)[0]
+            functions = init, step, solution, None if ahead else draw
+            inputs.append(_Inputs(*functions, run.sizes, key, start))
+            samplers.append((draw, key))
+            scores.append(score)
 
-    def _calls(
-        self, steps: stacking.Stack, scores: stacking.Stack
-    ) -> Iterator[stacking.Call]:
-        """Yield the start, a chunk of steps, and the scores."""
-        yield (start := steps.call(_start))
-        state, number = start.compiled().out_info, np.int32(0)
-        chunk = _chunk_of(self._every)
-        yield (advance := steps.call(chunk, state, number, number, carried=True))
-        yield scores.call(_score, scores.beside(advance.compiled().out_info[1][0]))
+        def stack(rows: list[Tree]) -> stacking.Stack:
+            return stacking.Stack(rows, spread=self.mesh is None)
+
+        steps, scorers, span = stack(inputs), stack(scores), (np.int32(0), np.int32(0))
+        start = steps.call(_start)
+        draw = stack(samplers).call(_draws_of(self._every), *span) if ahead else None
+        given = start.results(), draw.results() if draw else ()
+        chunk = steps.call(_chunk_of(self._every), *given, *span, carried=True)
+        solution = steps.shapes(self.parts(entry, runs[0]).solution.results)
+        return _Calls(start, draw, chunk, scorers.call(_score, solution))
 
     def compile(self, entry: Entry, *runs: Run) -> jax.stages.Compiled:
         """Compile a batch without running it; return the program of its steps."""
-        calls = self._calls(*self._stacks(entry, runs))
-        return [call.compiled() for call in calls][1]
+        calls = self._calls(entry, runs)
+        steps = calls.chunk.compiled()
+        calls.score.compiled()
+        return steps
 
     def prepare(self, entry: Entry, runs: Sequence[Run]) -> None:
         """Compile a batch, unless it is too large."""
@@ -194,10 +215,9 @@ class Trainer:
     def lower(
         self, entry: Entry, run: Run, platforms: Sequence[str], width: int = 1
     ) -> list[jax.stages.Lowered]:
-        """Return the start, the steps and the scores of a batch for other platforms."""
+        """Return all programs of a batch of seeds, for other platforms."""
         runs = [run._replace(seed=run.seed + i) for i in range(width)]
-        calls = self._calls(*self._stacks(entry, runs))
-        return [call.lowered(platforms) for call in calls]
+        return [call.lowered(platforms) for call in self._calls(entry, runs) if call]
 
     def train(
         self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
@@ -217,8 +237,11 @@ class Trainer:
     def _train(
         self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
     ) -> list[Curve]:
-        steps, scores = self._stacks(entry, runs)
-        start, chunk, score = (call.bound() for call in self._calls(steps, scores))
+        calls = self._calls(entry, runs)
+        start, draw, chunk, score = (
+            call.bound() if call else _nothing for call in calls
+        )
+        stack = calls.chunk.stack
         costs = self.parts(entry, runs[0]).step.results[1]
         state, length = jax.block_until_ready(start()), self.experiment.steps
         rows: list[list[dict[str, Any]]] = [[] for _ in runs]
@@ -226,11 +249,12 @@ class Trainer:
         for first in range(0, length, self._every):
             last = min(first + self._every, length)
             begin = time.perf_counter()
-            state, (solution, more) = chunk(state, np.int32(first), np.int32(last))
-            more = steps.rows(more)  # waits for the device
+            span = np.int32(first), np.int32(last)
+            state, (solution, more) = chunk(state, draw(*span), *span)
+            more = stack.rows(more)  # waits for the device
             seconds += (time.perf_counter() - begin) / len(runs)
             extra += np.sum(more, 1, float)
-            scored = scores.rows(score(scores.beside(solution)))
+            scored = stack.rows(score(stack.beside(solution)))
             for own, sent, row in zip(rows, extra, scored, strict=True):
                 if not _has_diverged(own):
                     spent = _spent(costs, last, sent, entry, self.experiment.nodes)
@@ -245,26 +269,43 @@ class Trainer:
 
 
 def _start(inputs: _Inputs) -> State:
-    return inputs.parts.init(inputs.sizes, *inputs.start)
+    return inputs.init(inputs.sizes, *inputs.start)
+
+
+def _nothing(*_: Any) -> Tree:
+    return ()
+
+
+@functools.cache
+def _draws_of(longest: int) -> Callable:
+    """Return the function that stacks the batches of a chunk."""
+
+    def draws(inputs: tuple[Callable, jax.Array], first: Any, last: Any) -> Tree:
+        sampler, key = inputs
+        steps = jnp.minimum(first + np.arange(longest, dtype=np.int32), last - 1)
+        return jax.lax.map(functools.partial(sampler, jax.random.split(key)[1]), steps)
+
+    return draws
 
 
 @functools.cache
 def _chunk_of(longest: int) -> Callable:
     """Return the loop over any steps of a run, but not more than ``longest``."""
 
-    def chunk(inputs: _Inputs, state: State, first: jax.Array, last: jax.Array) -> Any:
-        step = functools.partial(inputs.parts.step, inputs.sizes)
+    def chunk(inputs: _Inputs, state: State, drawn: Tree, first: Any, last: Any) -> Any:
+        step = functools.partial(inputs.step, inputs.sizes)
 
         def body(t: jax.Array, carry: tuple[State, jax.Array]) -> Any:
             state, extra = carry
-            state, costs = take_step(step, inputs.parts.draw, t, inputs.key, state, ())
+            batch = jax.tree.map(lambda rows: rows[t - first], drawn)
+            state, costs = take_step(step, inputs.draw, t, inputs.key, state, batch)
             if "extra_bytes" in costs:
                 extra = extra.at[t - first].set(costs["extra_bytes"])
             return state, extra
 
         extra = jnp.zeros((longest, 2))
         state, extra = jax.lax.fori_loop(first, last, body, (state, extra))
-        return state, (inputs.parts.solution(state), extra)
+        return state, (inputs.solution(state), extra)
 
     return chunk
 

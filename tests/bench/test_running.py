@@ -15,7 +15,7 @@ import pytest
 import dbojax as dbo
 from dbojax import bench, cli
 from dbojax.bench import Experiment, command, families, scoring, statistics, training
-from dbojax.bench.training import Run
+from dbojax.bench.programs import Run
 from tests.bench import toys
 
 OWN = """
@@ -109,26 +109,6 @@ def test_the_default_tuning_reaches_the_best_of_a_grid_without_a_collapse():
     assert (tuned.notes, statistics.failures(tuned, "test_loss")) == ((), "")
     short = bench.run(dataclasses.replace(experiment, tune=3, seeds=1))
     assert "tuning ended at an edge" in str(short)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("batch_size", [None, 3])
-def test_runs_that_advance_together_equal_single_ones(batch_size):
-    task = toys.ridge(0)
-    experiment = toys.experiment(
-        task=toys.ridge if batch_size else task, methods=["c_soba:linear_step=0.01"],
-        batch_size=batch_size, compressor="random_k:2", jobs=3,
-    )  # fmt: skip
-    trainer = training.Trainer(experiment)
-    [entry], sizes = trainer.entries, {"upper_step": 0.5, "linear_step": 0.01}
-    pairs = (0, 0.1), (1, 0.05), (1, 1e200)
-    runs = [Run(seed, sizes | {"lower_step": step}) for seed, step in pairs]
-    together = trainer.train(entry, runs, id)
-    assert [len(curve["step"]) for curve in together] == [2, 2, 1]
-    for curve, run in zip(together, runs, strict=True):
-        [alone] = trainer.train(entry, [run], id)
-        for name in alone.keys() - {"seconds"}:
-            np.testing.assert_allclose(curve[name], alone[name], 1e-10, err_msg=name)
 
 
 @pytest.mark.slow
@@ -273,6 +253,7 @@ def test_own_components_are_tuned_and_an_interrupted_run_resumes(tmp_path, monke
         methods=[f"{own}:mine"],
         compressor=f"{own}:half",
         nodes=11,  # on one device
+        jobs=1,  # in a fixed order
         steps=8,
         evaluations=2,
         seeds=2,

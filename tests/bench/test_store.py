@@ -77,7 +77,7 @@ def test_a_run_belongs_to_its_data_versions_and_precision(tmp_path, monkeypatch)
 @pytest.mark.usefixtures("no_report")
 def test_discarded_runs_stay_away_after_an_interruption(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(command, "cache_compilations", lambda: None)
-    three, other = toys.experiment(seeds=3), toys.experiment(seeds=1, steps=10)
+    three, other = toys.experiment(seeds=3, jobs=1), toys.experiment(seeds=1, steps=10)
     monkeypatch.setattr(command, "experiments_of", lambda flags: [three])
     bench.run(three, other, out=tmp_path)
     train, started = Trainer.train, []

@@ -11,7 +11,7 @@ START = {"upper_step": 10.0, "lower_step": 0.1}
 
 
 def search(loss, start=START, **options):
-    def losses(runs):
+    def losses(runs, likely):
         return [loss(seed - tuning.SEED, **values) for values, seed in runs]
 
     return tuning.search(losses, lambda seed: 100.0, start, **options)
