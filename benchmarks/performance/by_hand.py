@@ -106,7 +106,8 @@ def main() -> None:
     out, rows = Path(sys.argv[1]), {}
     [experiment] = bench.read(out / "experiment.toml")
     train, test, _ = examples.read(experiment)
-    split = functools.partial(data.distribute, train, NODES, data.label_skew(0.8))
+    by_label = functools.partial(data.split_by_label, h=0.8)
+    split = functools.partial(data.distribute, train, NODES, by_label)
     seeds = [*range(SEEDS), *range(TRIES, TRIES + 8)]
     shards = functools.cache(lambda seed: split((0.5, 0.5, 0), seed, test))
     with (out / "tuning.csv").open(encoding="utf-8") as file:

@@ -90,8 +90,7 @@ def main() -> None:
     parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        old = Path(directory, "old")
-        checkout(options.against, old)
+        old = checkout(options.against, Path(directory))
         for package in (old, ROOT):  # as pip does
             compileall.compile_dir(package / "dbojax", quiet=1)
         measured = list(rows(old, options.against, Path(directory), options.only))

@@ -19,7 +19,9 @@ from dbojax.bench.families import MODELS, TASKS, Family
 from dbojax.data import Dataset, Shards
 from dbojax.tasks import Task, representation
 
-_KEPT = 2**27  # bytes of the tasks that stay in memory beside those of the runs
+# Each seed's task holds a copy of the data. Beside those of the runs at work, the
+# tuning and the tables each keep three, or more if they are small.
+_KEPT, _KEPT_BYTES, _SMALL = 3, 2**29, 2**24
 _SUPPLIED = "seed", "n", "nodes", "backbone", "model"
 
 
@@ -165,7 +167,7 @@ class Problems:
         """Return the task with this seed's split, partition and initial parameters."""
         with workers.PYTHON:
             if seed not in self._instances:
-                self._make_room()
+                self._make_room(seed)
                 task, labels = self._build(seed)
                 if self.family.shared:  # so that all seeds and methods share a trace
                     self._problem = self._problem or Problem(
@@ -189,10 +191,14 @@ class Problems:
         tested = seed < tuning.SEED
         return self.derived(seed, "scorer", lambda task: scoring.Scorer(task, tested))
 
-    def _make_room(self) -> None:
-        for seed in list(self._instances)[: -self.layout.runs]:
-            held = [(task.batch, task.test) for task, _ in self._instances.values()]
-            if sum(getattr(a, "nbytes", 0) for a in jax.tree.leaves(held)) > _KEPT:
+    def _make_room(self, new: int) -> None:
+        alike = [s for s in self._instances if (s < tuning.SEED) == (new < tuning.SEED)]
+        for seed in alike[: -self.layout.runs]:
+            held = [self._instances[each].task for each in alike]
+            arrays = jax.tree.leaves([(task.batch, task.test) for task in held])
+            size = sum(getattr(array, "nbytes", 0) for array in arrays)
+            if size > _KEPT_BYTES or (len(held) >= _KEPT and size > _SMALL):
+                alike.remove(seed)
                 del self._instances[seed]
                 self._derived.pop(seed, None)
 

@@ -209,7 +209,7 @@ def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
 @pytest.mark.slow
 def test_more_seeds_keep_no_more_arrays_and_an_error_ends_all_threads(monkeypatch):
     machine(monkeypatch)
-    monkeypatch.setattr(problems, "_KEPT", 0)
+    monkeypatch.setattr(problems, "_SMALL", 0)
     held, train = {}, Trainer.train
 
     def counted(self, entry, runs, advance):
