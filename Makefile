@@ -51,6 +51,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
 	$(RUN) benchmarks.performance.floors --save --hidden 1280 --only steps --turns 3
 	$(RUN) benchmarks.performance.speed --save
+	$(RUN) benchmarks.performance.commands --save
 	$(RUN) benchmarks.demo --save
 	for name in $(RESULTS); do $(RUN) benchmarks.$$name || exit 1; done
 	for paper in c2dfb csoba rabo fg2u cdadam; do $(RUN) dbojax reproduce $$paper || exit 1; \

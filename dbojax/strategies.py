@@ -41,16 +41,19 @@ __all__ = [
 ]
 
 
-class _Common(Strategy):
-    """A strategy after whose update all nodes hold the same value."""
+class _Marked(Strategy):
+    """A strategy with attributes; `_replace` drops them, as it must."""
 
-    def _replace(self, **fields: Callable) -> Strategy:
-        return Strategy(*self)._replace(**fields)  # another update may not
+
+def _strategy(init: Callable, update: Callable, common: bool) -> Strategy:
+    made = _Marked(init, update)
+    vars(made)["common"] = common
+    return made
 
 
 def is_common(strategy: Strategy) -> bool:
-    """Return whether one row of a strategy's variable stands for all nodes."""
-    return isinstance(strategy, _Common)
+    """Return whether all nodes hold the same value after each update."""
+    return getattr(strategy, "common", False)
 
 
 class _Plain(NamedTuple):
@@ -105,7 +108,7 @@ def allreduce(
         step, state = optimizer.update(mean, state, v)
         return _add(v, step), state
 
-    return _Common(init, update)
+    return _strategy(init, update, common=True)
 
 
 def diffusion_cta(
@@ -632,7 +635,7 @@ def moving_average(
         v, memory, traffic = strategy.update(key, v, direction, state.strategy, **mask)
         return v, _Average(average, memory, started), traffic
 
-    return (_Common if is_common(strategy) else Strategy)(init, update)
+    return _strategy(init, update, is_common(strategy))
 
 
 def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
@@ -661,7 +664,7 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
         return each(project)(v), state, traffic
 
     each = once if is_common(strategy) else nodes.vmap
-    return strategy._make((strategy.init, update))
+    return _strategy(strategy.init, update, is_common(strategy))
 
 
 def _start(optimizer, v):

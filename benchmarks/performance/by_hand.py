@@ -84,7 +84,10 @@ def scores(x: Any, y: Any, validation: Any, test: Any) -> Any:
     loss = jax.vmap(upper, (None, None, 0))(x, y, validation).mean()
     if test is None:
         return loss, ()
-    return loss, (upper(x, y, test), (logits(x, y, test[0]).argmax(1) == test[1]).mean())
+    return loss, (
+        upper(x, y, test),
+        (logits(x, y, test[0]).argmax(1) == test[1]).mean(),
+    )
 
 
 def run(method: str, sizes: list[float], seed: int, shards: data.Shards) -> Any:
@@ -113,13 +116,19 @@ def main() -> None:
     with (out / "tuning.csv").open(encoding="utf-8") as file:
         for row in csv.DictReader(file):
             sizes = [float(row["upper_step"]), float(row["lower_step"])]
-            tried = float(row["validation_loss"]), sizes, seeds[SEEDS + int(row["seed"])]
+            tried = (
+                float(row["validation_loss"]),
+                sizes,
+                seeds[SEEDS + int(row["seed"])],
+            )
             rows.setdefault(row["method"], []).append(tried)
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         ends = {}
         for label, tries in rows.items():
             method = METHODS[label.split(",")[0]]
-            runs = [each[1:] for each in tries] + [(min(tries)[1], s) for s in seeds[:3]]
+            runs = [each[1:] for each in tries] + [
+                (min(tries)[1], s) for s in seeds[:3]
+            ]
             ends[label] = [pool.submit(run, method, *r, shards(r[1])) for r in runs]
         for label, futures in ends.items():
             accuracy = np.mean([future.result()[1] for future in futures[-SEEDS:]])

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.common.report import ROOT, TIMINGS, header, insert, table
 from benchmarks.performance.regression import checkout
 
 MNIST = "--task representation --data mnist --side 14 --model mlp:64 --batch-size 64"
@@ -97,7 +97,7 @@ def main() -> None:
     lines = [*table(measured, left=2), "", f"{header()}."]
     print(*lines, sep="\n")
     if options.save:
-        insert(ROOT / "benchmarks/results/speed.md", "Timings", lines, "commands")
+        insert(TIMINGS, "Timings", lines, "commands")
 
 
 if __name__ == "__main__":

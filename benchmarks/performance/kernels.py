@@ -6,13 +6,12 @@ Everything runs on one core, in float32.
 """
 
 import functools
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from benchmarks.common.report import header, insert, quartiles, table
+from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
 from benchmarks.common.timing import called, in_turns, prepare
 from dbojax import _trees, mixing
 from dbojax.compressors import _bits, _kernels
@@ -97,8 +96,7 @@ def main():
         )
     lines = [*table(rows), "", f"{header()}."]
     print(*lines, sep="\n")
-    page = Path(__file__).parents[1] / "results" / "fast.md"
-    insert(page, "Kernels for CPUs", lines)
+    insert(TIMINGS, "Timings", lines, "kernels")
 
 
 if __name__ == "__main__":

@@ -80,6 +80,16 @@ def row(label: str, seconds: list[np.ndarray]) -> dict[str, str]:
     }
 
 
+def checkout(commit: str, folder: Path) -> Path:
+    """Return a new directory in ``folder`` with the package of a commit."""
+    archive = folder / "package.zip"
+    command = ["git", "archive", f"--output={archive}", commit, "dbojax"]
+    if subprocess.run(command, cwd=ROOT, check=False).returncode:
+        raise SystemExit(f"This needs a clone with the commit {commit}.")
+    shutil.unpack_archive(archive, folder / "checkout")
+    return folder / "checkout"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("commit", nargs="?", default=RELEASE)
@@ -93,13 +103,9 @@ def main() -> None:
         return
     seconds_of = collections.defaultdict(list)
     with tempfile.TemporaryDirectory() as folder:
-        archive = Path(folder, "package.zip")
-        command = ["git", "archive", f"--output={archive}", options.commit, "dbojax"]
-        if subprocess.run(command, cwd=ROOT, check=False).returncode:
-            raise SystemExit(f"This needs a clone with the commit {options.commit}.")
-        shutil.unpack_archive(archive, folder)
+        old = checkout(options.commit, Path(folder))
         for _ in range(options.pairs):
-            with version(ROOT) as now, version(Path(folder)) as before:
+            with version(ROOT) as now, version(old) as before:
                 for case in options.only or range(len(CASES)):
                     label, seconds = compared(case, now, before)
                     seconds_of[label].append(seconds)

@@ -23,7 +23,7 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from benchmarks.common.report import header, insert, quartiles, table
+from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
 from benchmarks.common.timing import in_turns, is_slower, now, prepare
 from benchmarks.performance.speed_cases import CASES, LENGTH, NODES
 
@@ -100,7 +100,7 @@ def main():
         for row in lines:
             del row["baseline"], row["slower"]  # they compare with an older version
         text = [*table(lines, left=2), "", made]
-        insert(RESULTS / "speed.md", "Overhead of the library", text)
+        insert(TIMINGS, "Timings", text)
         return 0
     return int(any(row["slower"] == "YES" for row in lines))
 

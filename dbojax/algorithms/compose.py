@@ -322,7 +322,7 @@ def _at_all_nodes(oracle: Oracle, common: Sequence[str]) -> Callable:
 
     def at_device(inputs: tuple, keywords: dict[str, Tree]) -> Tree:
         keys, *variables, memory, batch = inputs
-        own = dict(zip(_VARIABLES, variables, strict=True))
+        own: dict[str, Tree] = dict(zip(_VARIABLES, variables, strict=True))
         shared = {name: jax.tree.map(lambda a: a[0], own.pop(name)) for name in common}
 
         def at_node(key, own, memory, batch, keywords):

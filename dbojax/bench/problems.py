@@ -121,8 +121,9 @@ def source_of(experiment: Experiment) -> tuple[Any, ...]:
 class Problems:
     """The data of an experiment, and the tasks that the seeds make of them."""
 
-    def __init__(self, experiment: Experiment):
-        e = self._experiment = experiment
+    def __init__(self, experiment: Experiment, on_devices: bool = True):
+        e, self.on_devices = experiment, on_devices
+        self._experiment = experiment
         self.recipe = recipe_of(e)
         self.family, self.nodes = self.recipe.family, e.nodes
         if e.nodes == NODES and not isinstance(e.graph, str | None):
@@ -156,7 +157,7 @@ class Problems:
     @property
     def mesh(self) -> jax.sharding.Mesh | None:
         """The devices of the nodes; None for a single one."""
-        return self.layout.mesh
+        return self.layout.mesh if self.on_devices else None
 
     @property
     def dataset(self) -> str:

@@ -152,7 +152,7 @@ class Trainer:
 
         return self.problems.derived(seed, "start", placed)
 
-    def identity(self, entry: Entry, run: Run) -> list[str] | None:
+    def identity(self, entry: Entry, run: Run) -> list[str | None] | None:
         """Return digests of the traced start, step and scores, and of all their data.
 
         They change with any code or option that changes a run, but for its length and

@@ -9,19 +9,17 @@ column of PyTorch needs `pip install torch`, and is measured on a CPU only.
 
 import argparse
 import importlib.util
-from pathlib import Path
 from typing import NamedTuple
 
 import jax
 import numpy as np
 
 import dbojax as dbo
-from benchmarks.common.report import header, insert, quartiles, table
+from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
 from benchmarks.common.timing import Loop, called, in_turns, prepare
 from benchmarks.performance.floors import clients, ours, overheads, plain, profile
 from benchmarks.performance.floors import work as w
 
-PAGE = Path(__file__).resolve().parents[2] / "results" / "floors.md"
 K = dbo.compressors
 
 
@@ -39,7 +37,7 @@ ROWS = {
     "C²DFB, qsgd": Row("c2dfb", K.scaled(K.qsgd(7)), None, 1.7),
     "C²DFB, sign": Row("c2dfb", K.sign(), "sign", 1.5),
     "CD-Adam, top 20 %": Row("cd_adam", K.top_k(0.2), "top_k", 2.5),
-    "CD-Adam, sign": Row("cd_adam", K.sign(), "sign", 1.3),
+    "CD-Adam, sign": Row("cd_adam", K.sign(), "sign", 1.5),
     "EF-SOBA, rand-k 10 %": Row("ef_soba", K.random_k(0.1), None, 1.5),
 }
 GROWING = "C²DFB, top 20 %", "CD-Adam, top 20 %", "EF-SOBA, rand-k 10 %"
@@ -166,7 +164,7 @@ def main():
         print(*part, "", sep="\n", flush=True)
         lines += [*part, ""]
     if options.save:
-        insert(PAGE, "Cost of compression", lines[:-1], f"{options.hidden} units")
+        insert(TIMINGS, "Timings", lines[:-1], f"{options.hidden} units")
 
 
 if __name__ == "__main__":

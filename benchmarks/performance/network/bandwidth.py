@@ -14,11 +14,10 @@ namespaces, with `tc` (Debian's iproute2).
 """
 
 import argparse
-from pathlib import Path
 
 import numpy as np
 
-from benchmarks.common.report import header, insert, quartiles, table
+from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
 from benchmarks.performance.network.hosts import can_shape, launched
 
 EVERY = 2  # steps from one exchange to the next, in the training
@@ -101,10 +100,9 @@ def main(options):
         "seconds": [f"{header()}.", "", *table(shown, left=3)],
         "training": table(list(train(TRAINED_AT)), left=2),
     }
-    page = Path(__file__).parents[2] / "results" / "scale.md"
     for part, lines in parts.items():
         print("", *lines, sep="\n")
-        insert(page, "How long do messages take?", lines, part)
+        insert(TIMINGS, "Timings", lines, part)
 
 
 if __name__ == "__main__":

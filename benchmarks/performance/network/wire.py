@@ -11,7 +11,6 @@ acknowledgements as well. Linux, as a user who may make namespaces.
 """
 
 import itertools
-from pathlib import Path
 
 import jax
 
@@ -19,7 +18,7 @@ jax.config.update("jax_num_cpu_devices", 8)
 
 import numpy as np
 
-from benchmarks.common.report import header, insert, table
+from benchmarks.common.report import TIMINGS, header, insert, table
 from benchmarks.performance.network.exchanges import COMPRESSORS, GRAPHS, program
 from benchmarks.performance.network.hosts import can_isolate, launched
 from dbojax.testing import wire
@@ -72,8 +71,7 @@ def main():
         *table([in_kernel(name) for name in names]),
     ]
     print(*lines[-len(names) - 2 :], sep="\n")
-    page = Path(__file__).parents[2] / "results" / "scale.md"
-    insert(page, "How many bytes cross a link?", lines, part="bytes")
+    insert(TIMINGS, "Timings", lines, part="bytes")
 
 
 if __name__ == "__main__":

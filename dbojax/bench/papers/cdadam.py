@@ -29,7 +29,7 @@ _REGRESSION = Experiment(
     steps=2000,
     evaluations=200,
     goal=1e-6,
-    jobs=3,
+    jobs=6,
     grid={"lower_step": _RATES},
 )
 _NETWORK = Experiment(

@@ -88,6 +88,7 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         batch_size=256,
         steps={"short": 100, "default": 400, "full": 10_000}[size],
         evaluations=1,
+        jobs=1,  # a claim compares seconds
     )
     parts: dict[str, Experiment | Measurement] = {
         "token_weights": tokens,
