@@ -511,3 +511,21 @@ def test_moreau_picks_the_best_of_a_circle_of_lower_solutions(name, key):
     state, _ = dbo.run(method, key, method.init(*start), batch, 8000)
     np.testing.assert_allclose(dbo.node_mean(state.x), [1.0], atol=0.03)
     np.testing.assert_allclose(dbo.node_mean(state.z), [0.6, 0.8], atol=0.03)
+
+
+@pytest.mark.parametrize("reuse", [False, True])
+def test_differences_pass_a_network_in_x_once_and_give_the_same_directions(reuse):
+    def loss(x, y, inputs):
+        return jnp.sum(jnp.cos(jnp.tanh(inputs @ x) @ y))
+
+    shapes = (7, 3), (3,), (3,), (5, 7)
+    x, y, z, inputs = map(np.random.default_rng(0).standard_normal, shapes)
+    shared, apart = (
+        O.finite_difference(dbo.Problem(loss, loss), 1e-3, reuse, at_once).directions
+        for at_once in (True, False)
+    )
+    arguments = None, x, y, z, (), inputs
+    passes = [str(jax.make_jaxpr(f)(*arguments)).count("tanh") for f in (shared, apart)]
+    assert passes[0] == passes[1] - 1
+    for got, wanted in zip(shared(*arguments)[0], apart(*arguments)[0], strict=True):
+        np.testing.assert_allclose(got, wanted, rtol=1e-9)

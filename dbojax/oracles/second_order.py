@@ -269,7 +269,11 @@ def finite_difference(
             cross, hessian = _trees.scaled(1 / (2 * delta), (change_x, change_y))
             return optax.tree.sub(f_x, cross), d_y, optax.tree.sub(hessian, f_y)
 
-        passes = [both_sides] if at_once else [add_ahead, subtract_behind]
+        passes = [add_ahead, subtract_behind]
+        if at_once:
+            passes = [lambda carry: subtract_behind(add_ahead(carry))]
+        if at_once and _trees.size(x) > _trees.size(y):  # worth two more copies of y
+            passes = [both_sides]
         if not reuse:
             passes.append(lower_gradient)
         passes.append(upper_gradients)
