@@ -1,8 +1,9 @@
 """Data sets, their partitions over the nodes, padding and minibatches."""
 
 from dbojax.data import corpora, episodes, samplers, text_files, texts
+from dbojax.data._source import Source
 from dbojax.data.datasets import Dataset, Samples, Shards, digits, distribute, stack
-from dbojax.data.loading import load, names
+from dbojax.data.loading import load, names, read
 from dbojax.data.padding import masked_mean, pad, weigh
 from dbojax.data.partitions import (
     Partition,
@@ -18,6 +19,7 @@ __all__ = [
     "Partition",
     "Samples",
     "Shards",
+    "Source",
     "SparseRows",
     "corpora",
     "digits",
@@ -27,6 +29,7 @@ __all__ = [
     "masked_mean",
     "names",
     "pad",
+    "read",
     "samplers",
     "split",
     "split_by_label",

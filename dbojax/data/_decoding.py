@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import re
 import warnings
 
@@ -52,6 +53,16 @@ def decoded(content: bytes, path: str, encoding: str | None = None) -> str:
         "mark. Save it as UTF-8.",
     )
     return text.lstrip("\ufeff")
+
+
+def in_utf8(content: bytes, path: str) -> bytes:
+    """Return the text of a file in UTF-8; if it already is, without a copy."""
+    if b"\0" not in content and not content.startswith((*_ARCHIVES, *_OTHERS)):
+        blocks = (content[i : i + 2**20] for i in range(0, len(content), 2**20))
+        with contextlib.suppress(UnicodeDecodeError):
+            sum(map(len, codecs.iterdecode(blocks, "utf-8")))
+            return content.removeprefix(codecs.BOM_UTF8)
+    return decoded(content, path).encode()
 
 
 def _as_western(content: bytes, path: str, encoding: str | None, first: int) -> str:

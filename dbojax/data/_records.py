@@ -1,22 +1,24 @@
 """The records of a file of texts: JSON, JSON Lines, CSV, TSV, Parquet or plain lines.
 
-Python's strict parsers read JSON and CSV. They report the line of a fault and keep
-cells such as ``NA`` or ``007`` as text, unlike data frames. pyarrow reads Parquet.
+Cells such as ``NA`` or ``007`` stay text, unlike in data frames.
 """
 
 from __future__ import annotations
 
-import contextlib
-import csv
 import itertools
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeGuard
 
+import pyarrow
+import pyarrow.parquet
+
 from dbojax import _check
+from dbojax.data import _delimited
 from dbojax.data._decoding import decoded
+from dbojax.data._delimited import NO_DELIMITER, Layout, Row
 
 MOST_BYTES = 2**26  # of a file, and of the content of a Parquet file
 MOST_RECORDS = 1_000_000  # and lines of a table or of plain text
@@ -25,10 +27,9 @@ MOST_DEPTH = 32  # of JSON
 MOST_CELLS = 4_000_000  # counted by delimiters and brackets; 100 bytes of memory each
 
 _TITLE_ROWS = 20  # a header is looked for in this many rows
-_NO_DELIMITER = "\x1f"  # parses a table of one column, whose commas need no quotes
+# Chinese, Japanese and Thai have no spaces, so their words are counted by characters.
+_SENTENCE = re.compile(r"[.!?]$|[。！？，]|[\u0e00-\u0e7f]{12}|[\u3040-\u9fff]{5}")
 _NONBLANK = re.compile(r"\S")
-
-Row = tuple[int, list[str]]  # first line and cells
 
 
 class Records(NamedTuple):
@@ -66,8 +67,7 @@ def read(file: Path, known: Collection[str], encoding: str | None) -> Records:
     _at_most(file, content.count("\n"), MOST_RECORDS, "lines")
     cells = content.partition("\n")[0].lower().split("\t", MOST_COLUMNS)
     if is_table or (len(cells) > 1 and any(cell in known for cell in cells)):
-        with _long_cells():
-            return _table(file, content, known, ",;\t" if suffix == ".csv" else "\t,;")
+        return _table(file, content, known, ",;\t" if suffix == ".csv" else "\t,;")
     lines = enumerate(content.split("\n"), 1)
     rows = [(number, {"": line}) for number, line in lines if line.strip()]
     return Records("plain text", [""], rows, "line")
@@ -79,12 +79,6 @@ def _at_most(file: Path, count: int, most: int, what: str) -> None:
 
 
 def _parquet(file: Path, raw: bytes) -> Records:
-    try:
-        import pyarrow
-        import pyarrow.parquet
-    except ImportError:
-        message = f"{file} is a Parquet file, which needs `pip install pyarrow`."
-        raise ValueError(message) from None
     try:
         table = pyarrow.parquet.ParquetFile(pyarrow.BufferReader(raw))
         facts, rows, size = table.metadata, [], 0
@@ -193,89 +187,76 @@ def _transposed(columns: dict[str, dict[str, Any]]) -> Iterable[dict[str, Any]]:
     return rows.values()
 
 
-@contextlib.contextmanager
-def _long_cells() -> Iterator[None]:
-    before = csv.field_size_limit(MOST_BYTES)
-    try:
-        yield
-    finally:
-        csv.field_size_limit(before)
-
-
-def _table(
-    file: Path, content: str, known: Collection[str], delimiters: str
-) -> Records:
-    _at_most(file, sum(map(content.count, ",;\t|")), MOST_CELLS, "delimiters")
-    _check.that(not content.startswith("```"), f"{file} begins with a code fence.")
-    if declared := re.match(r'"?sep=(.)"?\n', content, re.I):  # by spreadsheets
-        delimiters, content = declared[1], content[declared.end() - 1 :]
-    delimiter, line, names = _layout(content, known, delimiters)
+def _table(file: Path, text: str, known: Collection[str], delimiters: str) -> Records:
+    _at_most(file, sum(map(text.count, ",;\t|")), MOST_CELLS, "delimiters")
+    _check.that(not text.startswith("```"), f"{file} begins with a code fence.")
+    if declared := re.match(r'"?sep=(.)"?\n', text, re.I):  # by spreadsheets
+        delimiters, text = declared[1], text[declared.end() - 1 :]
+    content = text.encode()
+    layout = _layout(content, known, delimiters)
+    names = [name.strip() for name in layout.header]
     _at_most(file, len(names), MOST_COLUMNS, "columns")
-    # Titles above the header need not be valid CSV.
-    body = "\n" * (line - 1) + content.split("\n", line - 1)[-1]
-    rows = _parsed(file, body, delimiter, len(names))
-    has_header = any(names)
-    if has_header:
-        rows = [row for row in rows if row[1] != rows[0][1]]  # also of joined files
     twice = [name for name in known if [n.lower() for n in names].count(name) > 1]
     _check.that(not twice, f"{file} has several columns named {twice}.")
+    kind = "TSV" if layout.delimiter == "\t" else "CSV"
+    kind += " without a header" * (not any(names))
     if len(names) > 1:
         names = [
             name if name and name not in names[:i] else f"column {i + 1}"
             for i, name in enumerate(names)
         ]
-    for number, cells in rows:
-        if any(map(str.strip, cells[len(names) :])) or len(cells) == 1 < len(names):
-            raise ValueError(
-                f"Line {number} of {file} has {len(cells)} cells, but the table has "
-                f"{len(names)} columns. Put quotes around texts with a {delimiter!r} "
-                "or a line break, and remove comments."
-            )
-    records = [
-        (number, dict(zip(names, cells, strict=False))) for number, cells in rows
-    ]
-    kind = ("TSV" if delimiter == "\t" else "CSV") + " without a header" * (
-        not has_header
-    )
-    return Records(kind, names, records, "line")
+
+    def keeps(line: int, cells: list[str]) -> bool:
+        _check.that(
+            len(cells) > 1 and not any(map(str.strip, cells[len(names) :])),
+            f"Line {line} of {file} has {len(cells)} cells, but the table has "
+            f"{len(names)} columns. Put quotes around texts with a "
+            f"{layout.delimiter!r} or a line break, and remove comments.",
+        )
+        return True
+
+    columns, lines = _delimited.parse(file, content, layout, keeps, verbatim=True)
+    records = pyarrow.table(columns, names).to_pylist()
+    return Records(kind, names, list(zip(lines.tolist(), records, strict=True)), "line")
 
 
-def _layout(
-    content: str, known: Collection[str], delimiters: str
-) -> tuple[str, int, list[str]]:
-    """Return the delimiter, the first line, and the names; all ``""`` without a header.
+def _layout(content: bytes, known: Collection[str], delimiters: str) -> Layout:
+    """Find the header and the delimiter.
 
     The header is the first row with a known name. A pipe is a delimiter only there.
     Without such a row, the delimiter is the one that gives the first rows equal widths.
     """
     tops = {
-        delimiter: list(itertools.islice(_rows(content, delimiter), _TITLE_ROWS))
-        for delimiter in delimiters + "|"
+        delimiter: _delimited.top(content, delimiter, _TITLE_ROWS, padded=False)
+        for delimiter in delimiters + "|" + NO_DELIMITER
     }
     headers = [
-        (line, -len(cells), delimiter, [cell.strip() for cell in cells])
+        (line, -len(cells), delimiter, cells)
         for delimiter, rows in tops.items()
         for i, (line, cells) in enumerate(rows)
         if any(cell.strip().lower() in known for cell in cells[:MOST_COLUMNS])
         and all(len(cell.split()) <= 3 or i == 0 for cell in cells)
         and all(_filled(above) < 2 or len(cells) == 1 for _, above in rows[:i])
+        and delimiter != NO_DELIMITER
     ]
     if headers:
         line, _, delimiter, names = min(headers)
-        return delimiter if len(names) > 1 else _NO_DELIMITER, line, names
-    for delimiter in sorted(delimiters, key=lambda d: -_width(tops[d])):
-        if (width := _width(tops[delimiter])) > 1:
-            rows = [row for row in tops[delimiter] if len(row[1]) == width]
-            # Spreadsheets pad titles with empty cells. An index has no name.
-            full = max(_filled(cells[1:]) for _, cells in rows)
-            line, cells = next(
-                (line, cells)
-                for line, cells in rows
-                if _filled(cells[1:]) == full or not any(_names(cells))
-            )
-            return delimiter, line, _names(cells)
-    line, cells = next(_rows(content, _NO_DELIMITER), (1, [""]))
-    return _NO_DELIMITER, line, _names(cells)
+        delimiter = delimiter if len(names) > 1 else NO_DELIMITER
+        return _delimited.below((line, names), delimiter)
+    delimiter = max(delimiters, key=lambda d: _width(tops[d]))
+    if (width := _width(tops[delimiter])) == 1:
+        delimiter = NO_DELIMITER
+    rows = [row for row in tops[delimiter] if len(row[1]) == width] or [(1, [""])]
+    # Spreadsheets pad titles with empty cells. An index has no name.
+    full = max(_filled(cells[1:]) for _, cells in rows)
+    line, cells = next(
+        (line, cells)
+        for line, cells in rows
+        if _filled(cells[1:]) == full or not _are_names(cells)
+    )
+    if _are_names(cells):
+        return _delimited.below((line, cells), delimiter)
+    return Layout(delimiter, line, [""] * width)
 
 
 def _filled(cells: Sequence[str]) -> int:
@@ -293,42 +274,8 @@ def _width(rows: Sequence[Row]) -> int:
     return max(widths) if is_table else 1
 
 
-def _names(cells: Sequence[str]) -> list[str]:
-    """Return a row as names if it has short ones that are no sentences, else blanks."""
-    names = [cell.strip() for cell in cells]
-    is_header = all(len(n.split()) <= 3 and not n.endswith((*".!?。",)) for n in names)
-    return names if is_header else [""] * len(names)
-
-
-def _rows(content: str, delimiter: str, **dialect: Any) -> Iterator[Row]:
-    """Yield the rows that are not blank."""
-    lines = (match[0] for match in re.finditer(r".*\n|.+", content))
-    reader, line = csv.reader(lines, delimiter=delimiter, **dialect), 1
-    try:
-        for cells in reader:
-            if any(map(str.strip, cells)):
-                yield line, cells
-            line = reader.line_num + 1
-    except csv.Error as error:
-        raise csv.Error(f"line {line}: {error}") from None
-
-
-def _parsed(file: Path, content: str, delimiter: str, width: int) -> list[Row]:
-    """Return all rows. In TSV and in a single column, quotes may be part of a text."""
-    plain = None
-    if delimiter in ("\t", _NO_DELIMITER) and '"' in content:
-        plain = list(_rows(content, delimiter, quoting=csv.QUOTE_NONE))
-        if any(len(cells) != width for _, cells in plain):
-            plain = None
-    try:
-        rows = list(_rows(content, delimiter, strict=True, skipinitialspace=True))
-    except csv.Error as error:
-        quoted = width == 1 and re.search(r'^".*"$', content, re.M)
-        if plain and not quoted:
-            return plain
-        raise ValueError(
-            f"{file} has a stray quote in the row that begins in {error}. Put quotes "
-            "around the text, and double those inside it."
-        ) from None
-    # Two stray quotes would join complete rows.
-    return plain if plain and width > 1 and len(plain) > len(rows) else rows
+def _are_names(cells: Sequence[str]) -> bool:
+    """Return whether a row has only short cells that are no sentences."""
+    return any(cells) and not any(
+        len(cell.split()) > 3 or _SENTENCE.search(cell.strip()) for cell in cells
+    )

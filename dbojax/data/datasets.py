@@ -11,7 +11,13 @@ import numpy as np
 from dbojax import _check
 from dbojax.data import tables
 from dbojax.data.padding import pad, weigh
-from dbojax.data.partitions import Partition, split, split_evenly, two_levels
+from dbojax.data.partitions import (
+    Partition,
+    split,
+    split_clients,
+    split_evenly,
+    two_levels,
+)
 from dbojax.data.sparse import SparseRows
 
 __all__ = ["Dataset", "Samples", "Shards", "digits", "distribute", "stack"]
@@ -160,7 +166,7 @@ def _check_complete(inputs: tables.Part, rows: np.ndarray) -> None:
         entries = values.tocoo()
         cells = np.stack([entries.row, entries.col], 1)[~np.isfinite(entries.data)]
     else:
-        cells = np.argwhere(~np.isfinite(values.reshape(len(rows), -1)))
+        cells = np.argwhere(~np.isfinite(values.reshape(len(rows), inputs.width)))
     if len(cells):
         row, column = cells[0]
         raise ValueError(
@@ -178,6 +184,25 @@ def _scaling(train: Any) -> Callable[[Any], Any]:
     return lambda rows: (rows - low) / np.where(width > 0, width, 1.0)
 
 
+def _split(
+    dataset: Dataset,
+    n: int,
+    partition: Partition,
+    fractions: Sequence[float],
+    rng: np.random.Generator,
+) -> tuple[list[np.ndarray], list[np.ndarray], np.ndarray]:
+    """Return the training and the validation rows of each node, and the test rows."""
+    strata = _strata(dataset, n)
+    train, validation, rest = split(strata, fractions, rng)
+    if (fewest := min(len(train), len(validation))) < n:
+        raise ValueError(
+            f"`n` must be at most {fewest}, since each node needs a training and a "
+            f"validation sample; got {n}."
+        )
+    train, validation = two_levels(partition, strata, (train, validation), n, rng)
+    return train, validation, rest
+
+
 def distribute(
     dataset: Dataset,
     n: int = 10,
@@ -187,6 +212,7 @@ def distribute(
     test: Dataset | None = None,
     by_size: bool = False,
     scaled: bool = True,
+    clients: np.ndarray | None = None,
 ) -> Shards:
     """Split a data set into training, validation and test data, and among the nodes.
 
@@ -213,6 +239,9 @@ def distribute(
         by_size: weigh nodes by their number of samples, so that all samples count the
             same in losses; by default all nodes with samples have the same weight.
         scaled: False leaves the features as they are, e.g. those of tf-idf.
+        clients: the client of each sample, in place of ``n`` and ``partition``. Each
+            value becomes a node, in sorted order, and splits its own samples. The test
+            samples then have their rows in ``dataset`` or ``test`` as ``ids``.
 
     Returns:
         Training and validation samples with the node axis first, and one test set.
@@ -227,24 +256,31 @@ def distribute(
     checked, rng = _checked(dataset), np.random.default_rng(seed)
     inputs = tables.Part(checked.inputs, "inputs", tables.titles(dataset.inputs))
     dataset = checked
-    strata = _strata(dataset, n)
-    train, validation, rest = split(strata, fractions, rng)
-    if (fewest := min(len(train), len(validation))) < n:
-        raise ValueError(
-            f"`n` must be at most {fewest}, since each node needs a training and a "
-            f"validation sample; got {n}."
+    if clients is None:
+        train, validation, rest = _split(dataset, n, partition, fractions, rng)
+    else:
+        clients = np.asarray(clients)
+        _check.that(
+            clients.shape == dataset.labels.shape[:1] and partition is split_evenly,
+            f"`clients` needs a value for each of the {len(dataset.labels)} samples, "
+            f"and no `partition`; got the shape {clients.shape}.",
         )
+        strata = _strata(dataset, 10)
+        train, validation, rest = split_clients(strata, clients, fractions, rng)
+    _check_complete(inputs, np.concatenate(train + validation))
     if test is None:
+        _check_complete(inputs, rest)
         test = dataset._replace(
             inputs=dataset.inputs[rest], labels=dataset.labels[rest]
         )
+    else:
+        rest = np.arange(len(test.labels))
     test = _checked(test)
     got, wanted = ((s.inputs.shape[1], s.num_classes) for s in (test, dataset))
     if got != wanted:
         message = f"`test` must have {wanted[0]} features and {wanted[1]} classes, as "
         raise ValueError(f"{message}{dataset.name!r}; got {got[0]} and {got[1]}.")
-    _check_complete(inputs, np.concatenate([train, validation]))
-    train, validation = two_levels(partition, strata, (train, validation), n, rng)
+    _check_complete(tables.Part(test.inputs, "test.inputs"), np.arange(len(rest)))
     scale = _scaling(dataset.inputs[np.concatenate(train)]) if scaled else lambda a: a
 
     def distributed(parts):
@@ -255,5 +291,8 @@ def distribute(
 
     held_out = stack(scale(test.inputs), test.labels, [np.arange(len(test.labels))])
     held_out = jax.tree.map(lambda leaf: leaf[0], held_out)
+    if clients is not None:
+        ids = np.resize(rest, held_out.mask.shape)
+        held_out = held_out._replace(ids=jax.numpy.asarray(ids, "int32"))
     parts = distributed(train), distributed(validation), held_out
     return Shards(*parts, dataset.num_classes, dataset.name)

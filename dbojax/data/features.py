@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
 
 import numpy as np
 
 from dbojax import _check
+from dbojax.data import _cells, _columns, formats
+from dbojax.data._cells import AmbiguityError, Cells
+from dbojax.data._columns import Column
+from dbojax.data._contents import Contents, coded, listed
 from dbojax.data.formats import Labeled
-from dbojax.data.table_files import Table
+from dbojax.data.table_files import Table, cells_of, rows_of
 
 __all__ = ["labeled", "tfidf"]
 
-_NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?")
-_DECIMAL_COMMA = re.compile(r"[+-]?(\d+,?\d*|,\d+)([eE][+-]?\d+)?")
-_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}[,.]\d{3}")
-# Dates, times, percentages, amounts of money and numbers with units.
-_NEARLY_NUMBER = re.compile(r"[\W_]*\d[\W\d_]*([^\W\d]{1,3}\W?)?|[A-Z]{3} [\d.,]+")
-_MISSING = {"", "na", "n/a", "#n/a", "nan", "null", "?", "-", "–", "—"}
-_WORDS_OF_TEXT = 3  # a column whose cells have more words on average is text
 _MOST_CATEGORIES = 100  # a column with more becomes sparse
+_MOST_DENSE = 2**27  # entries; indicators that would fill more become sparse
 _MOST_CLASSES = 20  # more distinct integers, some in a single row, are a real target
-_IGNORE = ", or exclude the column with `ignore`"
 
 LabelType = Literal["class", "number"]
 
@@ -41,35 +37,64 @@ def labeled(
     features are sparse if there is text, or a column with many categories. They are
     in the order of their columns' names, so the order in the file changes no result.
     """
-    label = table.name_of(label)
-    unused = {label, *map(table.name_of, ignore)}
-    labels = (_targets if label_type == "number" else _labels)(table, label)
-    names = sorted(table.columns.keys() - unused, key=_natural_order)
-    blocks = [_block(table, name) for name in names]
-    _check.that(blocks, f"{table.path} has no column of features.")
-    if all(isinstance(block, np.ndarray) for block in blocks):
-        return Labeled(np.hstack(blocks), labels)
-    sparse = _check.require("scipy.sparse", "Sparse rows")
-    return Labeled(sparse.hstack(list(map(sparse.csr_array, blocks)), "csr"), labels)
-
-
-def guess_label_type(table: Table, label: str) -> LabelType:
-    """Return whether a column holds classes or a real-valued target."""
-    numbers = _label_numbers(table, table.name_of(label))
-    if numbers is None:
-        return "class"
-    _, counts = np.unique(numbers, return_counts=True)
-    singles = np.sum(counts == 1)
-    many = singles and (len(counts) > _MOST_CLASSES or singles > len(numbers) / 2)
-    # A single fraction below a few classes is their mean, in a row of totals.
-    return "number" if many or np.count_nonzero(numbers % 1) > 1 else "class"
+    inputs, labels = contents([table], label, ignore, label_type).parts[0]
+    if labels.dtype == object:
+        labels = np.array([name.casefold() for name in labels], object)
+    return Labeled(inputs, labels)
 
 
 def tfidf(texts: Sequence[str], *others: Sequence[str]) -> list[Any]:
     """Return sparse rows of unit length; vocabulary and weights are from ``texts``."""
-    module = _check.require("sklearn.feature_extraction.text", "A column of text")
-    vectorizer = module.TfidfVectorizer(sublinear_tf=True, dtype=np.float32)
+    vectorizer = _columns.vectorizer()
     return [vectorizer.fit_transform(texts), *map(vectorizer.transform, others)]
+
+
+def contents(
+    tables: Sequence[Table],
+    label: str,
+    ignore: Sequence[str] = (),
+    label_type: LabelType | None = None,
+    clients: str | None = None,
+) -> Contents:
+    """Encode a training table, and a test table in the same way; see `labeled`."""
+    first, notes = tables[0], [note for table in tables for note in table.notes]
+    label, clients = first.name_of(label), clients and first.name_of(clients)
+    _check.that(label != clients, f"The column {label!r} cannot be label and client.")
+    roles = dict.fromkeys(map(first.name_of, ignore), "ignored") | {label: "label"}
+    roles |= {clients: "client"} if clients else {}
+    names = sorted(first.columns.keys() - roles.keys(), key=_natural_order)
+    for test in tables[1:]:
+        _check_columns(test, first, [label, *names])
+    train = _with_values(first, [label, clients], notes)
+    tables = [train, *(_with_values(t, [t.name_of(label)], notes) for t in tables[1:])]
+
+    def fit(name: str, cells: Cells) -> Any:
+        if name == label:
+            return _labels(cells, label_type)
+        return _columns.fit(name, cells)
+
+    columns = _each_column(train, [label, *names], fit)
+    labels, label_type, notation = columns.pop(label)
+    roles |= {name: column.role for name, column in columns.items()}
+    unused = [f"{name!r} ({c.role})" for name, c in columns.items() if not c.encode]
+    notes += [f"Left out the columns {listed(unused)}."] * bool(unused)
+    columns = {name: column for name, column in columns.items() if column.encode}
+    _check.that(
+        columns,
+        f"{train.path} has no column of numbers, dates, categories or text next to "
+        f"the label. {' '.join(notes)} Add one, or save dates as 2024-01-31.",
+    )
+    if label_type == "class" and len(single := _single_rows(labels)):
+        notes.append(f"Classes with a single row: {listed(labels[single])}.")
+    parts = [Labeled(_features(train, columns, len(labels), notes), labels)]
+    for test in tables[1:]:
+        found = _each_column(test, [label], lambda _, c: _test_labels(c, notation))
+        parts.append(
+            Labeled(_features(test, columns, len(labels), notes), found[label])
+        )
+    sites = _clients(tables, clients) if clients else ()
+    roles = {name: roles[name] for name in train.columns}
+    return Contents(parts, notes, sites, roles, label_type)
 
 
 def _natural_order(name: str) -> tuple[str, str]:
@@ -77,122 +102,176 @@ def _natural_order(name: str) -> tuple[str, str]:
     return re.sub(r"\d+", lambda digits: digits[0].zfill(12), name.casefold()), name
 
 
-def _label_numbers(table: Table, name: str) -> np.ndarray | None:
-    """Return the labels as numbers; None if they are names."""
-    _check_filled(table, name, remedy="")
-    numbers = _numbers(table, name, remedy="")
-    if numbers is not None and np.isinf(numbers).any():
-        raise ValueError(
-            f"{table.cell(name, int(np.isinf(numbers).argmax()))}, which overflows."
-        )
-    return numbers
+def _check_columns(test: Table, train: Table, names: Sequence[str]) -> None:
+    has = set(map(str.casefold, test.columns))
+    lacking = [repr(name) for name in names if name.casefold() not in has]
+    _check.that(
+        not lacking, f"{test.path} lacks the columns {listed(lacking)} of {train.path}."
+    )
+    _check.that(
+        len(test.columns) == len(train.columns) or not all(map(str.isdigit, has)),
+        f"{test.path} has {len(test.columns)} columns, and {train.path} has "
+        f"{len(train.columns)}. Without headers, they need the same.",
+    )
 
 
-def _targets(table: Table, name: str) -> np.ndarray:
-    """Return a column of real-valued targets."""
-    numbers = _label_numbers(table, name)
-    if numbers is None:
-        cells = table.columns[name]
-        row = next((r for r, c in enumerate(cells) if not _NUMBER.fullmatch(c)), 0)
-        raise ValueError(
-            f"{table.cell(name, row)}, which is not a number. For classes, pass "
-            '`label_type="class"`.'
-        )
+def _with_values(table: Table, names: list[str | None], notes: list[str]) -> Table:
+    """Leave out the rows that lack a value in these columns."""
+    for name in filter(None, names):
+        texts, codes = _cells.distinct(cells_of(table, name))
+        gaps = _cells.missing(texts)[codes]
+        _check.that(not gaps.all(), f"The column {name!r} of {table.path} is empty.")
+        if gaps.any():
+            notes.append(
+                f"Left out {gaps.sum()} rows of {table.path.name} without a value in "
+                f"{name!r}, the first in line {table.lines[gaps.argmax()]}."
+            )
+            table = rows_of(table, ~gaps)
+    return table
+
+
+def _each_column(
+    table: Table, names: Iterable[str], function: Callable[[str, Cells], Any]
+) -> dict[str, Any]:
+    """Call a function on some columns; one error names the faults of them all."""
+    results, faults = {}, []
+    for name in names:
+        own = table.name_of(name)
+        try:
+            results[name] = function(name, cells_of(table, own))
+        except AmbiguityError as error:
+            row, reason = error.args
+            faults.append(f"{table.cell(own, int(row))}, {reason}.")
+    advice = "A column of features can also be left out with `ignore`."
+    _check.that(not faults, "\n".join([*faults, advice]))
+    return results
+
+
+def _features(
+    table: Table, columns: dict[str, Column], training_rows: int, notes: list[str]
+) -> Any:
+    """Return the rows of features: an array, or sparse rows if they would be large."""
+    widths = [column.width for column in columns.values()]
+    shape, dtypes = (len(table.lines), sum(widths)), [c.dtype for c in columns.values()]
+    is_large = training_rows * shape[1] > _MOST_DENSE and shape[1] > 2 * len(widths)
+    is_sparse = is_large or max(widths) > _MOST_CATEGORIES or any(not d for d in dtypes)
+    if not is_sparse:
+        formats.check_size(shape, table.path)
+    dense = None if is_sparse else np.zeros(shape, np.result_type(*set(dtypes)))
+    starts, gaps = dict(zip(columns, np.cumsum(widths) - widths, strict=True)), []
+
+    def block(name: str, cells: Cells) -> Any:
+        column: Any = columns[name]
+        values, note = column.encode(cells)
+        gaps.extend([f"{name!r} has {note}"] * bool(note))
+        if dense is None:
+            return _sparse(values, column.width)
+        if values.dtype.kind == "f":
+            dense[:, starts[name]] = values
+        else:
+            rows = np.flatnonzero(values >= 0)
+            dense[rows, starts[name] + values[rows]] = 1
+        return None
+
+    blocks = list(_each_column(table, columns, block).values())
+    notes += [f"In {table.path.name}, {'; '.join(gaps)}."] * bool(gaps)
+    sparse = _check.require("scipy.sparse", "Sparse rows") if is_sparse else None
+    return sparse.hstack(blocks, "csr") if sparse else dense
+
+
+def _sparse(values: Any, width: int) -> Any:
+    matrix = _check.require("scipy.sparse", "Sparse rows").csr_array
+    if values.dtype.kind == "f":
+        return matrix(values[:, None] if values.ndim == 1 else values)
+    rows = np.flatnonzero(values >= 0).astype(np.int32)
+    entries = np.ones(len(rows), np.float32), (rows, values[rows])
+    return matrix(entries, (len(values), width))
+
+
+def _labels(cells: Cells, kind: LabelType | None) -> tuple[np.ndarray, LabelType, Any]:
+    """Return the labels, their type, and their notation or their names."""
+    if found := _cells.numbers(cells):
+        labels, notation = found
+        if (gaps := np.isnan(labels)).any():
+            raise AmbiguityError(gaps.argmax(), "among numbers. Leave the cell empty")
+        kind = kind or _guessed_type(labels)
+    else:
+        texts, codes = _cells.distinct(cells)
+        if kind == "number":
+            raise AmbiguityError(
+                _cells.matches(texts, _cells.NUMBER)[codes].argmin(),
+                'which is not a number. For classes, pass `label_type="class"`',
+            )
+        if kind is None:
+            _columns.check_names(texts, codes)
+        notation, kind = _columns.names(texts, codes), "class"
+        labels = np.array(texts.to_pylist(), object)[codes]
+    (_check_targets if kind == "number" else _check_classes)(labels)
+    return labels, kind, notation
+
+
+def _guessed_type(numbers: np.ndarray) -> LabelType:
+    _, counts = np.unique(numbers, return_counts=True)
+    singles = np.sum(counts == 1)
+    many = singles and (len(counts) > _MOST_CLASSES or singles > len(numbers) / 2)
+    # A single fraction below a few classes is their mean, in a row of totals.
+    return "number" if many or (numbers[:-1] % 1).any() else "class"
+
+
+def _check_targets(numbers: np.ndarray) -> None:
     for row in (0, len(numbers) - 1):
         value, others = numbers[row], np.delete(numbers, row)
         is_sum = len(others) > 3 and np.isclose(value, others.sum(), 1e-4, 0)
         if is_sum and value and value not in others:
-            raise ValueError(
-                f"{table.cell(name, row)}, the sum of all other rows. Delete the row "
-                "of totals."
-            )
-    return numbers
+            reason = "the sum of all other rows. Delete the row of totals"
+            raise AmbiguityError(row, reason)
 
 
-def _labels(table: Table, name: str) -> np.ndarray:
-    numbers = _label_numbers(table, name)
-    labels = _categories(table, name) if numbers is None else numbers
-    _, rows, counts = np.unique(labels, return_index=True, return_counts=True)
-    if counts.min() == 1:
-        raise ValueError(
-            f"{table.cell(name, rows[counts.argmin()])}, the only row of this class. "
-            "Labels must be classes of several rows; delete any row of totals. "
-            'For a real-valued target, pass `label_type="number"`.'
-        )
-    return labels
+def _single_rows(labels: np.ndarray) -> np.ndarray:
+    """Return the rows that are the only ones of their classes."""
+    codes = coded(labels)[1]
+    return np.flatnonzero(np.bincount(codes)[codes] == 1)
 
 
-def _block(table: Table, name: str) -> Any:
-    """Return the features of one column."""
-    cells = table.columns[name]
-    filled = [cell for cell in cells if cell]
-    words = sum(cell.count(" ") + 1 for cell in filled)
-    if words > _WORDS_OF_TEXT * len(filled):
-        return tfidf(cells)[0]
-    _check_filled(table, name)
-    if (numbers := _numbers(table, name)) is not None:
-        return numbers[:, None]
-    categories, codes = np.unique(_categories(table, name), return_inverse=True)
-    if len(categories) > len(cells) / 2:
-        raise ValueError(
-            f"{table.cell(name, 0)}, and most of its rows differ, so it holds neither "
-            "numbers nor categories. Exclude it with `ignore`."
-        )
-    if len(categories) <= _MOST_CATEGORIES:
-        return np.eye(len(categories), dtype=np.float32)[codes]
-    entries = np.ones(len(codes), np.float32), (np.arange(len(codes)), codes)
-    return _check.require("scipy.sparse", "Sparse rows").csr_array(entries)
-
-
-def _check_filled(table: Table, name: str, remedy: str = _IGNORE) -> None:
-    cells = table.columns[name]
-    missing = [cell for cell in set(cells) if cell.casefold() in _MISSING]
-    if missing:
-        raise ValueError(
-            f"{table.cell(name, min(map(cells.index, missing)))}, which is a missing "
-            f"value. Fill it or delete the row{remedy}."
+def _check_classes(labels: np.ndarray) -> None:
+    rows = _single_rows(labels)
+    at_ends = np.intersect1d(rows, [0, len(labels) - 1])  # where totals stand
+    suspects = rows if len(rows) > len(labels) / 4 else at_ends
+    if len(suspects):
+        raise AmbiguityError(
+            suspects[-1],
+            "the only row of this class. Labels must be classes of several rows; "
+            "delete any row of totals. For a real-valued target, pass "
+            '`label_type="number"`',
         )
 
 
-def _numbers(table: Table, name: str, remedy: str = _IGNORE) -> np.ndarray | None:
-    """Return a column of numbers; None if it holds names."""
-    cells = [cell.replace("\u2212", "-") for cell in table.columns[name]]
-    for form, mark in ((_NUMBER, "."), (_DECIMAL_COMMA, ",")):
-        if all(map(form.fullmatch, cells)):
-            marked = [cell for cell in cells if mark in cell]
-            # 2.051 is a usual fraction, but not between 747 and 85.
-            doubt = mark == "," or any(
-                cell.isdigit() and len(cell) > 1 for cell in cells
+def _test_labels(cells: Cells, notation: Any) -> np.ndarray:
+    """Return the labels of a test table, spelled like those of the training table."""
+    if isinstance(notation, dict):
+        numbers = _columns.numbered(cells, notation)
+        if (numbers < 0).any():
+            reason = (
+                f"which is none of the training classes, {listed(notation.values())}"
             )
-            if marked and doubt and all(map(_THOUSANDS.fullmatch, marked)):
-                raise ValueError(
-                    f"{table.cell(name, cells.index(marked[0]))}, whose {mark!r} may "
-                    "mark decimals or thousands. Save numbers as 1234 or 1.2340."
-                )
-            return np.array([cell.replace(",", ".") for cell in cells], float)
-    nearly = sum(
-        bool(_NEARLY_NUMBER.fullmatch(cell) or _NUMBER.fullmatch(cell))
-        for cell in cells
-    )
-    if nearly <= len(cells) / 2:
-        return None
-    wrong = [row for row, cell in enumerate(cells) if not _NUMBER.fullmatch(cell)]
-    row = next((r for r in wrong if not _DECIMAL_COMMA.fullmatch(cells[r])), wrong[0])
-    raise ValueError(
-        f"{table.cell(name, row)}, which is not a number. Save numbers as 1234.5, "
-        f"without units or separators{remedy}."
-    )
+            raise AmbiguityError(numbers.argmin(), reason)
+        return np.array(list(notation.values()), object)[numbers]
+    if found := _cells.numbers(cells, notation):
+        return found.values
+    texts, codes = _cells.distinct(cells)
+    row = _cells.matches(texts, _cells.NUMBER)[codes].argmin()
+    raise AmbiguityError(row, "and the training labels are numbers")
 
 
-def _categories(table: Table, name: str) -> np.ndarray:
-    """Return names in lower case; where spellings are mixed, say so."""
-    cells = table.columns[name]
-    spellings: dict[str, str] = {}
-    for cell, _ in Counter(cells).most_common():
-        usual = spellings.setdefault(cell.casefold().rstrip("."), cell)
-        if usual != cell:
-            raise ValueError(
-                f"{table.cell(name, cells.index(cell))}, and other rows hold "
-                f"{usual!r}. Spell each category in one way."
-            )
-    return np.array([cell.casefold() for cell in cells], object)
+def _clients(tables: Sequence[Table], name: str) -> list[np.ndarray]:
+    """Return the client of each row, for the tables that have the column."""
+
+    def spellings(_: str, cells: Cells) -> dict[str, str]:
+        return _columns.names(*_cells.distinct(cells))
+
+    known, found = _each_column(tables[0], [name], spellings)[name], []
+    for table in tables:
+        if name.casefold() in map(str.casefold, table.columns):
+            numbers = _columns.numbered(cells_of(table, table.name_of(name)), known)
+            found.append(np.array([*known.values(), ""], object)[numbers])
+    return found

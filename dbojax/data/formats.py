@@ -58,9 +58,11 @@ def opened(path: Path) -> Iterator[IO[bytes]]:
 
 def content_of(path: Path, limit: int) -> bytes:
     """Return the decompressed content of a file of at most ``limit`` bytes."""
+    message = f"{path} exceeds the limit of {limit} bytes."
+    _check.that(path.stat().st_size <= limit, message)
     with opened(path) as file:
         content = file.read(limit + 1)
-    _check.that(len(content) <= limit, f"{path} exceeds the limit of {limit} bytes.")
+    _check.that(len(content) <= limit, message)
     return content
 
 
@@ -112,20 +114,42 @@ def idx_directory(path: Path) -> list[Labeled]:
 
 def libsvm(path: Path) -> Labeled:
     """Read sparse rows from lines of the form ``label index:value ...``."""
+    return libsvm_files([path])[0][0]
+
+
+def libsvm_files(paths: Sequence[Path]) -> tuple[list[Labeled], list[np.ndarray], int]:
+    """Read LIBSVM files, all with the columns of the first.
+
+    Returns:
+        The samples of each file, their ``qid`` if they have any, and the number of
+        entries that lie outside of these columns.
+    """
+    rows, labels, queries = zip(*map(_libsvm_file, paths), strict=True)
+    # Indices count from 1, unless the first file has the index 0.
+    first = int(rows[0].nnz > 0 and rows[0].indices.min() > 0)
+    width, entries = rows[0].shape[1], sum(each.nnz for each in rows)
+    _check.that(
+        width - first <= MOST_COLUMNS,
+        f"{paths[0]} has {width - first} columns; the limit is {MOST_COLUMNS}.",
+    )
+    for each in rows:
+        each.resize(each.shape[0], width)
+    rows = [each[:, first:] for each in rows]
+    lost = entries - sum(each.nnz for each in rows)
+    return list(map(Labeled, rows, labels)), list(queries), lost
+
+
+def _libsvm_file(path: Path) -> tuple[Any, np.ndarray, np.ndarray]:
     read = _check.require("sklearn.datasets", "A LIBSVM file").load_svmlight_file
     content = content_of(path, MOST_ENTRIES).removeprefix(b"\xef\xbb\xbf")
     try:
-        rows, labels = read(io.BytesIO(content), dtype=np.float32)
+        file = io.BytesIO(content)
+        return read(file, dtype=np.float32, zero_based=True, query_id=True)
     except (ValueError, OverflowError) as error:
         raise ValueError(
             f"{path} is not in the LIBSVM format, `label index:value ...`: {error}. "
             "For a table, name its column of labels with `label`."
         ) from error
-    _check.that(
-        rows.shape[1] <= MOST_COLUMNS,
-        f"{path} has {rows.shape[1]} columns; the limit is {MOST_COLUMNS}.",
-    )
-    return Labeled(rows, labels)
 
 
 def npz(path: Path) -> list[Labeled]:

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
 from dbojax import _check
-from dbojax.data import catalog, features, formats, image_files, table_files
+from dbojax._text import for_terminal
+from dbojax.data import (
+    _directories,
+    catalog,
+    features,
+    formats,
+    image_files,
+    table_files,
+)
+from dbojax.data._contents import Contents
+from dbojax.data._source import Source, numbered
 from dbojax.data.datasets import Dataset
 from dbojax.data.features import LabelType
 from dbojax.data.formats import Labeled
 
-__all__ = ["load", "names"]
+__all__ = ["load", "names", "read"]
 
 _TABLES = ".csv", ".tsv", ".tab", ".parquet", ".pq", ".xlsx", ".xls"
 
@@ -27,26 +38,31 @@ def names() -> list[str]:
 def load(
     source: str | os.PathLike,
     *,
-    label: str | None = None,
-    ignore: Sequence[str] = (),
+    label: str | int | None = None,
+    ignore: Sequence[str | int] = (),
     side: int | None = None,
     label_type: LabelType | None = None,
+    test: str | os.PathLike | None = None,
 ) -> tuple[Dataset, Dataset | None]:
     """Load a named data set, or your own file or directory.
 
     A named set is read from the directory in the environment variable ``DBOJAX_DATA``
-    if it is there. Otherwise it is downloaded once into a cache.
+    if it is there. Otherwise it is downloaded once into a cache. A warning tells what
+    was filled in or left out; :func:`read` returns a full report, and natural clients.
 
     Args:
         source: one of :func:`names`, or a path: a table (CSV, TSV, Parquet), a LIBSVM
             file, an ``.npz`` file, a directory of IDX files, or a directory or archive
             with a directory of images for each class.
         label: the column of a table that holds the classes, or a real-valued target.
+            A position counts from 1, or from -1 for the last, and needs no header.
         ignore: columns of a table that are no features, e.g. identifiers.
         side: resize images to this height and width.
         label_type: ``"class"``, or ``"number"`` for regression. By default, labels with
             fractions are numbers. So are a table's integers if some value has a single
             row, and either more than 20 values occur or most rows have their own.
+        test: a table or LIBSVM file of test data. It is read with the columns,
+            categories and classes of ``source``.
 
     Returns:
         The training data, and the test data if the source has any. Inputs are not
@@ -63,36 +79,185 @@ def load(
         >>> train.inputs.shape, train.num_classes, test
         ((1797, 8, 8, 1), 10, None)
     """
+    found = read(
+        source, label=label, ignore=ignore, side=side, label_type=label_type, test=test
+    )
+    if found.notes:
+        warnings.warn(for_terminal(f"{source}: {' '.join(found.notes)}"), stacklevel=2)
+    return found.train, found.test
+
+
+def read(
+    source: str | os.PathLike,
+    *,
+    label: str | int | None = None,
+    ignore: Sequence[str | int] = (),
+    side: int | None = None,
+    label_type: LabelType | None = None,
+    test: str | os.PathLike | None = None,
+    clients: str | None = None,
+) -> Source:
+    """Like :func:`load`, with the names of the classes, the clients, and a report.
+
+    Args:
+        source: see :func:`load`.
+        label: see :func:`load`.
+        ignore: see :func:`load`.
+        side: see :func:`load`.
+        label_type: see :func:`load`.
+        test: see :func:`load`.
+        clients: ``"column:NAME"`` for a column of a table, which is then no feature;
+            ``"qid"`` for a LIBSVM file; or ``"directory"`` if ``source`` holds a
+            directory of images or of tables, or one table, for each client.
+
+    Examples:
+        >>> print(read("digits"))
+        Read digits: 1797 examples of shape 8 × 8 × 1.
+        10 classes: 0 (178), 1 (182), 2 (177), ...
+    """
     _check.that(
         label_type in ("class", "number", None),
         f'`label_type` must be "class", "number" or None, got {label_type!r}.',
     )
+    _check.that(
+        clients is None or names_clients(clients),
+        f'`clients` must be "column:NAME", "directory" or "qid", got {clients!r}.',
+    )
+    if side is not None:
+        _check.count(side, "side", "pixels")
     if isinstance(source, str) and source.replace("-", "_") in catalog.NAMED:
         _check.that(
-            label is None and not ignore,
-            f"`label` and `ignore` are for your own files, not for {source}.",
+            label is None and not ignore and test is None and clients is None,
+            "`label`, `ignore`, `test` and natural clients are for your own files, not "
+            f"for {source}.",
         )
         name, parts = catalog.NAMED[source.replace("-", "_")]()
-        if side is not None:
-            parts = [Labeled(_resized(part[0], side, name), part[1]) for part in parts]
-        return _datasets(name, parts, label_type)
-    path = Path(source).expanduser()
-    if not path.exists():
+        has_images = parts[0].inputs.ndim == 4
+        message = f"`side` is for images, and {name} has none."
+        _check.that(side is None or has_images, message)
+        return numbered(name, _with_side(Contents(parts), side, name), label_type)
+    paths = [Path(each).expanduser() for each in (source, test) if each is not None]
+    if not paths[0].exists():
         message = f"{source} is neither a file nor one of {', '.join(names())}."
         raise FileNotFoundError(message)
+    if not paths[-1].exists():
+        raise FileNotFoundError(f"There is no test file {test}.")
     if label is None:
-        parts = _read(path, ignore, side)
+        found = _without_table(paths, ignore, side, clients)
     else:
-        table = table_files.read(path, label)
-        label_type = label_type or features.guess_label_type(table, label)
-        parts = [features.labeled(table, label, ignore, label_type)]
-    return _datasets(path.resolve().name, parts, label_type)
+        found = _tables(paths, str(label), [*map(str, ignore)], label_type, clients)
+        found = _with_side(found, side, str(source))
+    return numbered(paths[0].resolve().name, found, label_type, test is not None)
+
+
+def names_clients(text: object) -> bool:
+    """Return whether a text names natural clients, as :func:`read` takes them."""
+    is_column = isinstance(text, str) and text.startswith("column:")
+    return is_column or text in ("directory", "qid")
+
+
+def _tables(
+    paths: list[Path],
+    label: str,
+    ignore: list[str],
+    label_type: LabelType | None,
+    clients: str | None,
+) -> Contents:
+    path, column = paths[0], clients and clients.removeprefix("column:")
+    _check.that(clients != "qid", "`qid` is for LIBSVM files. Write `column:NAME`.")
+    _check.that(
+        path.is_dir() == (clients == "directory"),
+        f"With `label`, {path} must be a table; or, for the clients `directory`, a "
+        "directory with the tables of each client.",
+    )
+    if path.is_dir():
+        tables, column = _client_tables(path, label), table_files.CLIENT
+        _check.that(len(tables) + len(paths) < 4, f"{path} has its own `test` tables.")
+    else:
+        tables = [table_files.read(path, label, floats=True)]
+    tables += [table_files.read(test, label) for test in paths[1:]]
+    return features.contents(tables, label, ignore, label_type, column)
+
+
+def _client_tables(path: Path, label: str) -> list[table_files.Table]:
+    """Join the tables a.csv or a/*.csv of all clients; a/test.csv holds test data."""
+    with _directories.files(path) as files:
+        found = [name for name in files if _is_table(Path(name))]
+    _check.that(found, f"{path} has no tables. Leave out `label` for images.")
+    parts: dict[bool, list] = {False: []}
+    for name in found:
+        client, *below = *name.parts[:-1], name.name.partition(".")[0]
+        is_test = _directories.TEST in map(_directories.part_of, below)
+        parts.setdefault(is_test, []).append((path / name, client))
+    _check.that(parts[False], f"{path} has only test tables.")
+    train, *test = (table_files.joined(path, part, label) for part in parts.values())
+    notes = _directories.skipped(files.keys() - found, "that are no tables")
+    return [train._replace(notes=(*train.notes, *notes)), *test]
+
+
+def _is_table(path: Path) -> bool:
+    return any(suffix.lower() in _TABLES for suffix in path.suffixes)
+
+
+def _without_table(
+    paths: list[Path], ignore: Sequence, side: int | None, clients: str | None
+) -> Contents:
+    """Read images, arrays or LIBSVM files."""
+    path = paths[0]
+    _check.that(
+        not ignore and not _is_table(path) and not str(clients).startswith("column:"),
+        f"Name the column of {path} that holds the classes or the target with `label`: "
+        "its header, or its position, e.g. -1 for the last.",
+    )
+    is_idx = path.is_dir() and any(path.glob("*ubyte*"))
+    is_images = path.is_dir() or path.name.lower().endswith(image_files.ARCHIVES)
+    _check.that(
+        "ubyte" not in path.name or is_images, f"For IDX files, pass {path.parent}."
+    )
+    if not is_images and path.suffix != ".npz":
+        _check.that(clients != "directory", f"{path} is no directory.")
+        return _with_side(_libsvm(paths, clients == "qid"), side, str(path))
+    _check.that(
+        len(paths) == 1,
+        f"`test` is for tables and LIBSVM files. Put the test data into {path}.",
+    )
+    _check.that(
+        clients is None or (clients == "directory" and is_images and not is_idx),
+        f"{path} has no clients `{clients}`.",
+    )
+    if is_images and not is_idx:
+        return image_files.contents(path, side, clients is not None)
+    parts = formats.idx_directory(path) if is_idx else formats.npz(path)
+    return _with_side(Contents(parts), side, str(path))
+
+
+def _libsvm(paths: list[Path], by_query: bool) -> Contents:
+    parts, queries, lost = formats.libsvm_files(paths)
+    complete = [q for q, p in zip(queries, parts, strict=True) if len(q) == len(p[1])]
+    _check.that(
+        not by_query or len(queries[0]) == len(parts[0].labels),
+        f"Each line of {paths[0]} needs a `qid`, as in `1 qid:3 1:0.5`.",
+    )
+    note = f"Left out {lost} test entries in columns that {paths[0].name} lacks."
+    return Contents(parts, [note] * bool(lost), complete if by_query else ())
+
+
+def _with_side(found: Contents, side: int | None, name: str) -> Contents:
+    """Resize arrays of images; note if there are none."""
+    if side is None:
+        return found
+    if found.parts[0].inputs.ndim not in (3, 4):
+        return found._replace(notes=[*found.notes, "`side` has no effect: no images."])
+    parts = [Labeled(_resized(x, side, name), labels) for x, labels in found.parts]
+    return found._replace(parts=parts)
 
 
 def _resized(images: np.ndarray, side: int, name: str) -> np.ndarray:
     """Average the pixels that each new pixel covers."""
-    _check.count(side, "side", "pixels")
-    _check.that(images.ndim == 4, f"`side` is for images, and {name} has none.")
+    if images.ndim == 3:
+        return _resized(images[..., None], side, name)[..., 0]
+    if images.shape[1] in (1, 3) and images.shape[3] > 4:  # channels come first
+        return np.moveaxis(_resized(np.moveaxis(images, 1, 3), side, name), 3, 1)
 
     def shares(length: int) -> np.ndarray:
         fine = np.eye(length, dtype=np.float32).repeat(side, 0)
@@ -101,52 +266,3 @@ def _resized(images: np.ndarray, side: int, name: str) -> np.ndarray:
     formats.check_size((len(images), side, side, images.shape[3]), Path(name))
     rows, columns = map(shares, images.shape[1:3])
     return np.einsum("ih,mhwc,jw->mijc", rows, images, columns, optimize=True)
-
-
-def _read(path: Path, ignore: Sequence[str], side: int | None) -> list[Labeled]:
-    """Read a source that is no table."""
-    _check.that(
-        not ignore and not any(suffix.lower() in _TABLES for suffix in path.suffixes),
-        f"Name the column of {path} that holds the classes or the target with `label`.",
-    )
-    if path.is_dir() and any(path.glob("*ubyte*")):
-        return formats.idx_directory(path)
-    if path.is_dir() or path.name.lower().endswith(image_files.ARCHIVES):
-        return image_files.read(path, side)
-    _check.that("ubyte" not in path.name, f"For IDX files, pass {path.parent}.")
-    return formats.npz(path) if path.suffix == ".npz" else [formats.libsvm(path)]
-
-
-def _datasets(
-    name: str, parts: list[Labeled], label_type: LabelType | None
-) -> tuple[Dataset, Dataset | None]:
-    """Return the training and the test data; classes are numbered alike in both."""
-    columns = [np.squeeze(labels) for _, labels in parts]
-    for (inputs, _), labels in zip(parts, columns, strict=True):
-        _check.that(
-            inputs.ndim > 1 and labels.shape == inputs.shape[:1],
-            f"{name} needs one label for each row of features; got labels of shape "
-            f"{labels.shape} and inputs of shape {inputs.shape}.",
-        )
-    values = np.unique(np.concatenate(columns))
-    floats = values.dtype.kind == "f"
-    _check.that(
-        not floats or np.isfinite(values).all(),
-        f"{name} has labels that are NaN or infinite. Leave out their rows.",
-    )
-    if label_type == "number" or (label_type is None and floats and (values % 1).any()):
-        _check.that(
-            values.dtype.kind in "biuf",
-            f"The labels of {name} must be numbers; got {values[:3]} ...",
-        )
-        _check.that(len(values) > 1, f"The target of {name} is constant: {values}.")
-        columns, count = [labels.astype(float) for labels in columns], 0
-    else:
-        _check.that(len(values) > 1, f"{name} needs two classes or more; got {values}.")
-        columns = [values.searchsorted(labels).astype("i4") for labels in columns]
-        count = len(values)
-    train, *test = (
-        Dataset(inputs, labels, count, name)
-        for (inputs, _), labels in zip(parts, columns, strict=True)
-    )
-    return train, test[0] if test else None

@@ -36,8 +36,7 @@ def split(
         >>> [np.bincount(labels[part]).tolist() for part in parts]
         [[5, 10], [4, 8], [1, 2]]
     """
-    if min(fractions) < 0 or abs(sum(fractions) - 1) > 1e-9:
-        raise ValueError(f"`fractions` must add up to 1; got {fractions}.")
+    _check_fractions(fractions)
     rng = np.random.default_rng(rng)
     least, groups, rare = min(filter(None, fractions)), [], [np.zeros(0, int)]
     for order in _classes(labels, rng):
@@ -46,6 +45,11 @@ def split(
     groups.append(rng.permutation(np.concatenate(rare)))
     pieces = [_cut(order, fractions) for order in groups]
     return [rng.permutation(np.concatenate(part)) for part in zip(*pieces, strict=True)]
+
+
+def _check_fractions(fractions: Sequence[float]) -> None:
+    if min(fractions) < 0 or abs(sum(fractions) - 1) > 1e-9:
+        raise ValueError(f"`fractions` must add up to 1; got {fractions}.")
 
 
 def _classes(labels, rng, non_iid=False):
@@ -223,6 +227,39 @@ def two_levels(
     for rows in filter(len, parts):
         trains[rows] = _by_class(labels[rows], len(levels[0]) / len(pooled), rng)
     return [[rows[trains[rows] == role] for rows in parts] for role in (True, False)]
+
+
+def split_clients(
+    labels: np.ndarray,
+    clients: np.ndarray,
+    fractions: Sequence[float],
+    rng: np.random.Generator,
+) -> tuple[list[np.ndarray], list[np.ndarray], np.ndarray]:
+    """Let each client split its samples by class, with at least one in each part.
+
+    Returns:
+        The training and the validation indices of each client, and the test indices.
+        A client with two samples has no test sample.
+    """
+    _check_fractions(fractions)
+    names, codes, sizes = np.unique(clients, return_inverse=True, return_counts=True)
+    _check.that(
+        sizes.min() > 1,
+        f"A client needs a training and a validation sample, and {np.sum(sizes == 1)} "
+        f"of {len(names)} have only one, e.g. {names[sizes == 1][:5].tolist()}. Leave "
+        "them out, or merge them.",
+    )
+    train, validation, test = [], [], [np.zeros(0, int)]
+    for rows in np.split(np.argsort(codes, kind="stable"), np.cumsum(sizes)[:-1]):
+        if fractions[2] and len(rows) > 2:
+            share = min(fractions[2], 1 - 2 / len(rows))
+            tests = _by_class(labels[rows], share, rng)
+            test.append(rows[tests])
+            rows = rows[~tests]
+        trains = _by_class(labels[rows], fractions[0] / sum(fractions[:2]), rng)
+        train.append(rows[trains])
+        validation.append(rows[~trains])
+    return train, validation, np.concatenate(test)
 
 
 def _is_repeatable(partition: Partition, n: int, a: np.ndarray, b: np.ndarray) -> bool:

@@ -2,131 +2,314 @@
 
 from __future__ import annotations
 
-import csv
-import io
-import itertools
-import unicodedata
+import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet
 
 from dbojax import _check
-from dbojax.data import formats
-from dbojax.data._decoding import decoded
+from dbojax.data import _cells, _delimited, formats
+from dbojax.data._cells import Cells, clean
+from dbojax.data._decoding import in_utf8
+from dbojax.data._delimited import Layout, Row
 
 __all__ = ["MOST_BYTES", "Table", "read"]
 
 MOST_BYTES = 2**28
-_DELIMITERS = ",;\t|"
+CLIENT = "(directory)"  # the column that `joined` adds
+_DELIMITERS = ",;\t| "
 _TITLE_LINES = 50  # rows above the header that are searched
+_POSITION = re.compile(r"-?\d+")
+_NUMERIC = re.compile(r"[\W_]*\d[\W\d_eT]*")  # also dates and decimal commas
+
+
+class _Columns(Mapping):
+    """Columns in the memory of pyarrow, which become strings on demand."""
+
+    def __init__(self, arrays: dict[str, Cells]):
+        self.arrays = arrays
+
+    def __getitem__(self, name: str) -> tuple[str, ...]:
+        texts, codes = _cells.distinct(self.arrays[name])
+        return tuple(texts.take(codes).to_pylist())
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.arrays
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.arrays)
+
+    def __len__(self) -> int:
+        return len(self.arrays)
 
 
 class Table(NamedTuple):
     """The cells of a table as text."""
 
     path: Path
-    columns: dict[str, tuple[str, ...]]  # by name
-    lines: tuple[int, ...]  # of each row in the file, counted from 1
+    # By name. Without a header, the names are the positions "1", "2", ...
+    columns: Mapping[str, tuple[str, ...]]
+    lines: Any  # of each row in the file, counted from 1
+    notes: tuple[str, ...] = ()  # on how the file was read
+    files: Any = None  # of each row, in a table that joins several
 
     def name_of(self, column: str) -> str:
-        """Return the name of a column as the file spells it."""
+        """Return the name of a column as the file spells it; also of a position."""
+        if (column := str(column)) in self.columns:
+            return column
         names = {name.casefold(): name for name in self.columns}
-        name = column if column in self.columns else names.get(_key(column))
-        if name is None:
-            raise ValueError(_no_column(self.path, column, list(self.columns)))
-        return name
+        if _key(column) in names:
+            return names[_key(column)]
+        own = [name for name in self.columns if name != CLIENT]
+        if _POSITION.fullmatch(column) and 0 < abs(int(column)) <= len(own):
+            return own[int(column) - (int(column) > 0)]
+        raise ValueError(_no_column(self.path, column, list(self.columns)))
 
     def cell(self, column: str, row: int) -> str:
         """Describe a cell for a message."""
-        place = f"{self.path}, line {self.lines[row]}: column {column!r}"
-        cell = self.columns[column][row]
+        path = self.path if self.files is None else self.files[row]
+        place = f"{path}, line {self.lines[row]}: column {column!r}"
+        cell = clean(_cells.strings(cells_of(self, column)[row : row + 1])[0].as_py())
         return f"{place} holds {cell[:40]!r}" if cell else f"{place} is empty"
 
 
-def read(path: Path, label: str) -> Table:
-    """Read a table whose header has the column ``label``.
+def cells_of(table: Table, name: str) -> Cells:
+    """Return a column as an array of pyarrow."""
+    if isinstance(table.columns, _Columns):
+        return table.columns.arrays[name]
+    return pa.chunked_array([table.columns[name]], pa.string())
 
-    That name identifies the header and the delimiter. Titles above the header, empty
-    rows, repeated headers, comments and the unnamed index of pandas are left out.
+
+def rows_of(table: Table, kept: np.ndarray) -> Table:
+    """Return the rows of a table for which ``kept`` is true."""
+    columns = {name: cells_of(table, name).filter(kept) for name in table.columns}
+    return table._replace(
+        columns=_Columns(columns),
+        lines=np.asarray(table.lines)[kept],
+        files=None if table.files is None else table.files[kept],
+    )
+
+
+def joined(path: Path, files: Sequence[tuple[Path, str]], label: str) -> Table:
+    """Read and join the tables of clients, whose names make the column `CLIENT`."""
+    tables, values = [read(file, label) for file, _ in files], [v for _, v in files]
+    first, sizes = tables[0], [len(table.lines) for table in tables]
+    for table in tables:
+        _check.that(
+            len(table.columns) == len(first.columns),
+            f"{table.path} has the columns {list(table.columns)[:20]}, and "
+            f"{first.path} has {list(first.columns)[:20]}. All need the same.",
+        )
+    columns = {}
+    for name in first.columns:
+        parts = (_cells.strings(cells_of(t, t.name_of(name))) for t in tables)
+        chunks = [chunk for part in parts for chunk in part.chunks]
+        columns[name] = pa.chunked_array(chunks, pa.string())
+    numbers = np.repeat(np.arange(len(tables)), sizes)
+    columns[CLIENT] = pa.chunked_array([values]).take(numbers)
+    lines = np.concatenate([table.lines for table in tables])
+    notes = tuple(note for table in tables for note in table.notes)
+    paths = np.array([table.path for table in tables], object)[numbers]
+    return Table(path, _Columns(columns), lines, notes, paths)
+
+
+def read(path: Path, label: str, *, floats: bool = False) -> Table:
+    """Read a table that has the column ``label``.
+
+    Titles above the header, empty rows, repeated headers, comments and the unnamed
+    index of pandas are left out.
+
+    Args:
+        path: the file, which may be compressed.
+        label: a name, which identifies the header and the delimiter. Or a position,
+            from 1 or from -1 for the last; the table then needs no header.
+        floats: store fractions as numbers, which loses their spelling and saves memory.
     """
     if path.suffix.lower() in (".parquet", ".pq"):
-        return _table(path, _parquet_rows(path))
-    content = decoded(formats.content_of(path, MOST_BYTES), str(path))
-    limit = csv.field_size_limit(MOST_BYTES)  # a document may be one cell
-    try:
-        widest: list[str] = []
-        for delimiter in _DELIMITERS:
-            top = itertools.islice(_rows(content, delimiter), _TITLE_LINES)
-            for skipped, (_, cells) in enumerate(top):
-                if len(cells) > 1 and _key(label) in map(_key, cells):
-                    rows = itertools.islice(_rows(content, delimiter), skipped, None)
-                    return _table(path, rows)
-                widest = max(widest, cells, key=len)
-    finally:
-        csv.field_size_limit(limit)
-    raise ValueError(_no_column(path, label, widest))
+        return _parquet(path)
+    content = in_utf8(formats.content_of(path, MOST_BYTES), str(path)).rstrip(b"\x1a")
+    layout, rows, notes = _layout(path, content, str(label))
+    names = list(map(clean, layout.header))
+    if not any(names):
+        width = max(place for _, row in rows for place, c in enumerate(row, 1) if c)
+        names = [str(place) for place in range(1, width + 1)]
+    width = max(place for place, name in enumerate(names, 1) if name)
+
+    def keeps(line: int, cells: list[str]) -> bool:
+        cells = list(map(clean, cells))
+        is_data = any(cells) and not cells[0].startswith("#") and cells != names
+        _check.that(
+            not is_data or (len(cells) >= width and not any(cells[width:])),
+            f"{path}, line {line} has {len(cells)} cells, and the table has {width}. "
+            "Delete notes below the table, and quote cells that hold the delimiter.",
+        )
+        return is_data
+
+    # The header may lack the delimiters that end the rows, or have more.
+    usual = max(width, _usual_width(rows))
+    layout = layout._replace(header=(layout.header + [""] * usual)[:usual])
+    places = _fractions(rows, width) if floats else ()
+    columns, lines = _delimited.parse(path, content, layout, keeps, floats=places)
+    return _table(path, (names + [""] * usual)[:usual], columns, lines, notes)
 
 
 def _no_column(path: Path, column: str, names: list[str]) -> str:
-    return f"{path} has no column {column!r}; its header seems to be {names[:20]}."
-
-
-def _clean(cell: str) -> str:
-    """Return a cell in one Unicode form, without invisible differences."""
-    if not cell.isascii():
-        cell = unicodedata.normalize("NFKC", cell)
-        cell = cell.replace("\ufeff", "").replace("\u200b", "")
-    return " ".join(cell.split())
+    return (
+        f"{path} has no column {column!r}; its first row seems to be {names[:20]}. "
+        "Name a column by its header, or by its position: 1 is the first, -1 the last."
+    )
 
 
 def _key(name: str) -> str:
-    return _clean(name).casefold()
+    return clean(name).casefold()
 
 
-def _rows(content: str, delimiter: str) -> Iterator[tuple[int, list[str]]]:
-    """Yield the first line and the cells of each row that is not empty."""
-    text = io.StringIO(content.rstrip("\x1a\0"), newline="")
-    reader, line = csv.reader(text, delimiter=delimiter, skipinitialspace=True), 1
-    for row in reader:
-        cells = [_clean(cell) for cell in row]
-        if any(cells):
-            yield line, cells
-        line = reader.line_num + 1
-
-
-def _parquet_rows(path: Path) -> Iterator[tuple[int, list[str]]]:
-    file = _check.require("pyarrow.parquet", "Parquet", "bench").ParquetFile(path)
-    formats.check_size((file.metadata.num_rows, 8 * file.metadata.num_columns), path)
-    names = [n for n in file.schema_arrow.names if not n.startswith("__index_level_")]
-    yield 0, list(map(_clean, names))
-    columns = file.read(names).to_pydict().values()
-    for line, row in enumerate(zip(*columns, strict=True), 1):
-        yield line, ["" if cell is None else _clean(str(cell)) for cell in row]
-
-
-def _table(path: Path, rows: Iterator[tuple[int, list[str]]]) -> Table:
-    _, header = next(rows)
-    twice = [name for name, count in Counter(header).items() if name and count > 1]
-    _check.that(not twice, f"{path} has several columns named {twice}.")
-    width = max(place for place, name in enumerate(header, 1) if name)
-    body = {}
-    for line, cells in rows:
-        is_comment = cells[0].startswith("#") and len(cells) != len(header)
-        if cells == header or is_comment:
-            continue
+def _layout(
+    path: Path, content: bytes, label: str
+) -> tuple[Layout, list[Row], list[str]]:
+    """Find the table; also return its first rows of data, and notes on guesses."""
+    tops: dict[str, list[Row]] = {}
+    for delimiter in _DELIMITERS:
+        rows = _delimited.top(content, delimiter, 2 * _TITLE_LINES, padded=True)
+        tops[delimiter] = rows
+        for number, (_, cells) in enumerate(rows[:_TITLE_LINES]):
+            keys = list(map(_key, cells)) if len(cells) > 1 else []
+            if _key(label) not in keys or (
+                delimiter == " " and not _fit(rows[number:])
+            ):
+                continue
+            header, body = rows[number], rows[number + 1 :]
+            place = keys.index(_key(label))
+            # A number, or a value that recurs, may be a cell of data.
+            others = (row for _, row in body if row != cells and len(row) > place)
+            recurs = any(row[place] == cells[place] for row in others)
+            is_position = _POSITION.fullmatch(label) and abs(int(label)) <= len(cells)
+            if not is_position and (
+                not recurs or not any(map(_NUMERIC.fullmatch, cells))
+            ):
+                return _delimited.below(header, delimiter), body, []
+    # Commas also mark decimals, so they come after the rarer delimiters.
+    starts = {d: _start(tops[d]) for d in "\t;|, "}
+    delimiter = next((d for d, rows in starts.items() if rows and _fit(rows)), None)
+    if delimiter is None or not _POSITION.fullmatch(label):
+        rows = (cells for d in _DELIMITERS[:-1] for _, cells in tops[d])
+        first = starts[delimiter][0][1] if delimiter else max(rows, key=len, default=[])
         _check.that(
-            len(cells) >= width and not any(cells[width:]),
-            f"{path}, line {line} has {len(cells)} cells, and the header has {width}. "
-            "Delete notes below the table, and quote cells that hold the delimiter.",
+            delimiter or not _POSITION.fullmatch(label),
+            f"{path} is no table: its first rows differ in their numbers of cells.",
         )
-        body[line] = cells[:width]
-    _check.that(body, f"{path} has no rows below its header.")
-    columns = {}
-    for place, cells in enumerate(zip(*body.values(), strict=True)):
-        is_index = place == 0 and len(set(cells)) == len(cells)
-        if header[place]:
-            columns[header[place]] = cells
-        elif any(cells) and not is_index:
-            raise ValueError(f"Column {place + 1} of {path} needs a name.")
-    return Table(path, columns, tuple(body))
+        raise ValueError(_no_column(path, label, first))
+    (line, cells), *body = rows = starts[delimiter]
+    notes = [f"The table in {path.name} begins in line {line}."] * (
+        line > tops[delimiter][0][0]
+    )
+    if _is_header(cells, body):
+        return _delimited.below(rows[0], delimiter), body, notes
+    return Layout(delimiter, line, [""] * len(cells)), rows, notes
+
+
+def _usual_width(rows: Sequence[Row]) -> int:
+    widths = Counter(len(cells) for _, cells in rows)
+    return max(widths, key=lambda width: (widths[width], width), default=0)
+
+
+def _fit(rows: Sequence[Row]) -> bool:
+    """Return whether nearly all rows have the several cells of the first."""
+    widths = [len(cells) for _, cells in rows]
+    return widths[0] > 1 and widths.count(widths[0]) >= max(2, 0.75 * len(widths))
+
+
+def _start(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows from the first that is no title."""
+    width = _usual_width(rows)
+    for number, (_, cells) in enumerate(rows):
+        is_title = width > 2 and not any(cells[1:])  # padded by a spreadsheet
+        if len(cells) == width and not is_title and not cells[0].startswith("sep="):
+            return list(rows[number:])
+    return []
+
+
+def _is_header(cells: Sequence[str], body: Sequence[Row]) -> bool:
+    """Return whether a row holds names, judging by the rows below it."""
+    names = list(map(clean, cells))
+    filled = [name for name in names if name]
+    if len(set(filled)) < len(filled) and any(map(_NUMERIC.fullmatch, filled)):
+        return False
+    numbers = [name for name in filled if _NUMERIC.fullmatch(name)]
+    if len(names) > 2 and filled == list(map(str, range(len(filled)))):
+        return True  # as pandas numbers columns
+    above_numbers = recurs = False
+    rows = [row for _, row in body if len(row) == len(cells) and row != cells]
+    for name, *column in zip(names, *rows, strict=True):
+        if name not in numbers and not _cells.is_missing(name):
+            column = [
+                cell for cell in map(clean, column) if not _cells.is_missing(cell)
+            ]
+            numeric = sum(bool(_NUMERIC.fullmatch(cell)) for cell in column)
+            above_numbers |= numeric > len(column) / 2
+            recurs |= name in column
+    if not numbers:
+        return not recurs
+    # Numbers can be names next to a word, e.g. years.
+    rising = all(map(str.isdigit, numbers)) and numbers == sorted(numbers, key=int)
+    return above_numbers and rising and not recurs
+
+
+def _fractions(rows: Sequence[Row], width: int) -> set[int]:
+    """Return the columns that begin with numbers whose point is a decimal one."""
+    columns = zip(
+        *(cells[:width] for _, cells in rows[:20] if len(cells) >= width), strict=True
+    )
+    fraction = re.compile(rf"(?!{_cells.THOUSANDS}$)(?=.*\.){_cells.NUMBER}")
+    number = re.compile(rf"{_cells.NUMBER}|\?|NA|")
+    return {
+        place
+        for place, cells in enumerate(columns)
+        if 2 * sum(bool(fraction.fullmatch(cell)) for cell in cells) > len(cells)
+        and all(map(number.fullmatch, cells))
+    }
+
+
+def _parquet(path: Path) -> Table:
+    try:
+        file = pyarrow.parquet.ParquetFile(path)
+        facts = file.metadata
+        formats.check_size((facts.num_rows, 8 * facts.num_columns), path)
+        names = [
+            n for n in file.schema_arrow.names if not n.startswith("__index_level_")
+        ]
+        columns = file.read(names).columns
+    except (pa.ArrowException, OSError) as error:
+        raise ValueError(f"{path} is not a valid Parquet file: {error}") from None
+    for place, column in enumerate(columns):
+        is_float = pa.types.is_floating(column.type)
+        columns[place] = column.cast("float64") if is_float else _cells.strings(column)
+    lines = np.arange(1, facts.num_rows + 1)
+    return _table(path, list(map(clean, names)), columns, lines, [])
+
+
+def _table(
+    path: Path, names: list[str], columns: list, lines: np.ndarray, notes: list[str]
+) -> Table:
+    twice = [name for name, count in Counter(names).items() if name and count > 1]
+    _check.that(
+        not twice,
+        f"{path} has several columns named {twice[:20]}. Give each its own name, in "
+        "one row of headers.",
+    )
+    _check.that(len(lines), f"{path} has no rows below its header.")
+    for place in (place for place, name in enumerate(names) if not name):
+        texts, codes = _cells.distinct(columns[place])
+        is_index = place == 0 and len(texts) == len(lines)
+        if not is_index and (filled := _cells.matches(texts, ".+")[codes]).any():
+            raise ValueError(
+                f"Column {place + 1} of {path} needs a name; it has a value in line "
+                f"{lines[filled.argmax()]}. Quote cells that hold the delimiter."
+            )
+    named = {name: cells for name, cells in zip(names, columns, strict=True) if name}
+    return Table(path, _Columns(named), lines, tuple(notes))

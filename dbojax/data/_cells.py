@@ -1,0 +1,200 @@
+"""Read a column of cells as text, numbers or dates."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import unicodedata
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute
+
+pc: Any = pyarrow.compute  # its functions are generated, so type checkers miss them
+Cells = Any  # a chunked array of strings, or of floats with nulls
+
+_MISSING = ["", "na", "n/a", "#n/a", "#na", "<na>", "nan", "-nan", "null", "?", "\\n"]
+_DASHES = ["-", "--", "–", "—"]
+_NO_NUMBERS = [*_MISSING, *_DASHES, "."]
+NUMBER = r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?"
+THOUSANDS = r"[+-]?[1-9]\d{0,2}[,.]\d{3}"  # or a fraction
+# Ways to write numbers: the pattern, and the decimal mark.
+_NOTATIONS = (
+    (NUMBER, "."),
+    (r"[+-]?(\d+,?\d*|,\d+)([eE][+-]?\d+)?", ","),
+    (r"[+-]?(\d+|[1-9]\d{0,2}([,'’ ]\d{3})+)(\.\d+)?", "."),
+    (r"[+-]?(\d+|[1-9]\d{0,2}([.'’ ]\d{3})+)(,\d+)?", ","),
+)
+_DAYS = [
+    *("%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d", "%Y-%m", "%Y/%m", "%m/%Y", "%b %Y"),
+    *("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y"),
+    *("%d.%m.%y", "%d/%m/%y", "%m/%d/%y"),
+    *("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d, %Y", "%b %d %Y"),
+]
+_TIMES = "%H:%M", "%H:%M:%S", "%I:%M %p", "%I:%M:%S %p"
+_DATES = [*_DAYS, *_TIMES, *(f"{day} {time}" for day in _DAYS for time in _TIMES)]
+_ISO = "ISO 8601"
+_YEAR_1000 = -354_285  # in days; `strptime` also takes "12" for the year 12
+
+
+class AmbiguityError(ValueError):
+    """A cell has no clear meaning; the arguments are its row and the reason."""
+
+
+class Values(NamedTuple):
+    """A column as floats, with NaN for missing values."""
+
+    values: np.ndarray
+    notation: Any = None  # with which another file is to be read
+
+
+def clean(cell: str) -> str:
+    """Return a cell in one Unicode form, without invisible differences."""
+    if not cell.isascii():
+        cell = unicodedata.normalize("NFKC", cell)
+        cell = cell.replace("\ufeff", "").replace("\u200b", "")
+    return " ".join(cell.split())
+
+
+def strings(cells: Cells) -> Cells:
+    """Return a column of any type as strings; nulls are empty."""
+    if cells.type == pa.string() and not cells.null_count:
+        return cells
+    try:
+        return cells.cast(pa.string()).fill_null("")
+    except pa.ArrowException:  # lists, structures or bytes
+        texts = ["" if cell is None else str(cell) for cell in cells.to_pylist()]
+        return pa.chunked_array([texts], pa.string())
+
+
+def distinct(cells: Cells) -> tuple[Cells, np.ndarray]:
+    """Return the distinct cells after `clean`, and the number of each row's."""
+    encoded = strings(cells).combine_chunks().dictionary_encode()
+    values, codes = encoded.dictionary, encoded.indices.to_numpy()
+    if matches(values, r".*([^ -~]|  ).*| .*|.* ").any():
+        cleaned = pa.array(map(clean, values.to_pylist()), pa.string())
+        encoded = cleaned.dictionary_encode()
+        values, codes = encoded.dictionary, encoded.indices.to_numpy()[codes]
+    return values, codes
+
+
+def matches(cells: Cells, pattern: str) -> np.ndarray:
+    """Return which cells have this form."""
+    return np.asarray(pc.match_substring_regex(cells, f"(?s)^({pattern})$"), bool)
+
+
+def _among(cells: Cells, words: list[str]) -> np.ndarray:
+    return np.asarray(pc.is_in(pc.ascii_lower(cells), pa.array(words)), bool)
+
+
+def _no_numbers(cells: Cells) -> np.ndarray:
+    # In lower case, "none" is rather a category or zero.
+    return _among(cells, _NO_NUMBERS) | np.asarray(pc.equal(cells, "None"), bool)
+
+
+def is_missing(cell: str) -> bool:
+    """Return whether a cell stands for no value in a column of numbers."""
+    return cell.lower() in _NO_NUMBERS or cell == "None"
+
+
+def missing(values: Cells) -> np.ndarray:
+    """Return which distinct cells stand for no value; "-" does not next to a "+"."""
+    return _among(values, _MISSING + _DASHES * (not matches(values, r"\++").any()))
+
+
+def numbers(cells: Cells, notation: Any = None) -> Values | None:
+    """Return a column of numbers, in this notation if possible; None for others."""
+    if cells.type == pa.float64():
+        return Values(_finite(cells.to_numpy()), _NOTATIONS[0])
+    if notation in (None, _NOTATIONS[0]) and (values := _floats(cells)) is not None:
+        if notation is None:
+            _check_mark(cells, ".")
+        return Values(_finite(values), _NOTATIONS[0])
+    texts, codes = distinct(cells)
+    texts = pc.replace_substring(texts, "\u2212", "-")
+    gaps = _no_numbers(texts)
+    for pattern, mark in filter(None, (notation, *_NOTATIONS)):
+        if gaps.all() or not (gaps | matches(texts, pattern)).all():
+            continue
+        digits = pc.replace_substring_regex(texts, rf"[^\deE{mark}+-]", "")
+        digits = pc.if_else(gaps, "nan", pc.replace_substring(digits, ",", "."))
+        values = digits.cast(pa.float64()).to_numpy()[codes]
+        if (pattern, mark) != notation:
+            _check_mark(texts.take(codes), mark)
+        return Values(_finite(values), (pattern, mark))
+    return None
+
+
+def _floats(cells: Cells) -> np.ndarray | None:
+    """Convert the usual numbers, at the speed of pyarrow."""
+    with contextlib.suppress(pa.ArrowInvalid):
+        return cells.cast(pa.float64()).to_numpy()
+    cells = pc.ascii_trim_whitespace(cells)
+    gaps = _no_numbers(cells)
+    if gaps.all():
+        return None
+    with contextlib.suppress(pa.ArrowInvalid):
+        return pc.if_else(gaps, "nan", cells).cast(pa.float64()).to_numpy()
+    return None
+
+
+def _finite(values: np.ndarray) -> np.ndarray:
+    if (infinite := np.isinf(values)).any():
+        raise AmbiguityError(infinite.argmax(), "which overflows. Leave the cell empty")
+    return values
+
+
+def _check_mark(cells: Cells, mark: str) -> None:
+    """Reject numbers whose mark may as well separate thousands."""
+    if not pc.any(pc.match_substring(cells, mark)).as_py():
+        return
+    cells = pc.ascii_trim_whitespace(cells)
+    marked = matches(cells, rf".*\d.*[{mark}].*|.*[{mark}]\d.*")
+    # 2.051 is a usual fraction, but not between 747 and 85.
+    is_doubtful = marked.any() and matches(cells.filter(marked), THOUSANDS).all()
+    if is_doubtful and (mark == "," or matches(cells, r"\d\d+").any()):
+        raise AmbiguityError(
+            marked.argmax(),
+            f"whose {mark!r} may mark decimals or thousands. Save numbers as 1234 or "
+            "1.2340",
+        )
+
+
+def dates(texts: Cells, codes: np.ndarray, notation: Any = None) -> Values | None:
+    """Return dates as days since 1970; None for other columns. See `distinct`."""
+    known = ~missing(texts)
+    given = texts.filter(known)
+    if not len(given) or not re.search(r"\d\W.*\d|\w \d{4}$", given[0].as_py()):
+        return None
+    readings = {}
+    for form in filter(None, (notation, _ISO, *_DATES)):
+        fits = _days(given[:1], form) is not None
+        if fits and (days := _days(given, form)) is not None:
+            readings[form] = days
+            if form in (notation, _ISO):
+                break
+    if not readings:
+        return None
+    (form, days), *others = readings.items()
+    values = np.full(len(texts), np.nan)
+    values[known] = days
+    for _, other in others:
+        if len(differing := np.flatnonzero(known)[other != days]):
+            reason = "whose day or month may come first. Save dates as 2024-01-31"
+            raise AmbiguityError((codes == differing[0]).argmax(), reason)
+    return Values(values[codes], form)
+
+
+def _days(texts: Cells, form: str) -> np.ndarray | None:
+    try:
+        if form == _ISO:
+            has_zone = re.search(r":\d\d.*[Z+-]", texts[0].as_py())
+            times = texts.cast(pa.timestamp("ns", "UTC" if has_zone else None))
+        else:
+            times = pc.strptime(texts, form, "s")
+    except pa.ArrowInvalid:
+        return None
+    seconds = times.cast(pa.int64()).to_numpy() / (10**9 if form == _ISO else 1)
+    days = seconds / 86400 % 1 if form in _TIMES else seconds / 86400
+    return days if days.min() >= _YEAR_1000 else None

@@ -1,0 +1,39 @@
+"""What a reader found in a user's files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from dbojax.data.formats import Labeled
+
+
+class Contents(NamedTuple):
+    """Training and test samples, before their classes and clients are numbered."""
+
+    parts: list[Labeled]  # training samples, and any test samples
+    notes: Sequence[str] = ()  # on what was filled in, left out or guessed
+    clients: Sequence[np.ndarray] = ()  # of each sample, for the parts that tell
+    roles: Mapping[str, str] = {}  # of the columns of a table
+    label_type: str | None = None  # if the reader decided it
+
+
+def listed(names: Iterable[object], most: int = 8) -> str:
+    """Join the first names, and count the others."""
+    names = list(map(str, names))
+    more = f" and {len(names) - most} more" * (len(names) > most)
+    return ", ".join(names[:most]) + more
+
+
+def coded(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the sorted distinct values, and the number of each given one.
+
+    The cells of tables are Python's strings. They are sorted regardless of case.
+    """
+    if values.dtype != object:
+        return np.unique(values, return_inverse=True)
+    names = sorted(set(values), key=str.casefold)
+    numbers = {name: number for number, name in enumerate(names)}
+    return np.array(names, object), np.fromiter(map(numbers.get, values), int)
