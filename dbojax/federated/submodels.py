@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import math
+import warnings
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import jax
@@ -43,6 +45,7 @@ class Layout(NamedTuple):
     x: Tree  # labels, like x
     y: Tree  # labels, like y
     batch: Tree = None  # labels of one client's batch; None: the batch is never cut
+    sizes: tuple[int, ...] = ()  # number of entries in each leaf of (x, y)
 
     @property
     def lower_groups(self) -> tuple[str, ...]:
@@ -64,7 +67,7 @@ def layout(
     A longer axis states its order as in ``dbojax.federated.labels``: ``"heads*64"``
     or ``"49*channels"``. The repeats may be left out for rows, as after a flattened
     image with channels last, and for columns if the units are the rows of some matrix,
-    as for the gates of an LSTM.
+    as for the gates of an LSTM. A warning tells if the shapes suggest another order.
 
     Args:
         x: one node's upper variable, or its shapes.
@@ -105,7 +108,9 @@ def layout(
             f"axis; got lengths {lengths}."
         )
     _check_order(uses, units)
-    return Layout(units, *labels, batch_labels)
+    _warn_of_order(uses, units)
+    sizes = tuple(math.prod(jnp.shape(leaf)) for leaf in jax.tree.leaves((x, y)))
+    return Layout(units, *labels, batch_labels, sizes)
 
 
 class _Use(NamedTuple):
@@ -113,8 +118,8 @@ class _Use(NamedTuple):
 
     axis: Axis
     size: int  # its length, without the factors that the label states
-    is_rows: bool  # of a matrix or kernel: any axis but the last
-    is_columns: bool  # the last axis of a matrix or kernel
+    number: int  # of the axis
+    ndim: int  # of the leaf
 
 
 def _uses(leaf: Tree, label: str) -> Iterator[_Use]:
@@ -127,8 +132,7 @@ def _uses(leaf: Tree, label: str) -> Iterator[_Use]:
         if axis.group != WHOLE:
             size, rest = divmod(length, (axis.repeats or 1) * axis.span)
             _check.that(not rest, f'"{axis}" does not fit an axis of length {length}.')
-            last = len(shape) - 1
-            yield _Use(axis, size, number < last, 0 < number == last)
+            yield _Use(axis, size, number, len(shape))
 
 
 def _check_order(uses: list[_Use], units: dict[str, int]) -> None:
@@ -137,8 +141,10 @@ def _check_order(uses: list[_Use], units: dict[str, int]) -> None:
     Rows repeat the units after flattening. Columns repeat them in fused gates, whose
     units are the rows of the next matrix. Other columns may as well be attention heads.
     """
-    read = {u.axis.group for u in uses if u.is_rows and u.size == units[u.axis.group]}
-    for axis, size, _, is_columns in uses:
+    rows = (use for use in uses if use.number < use.ndim - 1)
+    read = {use.axis.group for use in rows if use.size == units[use.axis.group]}
+    for axis, size, number, ndim in uses:
+        is_columns = 0 < number == ndim - 1
         name, factor = axis.group, size // units[axis.group]
         _check.that(
             factor == 1 or not (axis.repeats or (is_columns and name not in read)),
@@ -146,6 +152,31 @@ def _check_order(uses: list[_Use], units: dict[str, int]) -> None:
             f'order is ambiguous. Write "{name}*{factor}" if the entries of a unit are '
             f'consecutive, as for attention heads, or else "{factor}*{name}".',
         )
+
+
+def _warn_of_order(uses: list[_Use], units: dict[str, int]) -> None:
+    """Warn where a short label repeats units whose entries seem consecutive."""
+    for long in uses:
+        name, span = long.axis.group, long.axis.span
+        factor = long.size // units[name]
+        short = [u for u in uses if u.axis.group == name and u.size == units[name]]
+        hints = {
+            "channels come first": any(u.number == 0 and u.ndim > 2 for u in short),
+            "attention heads are grouped": long.ndim == 3
+            and any((u.number, u.ndim) == (long.number, 3) for u in short),
+            "units are attention heads": any(
+                u.axis.span == factor * span for u in short
+            ),
+        }
+        if factor > 1 and (hint := next(filter(hints.get, hints), None)):
+            warnings.warn(
+                f'An axis labeled "{long.axis}" is {factor} times as long as its '
+                f'group, and is cut as "{factor}*{long.axis}": all units, {factor} '
+                f"times over. The shapes suggest that {hint}. If the entries of a unit "
+                f'are consecutive, write "{name}*{factor * span}"; if not, write '
+                f'"{factor}*{long.axis}".',
+                stacklevel=3,
+            )
 
 
 def _or_whole(label: str | None, tree: Tree) -> Tree:
@@ -208,7 +239,7 @@ def put(labels: Tree, units: dict[str, int], kept: Kept, part: Tree) -> Tree:
     return jax.tree.map(leaf, labels, part)
 
 
-def _cuts(label: str, kept: Kept) -> list[tuple[int, Axis]]:
+def _cuts(label: str, kept: Container[str]) -> list[tuple[int, Axis]]:
     """Return the axes that are cut, with their numbers."""
     return [(i, axis) for i, axis in enumerate(parse(label)) if axis.group in kept]
 
@@ -302,7 +333,8 @@ def fleet(
 
     A client of capacity :math:`\beta` holds :math:`\lceil \beta n_l \rceil` of the
     :math:`n_l` units of each group. A matrix between two groups then shrinks to
-    :math:`\beta^2` of its size.
+    :math:`\beta^2` of its size. A warning tells if a client would hold clearly more
+    than the fraction :math:`\beta` of all entries.
 
     In each round, a fixed number of clients of each capacity takes part, so that all
     shapes are static. They are drawn uniformly.
@@ -353,7 +385,29 @@ def fleet(
         for c, count in shares.items()
         if count
     ]
+    _warn_of_size(layout, levels)
     return Fleet(layout, tuple(levels), rule, capacities, tuple(frozen))
+
+
+def _warn_of_size(layout: Layout, levels: Sequence[Level]) -> None:
+    """Warn if leaves that are never cut keep a sub-model far above its capacity."""
+    leaves = jax.tree.leaves_with_path((layout.x, layout.y))
+    sizes, total = np.array(layout.sizes), sum(layout.sizes)
+    for capacity, _, _, kept in reversed(levels if total else ()):
+        cuts = [[axis.group for _, axis in _cuts(label, kept)] for _, label in leaves]
+        shares = [math.prod(kept[g] / layout.units[g] for g in each) for each in cuts]
+        whole = sizes * np.array([not each for each in cuts])
+        share, margin = sizes @ shares / total, min(0.2, (1 - capacity) / 2)
+        if share > capacity + margin and whole.sum() > margin * total:
+            largest = (leaves[i][0] for i in np.argsort(-whole)[:3] if whole[i])
+            names = ["xy"[first.idx] + jax.tree_util.keystr(p) for first, *p in largest]
+            warnings.warn(
+                f"A client of capacity {capacity:g} holds {share:.0%} of x and y, "
+                f"because {whole.sum() / total:.0%} of them are never cut, above all "
+                f"{', '.join(names)}. Give their axes groups in `labels`.",
+                stacklevel=3,
+            )
+            return
 
 
 def _kept(layout, capacity) -> dict[str, int]:

@@ -14,6 +14,7 @@ Path = tuple[Any, ...]  # keys in nested dictionaries
 # Roles of an axis: the layer's output units, its attention heads, or the last axis of
 # one of its inputs, by the name in `Call.inputs`. None: the axis is never pruned.
 OUT, HEADS, IN = "out", "heads", "in"
+CARRY, GATES = "carry", "gates"  # rows and columns of a recurrent kernel
 
 
 class Call(NamedTuple):
@@ -22,14 +23,16 @@ class Call(NamedTuple):
     path: Path  # of the layer's parameters
     # Roles of the last axes of each parameter, by its path within the layer.
     axes: Mapping[Path, tuple[str | None, ...]]
-    inputs: Mapping[str, jax.Array]
+    inputs: Mapping[str, Tree]
     # For normalizations, which have no units of their own: the number of consecutive
     # input channels that must stay together. None for all other layers.
     block: int | None = None
+    # For recurrent layers: the axes that repeat the layer's own units, and how often.
+    repeats: Mapping[str, int] = {}
 
 
 # (call, function that computes the layer) -> the output that the model continues with
-Intercept = Callable[[Call, Callable[[], jax.Array]], jax.Array]
+Intercept = Callable[[Call, Callable[[], Tree]], Tree]
 
 
 class Adapter(NamedTuple):
@@ -40,7 +43,7 @@ class Adapter(NamedTuple):
     merge: Callable[[Tree], Any]
 
 
-def unchanged(call: Call, compute: Callable[[], jax.Array]) -> jax.Array:
+def unchanged(call: Call, compute: Callable[[], Tree]) -> Tree:
     """Compute the layer."""
     del call
     return compute()
@@ -77,6 +80,29 @@ def attention(path: Path, args: tuple, kwargs: Mapping[str, Any]) -> Call:
     for name in inputs:
         axes |= {(name, "kernel"): (name, HEADS, None), (name, "bias"): (HEADS, None)}
     return Call(path, axes, inputs)
+
+
+def recurrent(path: Path, cell: Tree, inputs: jax.Array, carry: Tree) -> Call:
+    """Describe a recurrent layer by the parameters of its cell, which lie at ``path``.
+
+    A unit is an entry of the state, with its column in each gate.
+    """
+    axes: dict = {}
+    for name in cell:
+        rows = CARRY if _reads_state(name) else IN
+        axes |= {(name, "kernel"): (rows, GATES), (name, "bias"): (GATES,)}
+    units, columns = state_kernel(cell).shape
+    repeats = {CARRY: 1, GATES: columns // units}
+    return Call(path, axes, {IN: inputs, CARRY: carry}, repeats=repeats)
+
+
+def state_kernel(cell: Tree) -> jax.Array:
+    """Return a kernel ``(units, gates * units)`` among the parameters of a cell."""
+    return cell[next(filter(_reads_state, cell))]["kernel"]
+
+
+def _reads_state(name: str) -> bool:
+    return name.removeprefix("dense_").startswith("h")  # as in all cells of flax
 
 
 def uses_running_average(layer: Any, args: tuple, kwargs: Mapping[str, Any]) -> bool:

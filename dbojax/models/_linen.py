@@ -19,6 +19,7 @@ from dbojax.models._layers import Adapter, Call, Intercept
 # Exact types, because a subclass may compute anything.
 _ATTENTION = nn.MultiHeadAttention, nn.MultiHeadDotProductAttention
 _PER_EXAMPLE = nn.LayerNorm, nn.RMSNorm, nn.InstanceNorm
+_CELLS = nn.LSTMCell, nn.OptimizedLSTMCell, nn.GRUCell, nn.MGUCell, nn.SimpleCell
 
 
 def adapter(
@@ -80,6 +81,11 @@ def _fitted(layer: Any, full: Tree, args: tuple, kwargs: Mapping) -> Call | None
         return _layers.dense(path, inputs)
     if kind is nn.Embed:
         return _layers.embedding(path)
+    if kind is nn.RNN and type(layer.cell) in _CELLS:
+        cell = layer.cell.variables["params"]
+        _set(layer.cell, features=len(_layers.state_kernel(cell)))
+        carry = kwargs.get("initial_carry")
+        return _layers.recurrent(layer.cell.path, cell, inputs, carry)
     if kind in _ATTENTION:
         heads, size, features = layer.variables["params"]["out"]["kernel"].shape
         _set(layer, num_heads=heads, qkv_features=heads * size, out_features=features)

@@ -16,8 +16,9 @@ from dbojax.models._layers import Adapter, Call, Intercept, Path
 
 # Exact types, because a subclass may compute anything.
 _PER_EXAMPLE = nnx.LayerNorm, nnx.RMSNorm, nnx.InstanceNorm
+_CELLS = nnx.LSTMCell, nnx.OptimizedLSTMCell, nnx.GRUCell, nnx.SimpleCell
 _LAYERS = (
-    *(nnx.Linear, nnx.Conv, nnx.Embed, nnx.MultiHeadAttention),
+    *(nnx.Linear, nnx.Conv, nnx.Embed, nnx.MultiHeadAttention, nnx.RNN),
     *(nnx.BatchNorm, nnx.GroupNorm, *_PER_EXAMPLE),
 )
 
@@ -42,6 +43,8 @@ def adapter(module: Any, kwargs: Mapping[str, Any]) -> Adapter:
             elif isinstance(node, nnx.RngKey):
                 keys = jax.random.split(jax.random.fold_in(key, number), node.shape)
                 node.set_value(keys)
+            if type(node) in _CELLS and (cell := _layers.at(params, path)):
+                node.hidden_features = len(_layers.state_kernel(cell))
             if type(node) in _LAYERS:
                 node.intercept = functools.partial(_call, type(node), path, intercept)
                 node.__class__ = _intercepted(type(node))
@@ -97,6 +100,10 @@ def _fitted(
         return _layers.dense(path, inputs)
     if kind is nnx.Embed:
         return _layers.embedding(path)
+    if kind is nnx.RNN and type(layer.cell) in _CELLS:
+        cell = nnx.to_pure_dict(nnx.state(layer.cell, nnx.Param))
+        carry = kwargs.get("initial_carry")
+        return _layers.recurrent((*path, "cell"), cell, inputs, carry)
     if kind is nnx.MultiHeadAttention and layer.num_kv_heads == layer.num_heads:
         _set(layer, in_features=layer.query.kernel.shape[0])
         for part in (layer.query, layer.key, layer.value):

@@ -58,22 +58,23 @@ def trace(adapter: Adapter, example: tuple[Tree, ...]) -> Wiring:
             ports.append(port)
             marks.append(nan.reshape(-1, nan.shape[-1]).any(0))
 
-        def intercept(call: Call, compute: Callable[[], jax.Array]) -> jax.Array:
+        def intercept(call: Call, compute: Callable[[], Tree]) -> Tree:
             nonlocal inside
             # Values cannot be read out of a transform such as `scan` or `remat`.
             if inside or current_trace() != level or not _owns_weights(params, call):
                 return compute()
             wiring.layers[call.path] = call._replace(inputs={})
             for role, value in call.inputs.items():
-                record((call.path, role), value)
+                for leaf in jax.tree.leaves(value):
+                    record((call.path, role), leaf)
             if call.block is not None:
                 return next(iter(call.inputs.values()))
             inside = True
             like = compute()  # only its shape is used, so the compiler removes it
             inside = False
-            wiring.widths[call.path] = like.shape[-1]
+            wiring.widths[call.path] = jax.tree.leaves(like)[0].shape[-1]
             number = list(wiring.widths).index(call.path)
-            return _constant(like, source == number, units)
+            return jax.tree.map(lambda a: _constant(a, source == number, units), like)
 
         for leaf in jax.tree.leaves(adapter.run(params, example, None, intercept)):
             record(OUTPUTS, leaf)
@@ -82,12 +83,18 @@ def trace(adapter: Adapter, example: tuple[Tree, ...]) -> Wiring:
     with jax.debug_nans(False):
         probe = jax.jit(reached).lower(adapter.params, np.int32(0)).compile()
         for number, (path, width) in enumerate(wiring.widths.items()):
+            repeats = wiring.layers[path].repeats
             probes = [np.int32(number * len(_PROBES) + units) for units in _PROBES]
             marks = jax.device_get([probe(adapter.params, each) for each in probes])
             for port, first, last, every in zip(ports, *marks, strict=True):
                 wiring.lengths[port] = len(every)
                 if every.any():
+                    if repeats and _fills_blocks(every, width):  # as if bidirectional
+                        first, last = first[every], last[every]
                     wiring.edges.append(Edge(path, port, _span(first, last, width)))
+            for role, count in repeats.items():
+                wiring.lengths[path, role] = count * width
+                wiring.edges.append(Edge(path, (path, role), 1))
     return wiring
 
 
@@ -104,6 +111,12 @@ def _constant(like: jax.Array, probed: jax.Array, units: jax.Array) -> jax.Array
     chosen = (units == _ALL) | (unit == jnp.where(units == _FIRST, 0, width - 1))
     numbers = jnp.linspace(1, 2, like.size, dtype=like.dtype).reshape(like.shape)
     return jnp.where(probed & chosen, jnp.nan, numbers)
+
+
+def _fills_blocks(reached: np.ndarray, width: int) -> bool:
+    """Return whether units reach whole blocks of a concatenation of equal widths."""
+    blocks = np.resize(reached, (len(reached) // width, width))
+    return blocks.size == len(reached) and bool((blocks == blocks[:, :1]).all())
 
 
 def _span(first: np.ndarray, last: np.ndarray, width: int) -> int | None:

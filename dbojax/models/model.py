@@ -41,9 +41,10 @@ class Model:
     def labels(self) -> Tree:
         """Derive the sub-model labels of ``params``, for ``dbo.federated.rabo``.
 
-        The units of dense, convolutional and embedding layers can be pruned, as can
-        whole attention heads and whole groups of a group normalization. Layers that a
-        residual connection adds share their units. The model's inputs and outputs are
+        The units of dense, convolutional, embedding and ``RNN`` layers can be pruned,
+        as can whole attention heads and whole groups of a group normalization. Layers
+        that a residual connection adds share their units, as do the two directions of
+        a bidirectional layer. The model's inputs and outputs are
         never pruned. Neither are units whose number is fixed, e.g. because the model
         concatenates or reshapes them.
 

@@ -60,3 +60,31 @@ def test_none_leaves_a_variable_whole():
 def test_an_unclear_order_is_refused(label, message):
     with pytest.raises(ValueError, match=message):
         F.layout(np.ones((6, 12)), np.ones(4), (label, "heads"))
+
+
+@pytest.mark.parametrize(
+    ("shapes", "labels", "word", "stated"),
+    [
+        ([(2, 1, 3, 3), (5, 8)], ["g _ _ _", "_ g"], r"g\*4", "_ g*4"),
+        ([(2, 1, 3), (8, 5)], ["g _ _", "g _"], r"g\*4", "4*g _"),
+        ([(6, 2, 3), (6, 4, 3)], ["_ g _", "_ g _"], r"g\*2", "_ g*2 _"),
+        ([(6, 12), (12, 6)], ["_ g*3", "g _"], r"g\*3", "g*3 _"),
+    ],
+    ids=["channels first", "in one dimension", "grouped queries", "flattened heads"],
+)
+def test_shapes_that_suggest_another_order_are_reported(shapes, labels, word, stated):
+    x, y = map(np.ones, shapes)
+    with pytest.warns(UserWarning, match=f'consecutive, write "{word}"'):
+        assert F.layout(x, y, labels).y == labels[1]
+    F.layout(x, y, (labels[0], stated))
+
+
+@pytest.mark.parametrize(
+    ("whole", "capacity", "share"),
+    [(90, 0.5, "95%"), (10, 0.2, "60%"), (40, 0.8, "96%")],
+)
+def test_a_client_far_above_its_capacity_is_reported(whole, capacity, share):
+    x, y = np.ones(10), {"cell": np.ones(whole)}
+    with pytest.warns(UserWarning, match=rf"holds {share} .* y\['cell'\]\. Give"):
+        F.fleet(F.layout(x, y, ("units", None)), [1.0, capacity])
+    F.fleet(F.layout(x, y, ("units", {"cell": "state"})), [1.0, capacity])

@@ -142,3 +142,53 @@ def test_all_hidden_units_of_the_networks_can_be_cut(name, groups, head):
     x = jax.eval_shape(backbone.init, jax.random.key(0))
     assert len(dbo.federated.layout(x, (), (backbone.x, ())).units) == groups
     assert backbone.y["kernel"] == head
+
+
+class LinenRecurrent(nn.Module):
+    cell: type
+
+    @nn.compact
+    def __call__(self, tokens):
+        h = nn.Embed(7, 4, name="embed")(tokens)
+        carry, _ = nn.RNN(self.cell(6), return_carry=True)(h)
+        h = nn.RNN(self.cell(6))(h, initial_carry=carry)
+        h = nn.Bidirectional(nn.RNN(self.cell(8)), nn.RNN(self.cell(8)))(h)
+        return nn.Dense(2, name="head")(h[:, -1])
+
+
+class NnxRecurrent(nnx.Module):
+    def __init__(self, cell, rngs):
+        def layer(*sizes):
+            return nnx.RNN(cell(*sizes, rngs=rngs))
+
+        self.embed = nnx.Embed(7, 4, rngs=rngs)
+        self.encoder, self.decoder = layer(4, 6), layer(4, 6)
+        self.both = nnx.Bidirectional(layer(6, 8), layer(6, 8))
+        self.head = nnx.Linear(16, 2, rngs=rngs)
+
+    def __call__(self, tokens):
+        h = self.embed(tokens)
+        carry, _ = self.encoder(h, return_carry=True)
+        return self.head(self.both(self.decoder(h, initial_carry=carry))[:, -1])
+
+
+@pytest.mark.slow
+@KINDS
+@pytest.mark.parametrize("cell", ["OptimizedLSTMCell", "LSTMCell", "GRUCell"])
+def test_recurrent_layers_are_cut_by_the_entries_of_their_state(kind, cell):
+    if kind == "linen":
+        module = LinenRecurrent(getattr(nn, cell))
+    else:
+        module = NnxRecurrent(getattr(nnx, cell), nnx.Rngs(0))
+    tokens = zoo.TOKENS.astype("int32")
+    with jax.enable_x64(False):  # the carry of flax is float32
+        model = dbo.models.from_flax(module, tokens)
+        labels = model.labels()
+        layout = dbo.federated.layout(model.params, (), (labels, ()))
+        # The decoder shares its units with the encoder, and so do both directions.
+        assert sorted(layout.units.values()) == [4, 6, 8]
+        assert labels["head"]["kernel"].startswith("2*")
+        assert assert_narrow_equals_masked(model, labels, tokens) < 0.5
+        part, _ = narrowed(model, labels)
+        grads = jax.grad(lambda p: model.apply(p, tokens).sum())
+        assert jax.eval_shape(grads, part)["embed"]["embedding"].shape == (7, 2)
