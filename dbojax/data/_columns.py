@@ -45,13 +45,13 @@ def fit(name: str, cells: Cells) -> Column:
         values = found.values
         is_id = _IDENTIFIER.fullmatch(name) and len(np.unique(values)) == len(values)
         role = "number (an identifier? Then `ignore` it)" if is_id else "number"
-        return _numeric(role, found, _cells.numbers)
+        return _numeric(role, cells, found, _cells.numbers)
     texts, codes = _cells.distinct(cells)
     known = ~_cells.missing(texts)
     if not known.any():
         return Column("empty")
     if found := _cells.dates(texts, codes):
-        return _numeric("date, in days", found, _dates)
+        return _numeric("date, in days", cells, found, _dates)
     check_names(texts, codes)
     counts = np.bincount(codes)
     kinds = pc.count_distinct(pc.utf8_lower(texts.filter(known))).as_py()
@@ -65,21 +65,23 @@ def fit(name: str, cells: Cells) -> Column:
     return _categories(names(texts, codes))
 
 
-def _dates(cells: Cells, notation: Any) -> _cells.Values | None:
+def _dates(cells: Cells, notation: Any = None) -> _cells.Values | None:
     return _cells.dates(*_cells.distinct(cells), notation)
 
 
-def _numeric(role: str, found: _cells.Values, read: Callable) -> Column:
+def _numeric(
+    role: str, training: Cells, found: _cells.Values, read: Callable
+) -> Column:
     """Fill the gaps of numbers or dates with the median of the training cells."""
-    known, notation = found.values[~np.isnan(found.values)], found.notation
-    if not len(known):
+    if np.isnan(found.values).all():
         return Column("empty")
-    median = np.median(known)
+    notation = found.notation  # the values of all columns would double the memory
 
     def encode(cells: Cells) -> Encoded:
         values, _ = read(cells, notation) or (_only_gaps(cells), None)
         if not (gaps := np.isnan(values)).any():
             return Encoded(values)
+        median = np.nanmedian(values if cells is training else read(training)[0])
         note = f"{gaps.sum()} missing, filled with the median {median:g}"
         return Encoded(np.where(gaps, median, values), note)
 

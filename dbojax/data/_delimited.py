@@ -35,6 +35,10 @@ class Layout(NamedTuple):
     delimiter: str  # a space stands for any run of spaces and tabs
     line: int  # the first one below the header and any titles, counted from 1
     header: list[str]  # all blank if there is none
+    # The places of columns that probably hold numbers with this decimal mark. If they
+    # all do, they are parsed as such, which saves time and memory.
+    floats: Collection[int] = ()
+    decimal: str = "."
 
 
 def below(header: Row, delimiter: str) -> Layout:
@@ -73,7 +77,6 @@ def parse(
     keeps: Callable[[int, list[str]], bool],
     *,
     verbatim: bool = False,
-    floats: Collection[int] = (),
 ) -> tuple[list[pa.ChunkedArray], np.ndarray]:
     """Return the columns of a table, and the line of each row.
 
@@ -86,8 +89,6 @@ def parse(
         keeps: gets the line and the cells of a row that is not as wide as the header.
             It raises an error, or returns whether the row is data.
         verbatim: the cells are texts, of which no quote may be lost.
-        floats: places of columns that probably hold numbers. If they all do, they are
-            returned as such, which saves memory.
     """
     delimiter, width = layout.delimiter, len(layout.header)
     ends = (match.end() for match in re.finditer(rb"\r\n?|\n|\Z", content))
@@ -98,9 +99,9 @@ def parse(
 
     def split(quoted: bool) -> _Split:
         try:
-            return _split(body, layout, quoted, floats, _BLOCK + 2**12 * width)
+            return _split(body, layout, quoted, _BLOCK + 2**10 * width)
         except pa.ArrowInvalid:  # a word among the numbers, or a row above a block
-            return _split(body, layout, quoted, (), len(body) + 1)
+            return _split(body, layout._replace(floats=()), quoted, len(body) + 1)
 
     found = (
         _with_quotes(path, body, layout, split, verbatim) if quoted else split(False)
@@ -144,13 +145,9 @@ def _with_quotes(
 
     pyarrow lets a quote that is never closed swallow the rows after it.
     """
-    ends = re.escape(layout.delimiter.encode()) + rb"\r\n"
-    cells = rb'[^"]++|(?<=[^%b])"|%b(?= *(?:[%b]|\Z))' % (ends, _QUOTED, ends)
-    if not verbatim:  # as in `"Red" is nice`
-        cells += rb'|"[^"\r\n]*+"'
-    valid: Any = re.match(rb"(?:%b)*+" % cells, body)
-    is_valid, is_column = valid.end() == len(body), len(layout.header) == 1
-    found = split(True) if is_valid else None
+    stray = _stray_quote(body, layout.delimiter, verbatim)
+    is_column = len(layout.header) == 1
+    found = split(True) if stray is None else None
     if layout.delimiter in ("\t", NO_DELIMITER) and not (found and is_column):
         plain = split(False)
         is_quoted = is_column and re.search(rb'(?m)^".*"\r?$', body)
@@ -159,7 +156,7 @@ def _with_quotes(
         if has_more and not plain.odd and not is_quoted:
             return plain
     if found is None:
-        line = layout.line + bytes(body[: valid.end()]).count(b"\n")
+        line = layout.line + bytes(body[:stray]).count(b"\n")
         raise ValueError(
             f"{path} has a stray quote in line {line}. Put quotes around the text, and "
             "double those inside it."
@@ -167,9 +164,23 @@ def _with_quotes(
     return found
 
 
-def _split(
-    body: Any, layout: Layout, quoted: bool, floats: Collection[int], block: int
-) -> _Split:
+def _stray_quote(body: Any, delimiter: str, verbatim: bool) -> int | None:
+    """Return the offset of the first cell whose quotes are not closed at its end."""
+    ends = rf"\x{ord(delimiter):02x}\r\n"
+    bare = f'[^"{ends}][^{ends}]*'
+    cell = f'"(?:[^"]|"")*" *|{bare}|'
+    if not verbatim:  # as in `"Red" is nice`
+        cell += rf'|"(?:[^"\r\n]|"")*"{bare}'
+    buffers = [None, pa.py_buffer(np.array([0, len(body)])), pa.py_buffer(body)]
+    whole = pa.Array.from_buffers(pa.large_binary(), 1, buffers)
+    if _cells.matches(whole, f"(?:{cell})(?:[{ends}](?:{cell}))*")[0]:
+        return None
+    # Python's regular expressions are slower, but tell how far they got.
+    cells = f"(?:(?:{cell.replace(')*', ')*+')})[{ends}])*+"
+    return re.match(cells.encode(), body).end()  # type: ignore[union-attr]
+
+
+def _split(body: Any, layout: Layout, quoted: bool, block: int) -> _Split:
     """Parse the rows that are as wide as the header, and list the others."""
     names, texts = list(map(str, range(len(layout.header)))), {}
 
@@ -177,7 +188,7 @@ def _split(
         texts[row.number - 1] = row.text
         return "skip"
 
-    types = {n: pa.float64() if int(n) in floats else pa.string() for n in names}
+    types = {n: pa.float64() if int(n) in layout.floats else pa.string() for n in names}
     columns = pyarrow.csv.read_csv(
         pa.BufferReader(pa.py_buffer(body if len(body) else b"\n")),
         # Rows are only numbered without threads.
@@ -191,7 +202,11 @@ def _split(
             ignore_empty_lines=False,
             invalid_row_handler=set_aside,
         ),
-        pyarrow.csv.ConvertOptions(column_types=types, null_values=["", "?", "NA"]),
+        pyarrow.csv.ConvertOptions(
+            column_types=types,
+            null_values=["", "?", "NA"],
+            decimal_point=layout.decimal,
+        ),
     ).columns
     is_even = np.ones(len(columns[0]) + len(texts), bool)
     is_even[list(texts)] = False

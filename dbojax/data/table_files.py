@@ -153,8 +153,8 @@ def read(path: Path, label: str, *, floats: bool = False) -> Table:
     # The header may lack the delimiters that end the rows, or have more.
     usual = max(width, _usual_width(rows))
     layout = layout._replace(header=(layout.header + [""] * usual)[:usual])
-    places = _fractions(rows, width) if floats else ()
-    columns, lines = _delimited.parse(path, content, layout, keeps, floats=places)
+    layout = _with_floats(layout, rows) if floats else layout
+    columns, lines = _delimited.parse(path, content, layout, keeps)
     return _table(path, (names + [""] * usual)[:usual], columns, lines, notes)
 
 
@@ -260,19 +260,21 @@ def _is_header(cells: Sequence[str], body: Sequence[Row]) -> bool:
     return above_numbers and rising and not recurs
 
 
-def _fractions(rows: Sequence[Row], width: int) -> set[int]:
-    """Return the columns that begin with numbers whose point is a decimal one."""
-    columns = zip(
-        *(cells[:width] for _, cells in rows[:20] if len(cells) >= width), strict=True
-    )
-    fraction = re.compile(rf"(?!{_cells.THOUSANDS}$)(?=.*\.){_cells.NUMBER}")
-    number = re.compile(rf"{_cells.NUMBER}|\?|NA|")
-    return {
-        place
-        for place, cells in enumerate(columns)
-        if 2 * sum(bool(fraction.fullmatch(cell)) for cell in cells) > len(cells)
-        and all(map(number.fullmatch, cells))
-    }
+def _with_floats(layout: Layout, rows: Sequence[Row]) -> Layout:
+    """Mark the columns that begin with fractions whose mark is a decimal one."""
+    even = (cells for _, cells in rows[:10] if len(cells) == len(layout.header))
+    columns, found = list(zip(*even, strict=True)), {}
+    for mark in ".,":
+        digits = _cells.NUMBER.replace(r"\.", f"[{mark}]")
+        number = re.compile(rf"{digits}|\?|NA|").fullmatch
+        fraction = re.compile(rf"(?!{_cells.THOUSANDS}$).*[{mark}]").match
+        found[mark] = {
+            place
+            for place, cells in enumerate(columns)
+            if any(map(fraction, cells)) and all(map(number, cells))
+        }
+    mark = max(found, key=lambda mark: len(found[mark]))
+    return layout._replace(floats=found[mark], decimal=mark)
 
 
 def _parquet(path: Path) -> Table:
