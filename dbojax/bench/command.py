@@ -151,7 +151,12 @@ def _names() -> str:
         "single-level methods": methods("server", bilevel=False),
         "compressors": forms(components.COMPRESSORS),
         "graphs": forms(components.GRAPHS, 1),
-        "partitions": forms(components.PARTITIONS),
+        "partitions": [
+            *forms(components.PARTITIONS),
+            "column:NAME",
+            "directory",
+            "qid",
+        ],
         "keywords": ["name:keyword=value; an unknown keyword lists those that exist"],
         "your own": ["file.py:name in place of any name; for data, a path"],
     }

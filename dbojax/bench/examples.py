@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from dbojax import _check, data
 from dbojax.bench import components
 from dbojax.bench.experiment import Experiment
-from dbojax.data import Dataset
+from dbojax.data import Dataset, Source, loading
 
 # The options that `read` uses.
 OPTIONS = (
     "data",
+    "test",
     "label",
     "label_type",
     "ignore",
@@ -25,28 +26,72 @@ OPTIONS = (
 )
 
 
-def read(e: Experiment) -> tuple[Dataset, Dataset | None, tuple[int, ...]]:
-    """Return flat training and test rows, and the shape of one example."""
-    train, test = _loaded(e)
-    shape = train.inputs.shape[1:]
-    train, test = _rows(train, e.samples), test and _rows(test, e.samples)
+class Clients(NamedTuple):
+    """The nodes that the data define."""
+
+    names: list[str]
+    sizes: list[int]  # rows of each, in all parts of the training file
+    columns: dict[str, list[float]]  # the share of each class in %, or the mean target
+    have_tests: bool  # False if a test file does not tell the clients of its rows
+
+
+def clients_of(source: Source) -> Clients:
+    """Describe the clients of a data set."""
+    clients: Any = source.clients
+    names, nodes, sizes = np.unique(clients, return_inverse=True, return_counts=True)
+    labels = source.train.labels
+    targets = {
+        f"{name} (%)": 100 * (labels == k) for k, name in enumerate(source.classes)
+    }
+    columns = {
+        title: (np.bincount(nodes, values) / sizes).tolist()
+        for title, values in (targets or {"mean target": labels}).items()
+    }
+    have_tests = source.test is None or source.test_clients is not None
+    return Clients(list(map(str, names)), sizes.tolist(), columns, have_tests)
+
+
+def natural_clients(e: Experiment) -> Any:
+    """Return the partition if the data define it, e.g. ``column:site``, or None."""
+    return e.partition if loading.names_clients(e.partition) else None
+
+
+def read(e: Experiment) -> tuple[Source, tuple[int, ...], str]:
+    """Return flat rows, the shape of one example, and a report on a user's files."""
+    source = _loaded(e)
+    is_file = isinstance(e.data, str) and e.data.replace("-", "_") not in data.names()
+    report, shape = str(source) * is_file, source.train.inputs.shape[1:]
+    train, clients = _rows(source.train, source.clients, e.samples)
+    test, test_clients = source.test, source.test_clients
+    if test is not None:
+        test, test_clients = _rows(test, test_clients, e.samples)
     if e.features or e.decoys:
         kept = _most_frequent(train, e.features)
         train = _columns(train, kept, e.decoys, seed=0)
         test = test and _columns(test, kept, e.decoys, seed=1)
         train, test = _dense_if_faster(train, test)
         shape = train.inputs.shape[1:]  # images lose their shape
-    return train, test, shape
+    source = source._replace(
+        train=train, test=test, clients=clients, test_clients=test_clients
+    )
+    return source, shape, report
 
 
-def _loaded(e: Experiment) -> tuple[Dataset, Dataset | None]:
+def _loaded(e: Experiment) -> Source:
     if isinstance(e.data, str):
         kind: Any = e.label_type
-        return data.load(
-            e.data, label=e.label, label_type=kind, ignore=e.ignore, side=e.side
+        return data.read(
+            e.data,
+            label=e.label,
+            label_type=kind,
+            ignore=e.ignore,
+            side=e.side,
+            test=e.test,
+            clients=natural_clients(e),
         )
-    for name in "label", "label_type", "ignore", "side":
+    for name in "label", "label_type", "ignore", "side", "test":
         _check.that(not getattr(e, name), f"`{name}` is for files, not for a Dataset.")
+    _check.that(not natural_clients(e), f"`{e.partition}` is for files.")
     given = components.look_up("data", {}, e.data).value
     parts = (given, None) if isinstance(given, Dataset) else given
     _check.that(
@@ -56,18 +101,19 @@ def _loaded(e: Experiment) -> tuple[Dataset, Dataset | None]:
         "`data` must be a name, a path, a `dbo.data.Dataset(inputs, labels, classes, "
         "name)`, or a pair of them for training and test. A real target has 0 classes.",
     )
-    return parts
+    return Source(parts[0], parts[1])
 
 
-def _rows(dataset: Dataset, most: int | None) -> Dataset:
-    """Return flat rows, and at most so many; the same ones for all seeds."""
+def _rows(dataset: Dataset, clients: Any, most: int | None) -> tuple[Dataset, Any]:
+    """Return at most so many flat rows and their clients; the same for all seeds."""
     inputs, labels = dataset.inputs, dataset.labels
     if most is not None and most < len(labels):
         kept = np.sort(np.random.default_rng(0).permutation(len(labels))[:most])
         inputs, labels = inputs[kept], labels[kept]
+        clients = None if clients is None else clients[kept]
     if inputs.ndim > 2:
         inputs = inputs.reshape(len(labels), -1).astype(np.float32)
-    return dataset._replace(inputs=inputs, labels=labels)
+    return dataset._replace(inputs=inputs, labels=labels), clients
 
 
 def _most_frequent(dataset: Dataset, count: int | None) -> np.ndarray:

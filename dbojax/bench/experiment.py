@@ -65,11 +65,14 @@ class Experiment:
     data: str | Dataset | tuple[Dataset, Dataset | None] = _option(
         "digits", str, "a named data set, or your file or directory", tuple
     )
-    label: str | None = _option(None, str, "the column of your table to predict")
+    test: str | None = _option(None, str, "your table or LIBSVM file of test data")
+    label: str | int | None = _option(
+        None, str, "the column to predict: its name or position, -1 for the last", int
+    )
     label_type: str | None = _option(
         None, ("class", "number"), "what the label is (default: a guess)"
     )
-    ignore: Sequence[str] = _option((), [str], "columns of your table to leave out")
+    ignore: Sequence[str | int] = _option((), [str], "columns to leave out", int)
     side: int | None = _option(None, int, "resize images to this height and width")
     samples: int | None = _option(None, int, "use at most this many training examples")
     features: int | None = _option(None, int, "keep the most often nonzero features")
@@ -93,7 +96,10 @@ class Experiment:
     )
     nodes: int = _option(NODES, int, "number of nodes, workers or clients")
     partition: str | Partition = _option(
-        "label:0.8", str, "how the nodes' data differ", Callable
+        "label:0.8",
+        str,
+        "how the nodes' data differ; column:NAME, directory and qid also set `nodes`",
+        Callable,
     )
     batch_size: int | None = _option(None, int, "per node (default: all its data)")
     steps: int = _option(200, int, "steps of each run")

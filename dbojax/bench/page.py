@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from dbojax.bench import formats, statistics, tables
+from dbojax.bench import clients, formats, statistics, tables
 from dbojax.bench.results import COSTS, Comparison, Outcome, Results
 
 
@@ -36,10 +36,14 @@ def section(group: Sequence[Comparison], with_figures: bool) -> str:
         for each in group
         if with_figures
     )
+    nodes = (
+        f"<p>{html.escape(text)}</p>\n{formats.as_html(cells)}"
+        for text, cells in clients.captioned(group)
+    )
     return (
         f"<section><h2>{html.escape(group[0].heading)}</h2>\n"
         f"<p>{html.escape(caption)}</p>\n{''.join(places)}"
-        f"{formats.as_html(tables.cells(*group))}</section>"
+        f"{formats.as_html(tables.cells(*group))}{''.join(nodes)}</section>"
     )
 
 

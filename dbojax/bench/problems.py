@@ -12,7 +12,7 @@ import numpy as np
 
 from dbojax import _check, data, nodes
 from dbojax.base import Tree
-from dbojax.bench import components, examples, scoring, tuning
+from dbojax.bench import clients, components, examples, scoring, tuning
 from dbojax.bench.experiment import NODES, Experiment
 from dbojax.bench.families import MODELS, TASKS, Family
 from dbojax.data import Dataset, Shards
@@ -126,10 +126,12 @@ class Problems:
         self.train: Any = None
         self.test: Dataset | None = None
         self.used_data, shape = False, ()
+        self.report = ""  # on what was read from a user's files
+        self.clients: examples.Clients | None = None  # if the data define the nodes
         if self.recipe.takes_data:
-            self.train, self.test, shape = examples.read(e)
-            known = components.PARTITIONS
-            self.partition = components.make("partition", known, e.partition)
+            self._source, shape, self.report = examples.read(e)
+            self.train, self.test = self._source.train, self._source.test
+            self.partition = self._partition(e)
             # A user's function may ignore the default shards; `_build` looks for them.
             self.used_data = self.family.shared or bool(_data_options(e))
         self._model = self._network(e, shape)
@@ -181,6 +183,25 @@ class Problems:
                 del self._instances[seed]
                 self._scorers.pop(seed, None)
 
+    def _partition(self, e: Experiment) -> data.Partition:
+        """Return the partition; natural clients need none, and set the nodes."""
+        if not examples.natural_clients(e):
+            return components.make("partition", components.PARTITIONS, e.partition)
+        _check.that(
+            not self.family.by_class,
+            f"The task {self.recipe.name} deals out classes, so it takes no partition "
+            f"{e.partition}.",
+        )
+        self.clients = examples.clients_of(self._source)
+        count = len(self.clients.names)
+        _check.that(
+            self.nodes in (NODES, count),
+            f"The partition {e.partition} has {count} nodes, not {self.nodes}. Leave "
+            "out `nodes`.",
+        )
+        self.nodes = count
+        return data.split_evenly
+
     def _network(self, e: Experiment, shape: tuple[int, ...]) -> dict[str, Any]:
         """Return the argument ``model`` or ``backbone`` of the task's function."""
         parameters = self.recipe.parameters
@@ -221,6 +242,8 @@ class Problems:
         held = set(map(id, jax.tree.leaves((task.batch, task.test))))
         arrays = (leaf for leaf in jax.tree.leaves(shards) if hasattr(leaf, "shape"))
         self.used_data |= any(id(array) in held for array in arrays)
+        if self.clients:
+            task = clients.scored(task, self._source)
         labels = None
         if (backbone := self._model.get("backbone")) is not None and self.family.shared:
             labels = backbone.x, backbone.y
@@ -250,6 +273,7 @@ class Problems:
             seed,
             self.test,
             scaled=self.family.scaled,
+            clients=self._source.clients,
         )
         if self.mesh is None:
             return shards

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dbojax import _check, _text
-from dbojax.bench import experiment_files, figures, formats, page, tables
+from dbojax.bench import clients, experiment_files, figures, formats, page, tables
 from dbojax.bench.directory import Directory
 from dbojax.bench.results import Comparison, Results
 
@@ -84,6 +84,8 @@ def as_text(results: Results) -> str:
         parts.append(
             f"{caption}\n{formats.as_text(tables.briefly(tables.cells(*group)))}"
         )
+        for caption, cells in clients.captioned(group):
+            parts.append(f"{formats.paragraph(caption)}\n{formats.as_text(cells)}")
         legends |= dict.fromkeys(tables.legend(*group, brief=True)[:-1].split(". "))
     counts = f"Runs: {results.computed} computed, {results.reused} reused."
     legend = formats.paragraph(f"{'. '.join(legends)}.")
@@ -99,6 +101,8 @@ def as_markdown(results: Results) -> str:
         texts = group[0].heading, f"{tables.caption(*group)} {tables.legend(*group)}"
         heading, caption = map(formats.in_markdown, texts)
         parts += [f"## {heading}", caption, formats.as_markdown(tables.cells(*group))]
+        for caption, cells in clients.captioned(group):
+            parts += [formats.in_markdown(caption), formats.as_markdown(cells)]
     return "\n\n".join([*parts, footer(results.environment)]) + "\n"
 
 

@@ -45,12 +45,12 @@ _SHARED: dict[str, Any] = {
     "graph": "ring",
     "steps": 64,
     "batch_size": 1,
+    "test": None,
 }
 # name -> default, type, help
 _OWN: dict[str, tuple[Any, Any, str]] = {
     "sources": (None, Path, "a file or directory for each node"),
     "target": (None, Path, "a file or directory with a sample of the target"),
-    "test": (None, Path, "other texts of the target (default: half of --target)"),
     "column": (None, str, "of the texts, in files of records"),
     "encoding": (None, str, "of files that are not UTF-8, e.g. cp1251"),
     "length": (32, int, "tokens per sequence"),
@@ -67,8 +67,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "Fine-tune a language model with LoRA on one source of text per node, and "
         "learn the sources' weights. Without --sources, the texts come from installed "
         f"packages. Methods: {', '.join(sources.METHODS)}. It also takes "
-        + ", ".join(f"{_flag(name)} {_shown(value)}" for name, value in _SHARED.items())
-        + ", shown with their defaults.",
+        + ", ".join(f"{_flag(k)} {_shown(v)}" for k, v in _SHARED.items() if v)
+        + ", shown with their defaults, and --test with other texts of the target "
+        "(default: half of --target).",
     )
     for name, (default, kind, description) in _OWN.items():
         group.add_argument(
@@ -189,7 +190,7 @@ def _texts(options: Any) -> tuple[dict[str, list[str]], list[str], list[str]]:
         texts = example_texts.sources()
     target = read(options.target) if options.target else example_texts.target()
     if options.test:
-        return texts, target, read(options.test)
+        return texts, target, read(Path(options.test))
     validation, test = corpora.split(target, 2)
     return texts, validation, test
 

@@ -22,9 +22,9 @@ class Contents(NamedTuple):
 
 def listed(names: Iterable[object], most: int = 8) -> str:
     """Join the first names, and count the others."""
-    names = list(map(str, names))
-    more = f" and {len(names) - most} more" * (len(names) > most)
-    return ", ".join(names[:most]) + more
+    words = list(map(str, names))
+    more = f" and {len(words) - most} more" * (len(words) > most)
+    return ", ".join(words[:most]) + more
 
 
 def coded(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

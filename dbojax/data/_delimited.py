@@ -211,7 +211,7 @@ def _split(body: Any, layout: Layout, quoted: bool, block: int) -> _Split:
     is_even = np.ones(len(columns[0]) + len(texts), bool)
     is_even[list(texts)] = False
     heights = np.ones(len(is_even), np.int32)  # in lines
-    heights[list(texts)] += np.int32([text.count("\n") for text in texts.values()])
+    heights[list(texts)] = [1 + text.count("\n") for text in texts.values()]
     for column in columns:
         if quoted and column.type == pa.string():
             heights[is_even] += pc.count_substring(column, "\n").to_numpy()

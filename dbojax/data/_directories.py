@@ -148,9 +148,9 @@ def _with_classes(found: dict[Directory, Place]) -> dict[Directory, Place]:
     classes = defaultdict(set)
     for place in found.values():
         classes[place.part].add(place.below)
-    known = classes[TRAIN]
+    known = {below[-1] for below in classes[TRAIN]}
     return {
         key: place
         for key, place in found.items()
-        if place.below in known or len(classes[place.part]) > 1 or not known
+        if place.below[-1] in known or len(classes[place.part]) > 1 or not known
     }

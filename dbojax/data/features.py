@@ -73,7 +73,7 @@ def contents(
             return _labels(cells, label_type)
         return _columns.fit(name, cells)
 
-    columns = _each_column(train, [label, *names], fit)
+    columns = _each_column(train, [label, *names], fit, label)
     labels, label_type, notation = columns.pop(label)
     roles |= {name: column.role for name, column in columns.items()}
     unused = [f"{name!r} ({c.role})" for name, c in columns.items() if not c.encode]
@@ -88,7 +88,9 @@ def contents(
         notes.append(f"Classes with a single row: {listed(labels[single])}.")
     parts = [Labeled(_features(train, columns, len(labels), notes), labels)]
     for test in tables[1:]:
-        found = _each_column(test, [label], lambda _, c: _test_labels(c, notation))
+        found = _each_column(
+            test, [label], lambda _, c: _test_labels(c, notation), label
+        )
         parts.append(
             Labeled(_features(test, columns, len(labels), notes), found[label])
         )
@@ -131,9 +133,15 @@ def _with_values(table: Table, names: list[str | None], notes: list[str]) -> Tab
 
 
 def _each_column(
-    table: Table, names: Iterable[str], function: Callable[[str, Cells], Any]
+    table: Table,
+    names: Iterable[str],
+    function: Callable[[str, Cells], Any],
+    needed: str = "",
 ) -> dict[str, Any]:
-    """Call a function on some columns; one error names the faults of them all."""
+    """Call a function on some columns; one error names the faults of them all.
+
+    The error offers to ignore any column but the ``needed`` one.
+    """
     results, faults = {}, []
     for name in names:
         own = table.name_of(name)
@@ -141,9 +149,9 @@ def _each_column(
             results[name] = function(name, cells_of(table, own))
         except AmbiguityError as error:
             row, reason = error.args
-            faults.append(f"{table.cell(own, int(row))}, {reason}.")
-    advice = "A column of features can also be left out with `ignore`."
-    _check.that(not faults, "\n".join([*faults, advice]))
+            other = ", or `ignore` the column" * (name != needed)
+            faults.append(f"{table.cell(own, int(row))}, {reason}{other}.")
+    _check.that(not faults, "\n".join(faults))
     return results
 
 
@@ -269,7 +277,7 @@ def _clients(tables: Sequence[Table], name: str) -> list[np.ndarray]:
     def spellings(_: str, cells: Cells) -> dict[str, str]:
         return _columns.names(*_cells.distinct(cells))
 
-    known, found = _each_column(tables[0], [name], spellings)[name], []
+    known, found = _each_column(tables[0], [name], spellings, name)[name], []
     for table in tables:
         if name.casefold() in map(str.casefold, table.columns):
             numbers = _columns.numbered(cells_of(table, table.name_of(name)), known)

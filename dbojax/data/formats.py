@@ -59,9 +59,10 @@ def opened(path: Path) -> Iterator[IO[bytes]]:
 def content_of(path: Path, limit: int) -> bytes:
     """Return the decompressed content of a file of at most ``limit`` bytes."""
     message = f"{path} exceeds the limit of {limit} bytes."
-    _check.that(path.stat().st_size <= limit, message)
+    _check.that((size := path.stat().st_size) <= limit, message)
+    is_known = size and path.suffix.lower() not in PACKED  # a pipe has no size
     with opened(path) as file:
-        content = file.read(limit + 1)
+        content = file.read(size if is_known else limit + 1)
     _check.that(len(content) <= limit, message)
     return content
 

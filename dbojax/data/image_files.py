@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path, PurePosixPath
@@ -26,18 +25,15 @@ def read(path: Path, side: int | None = None) -> list[Labeled]:
     """Return training images ``(m, height, width, channels)``, and any test images.
 
     An image's class is its directory. Directories ``train`` and ``test`` above the
-    classes separate the two parts; without ``test``, ``val`` replaces it. A warning
-    names the files that are not read.
+    classes separate the two parts; without ``test``, ``val`` replaces it.
+    :func:`dbojax.data.read` also reports the files that are not read.
 
     Args:
         path: a directory, or a ZIP or tar archive, which is not extracted to disk.
         side: resize all images to this height and width. Otherwise all must have the
             same size.
     """
-    found = contents(path, side)
-    if found.notes:
-        warnings.warn(f"{path}: {' '.join(found.notes)}", stacklevel=2)
-    return found.parts
+    return contents(path, side).parts
 
 
 def contents(path: Path, side: int | None, by_client: bool = False) -> Contents:

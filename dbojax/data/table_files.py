@@ -173,44 +173,40 @@ def _layout(
     path: Path, content: bytes, label: str
 ) -> tuple[Layout, list[Row], list[str]]:
     """Find the table; also return its first rows of data, and notes on guesses."""
-    tops: dict[str, list[Row]] = {}
+    tops, is_position = {}, _POSITION.fullmatch(label)
     for delimiter in _DELIMITERS:
         rows = _delimited.top(content, delimiter, 2 * _TITLE_LINES, padded=True)
         tops[delimiter] = rows
-        for number, (_, cells) in enumerate(rows[:_TITLE_LINES]):
-            keys = list(map(_key, cells)) if len(cells) > 1 else []
-            if _key(label) not in keys or (
-                delimiter == " " and not _fit(rows[number:])
-            ):
-                continue
-            header, body = rows[number], rows[number + 1 :]
-            place = keys.index(_key(label))
-            # A number, or a value that recurs, may be a cell of data.
-            others = (row for _, row in body if row != cells and len(row) > place)
-            recurs = any(row[place] == cells[place] for row in others)
-            is_position = _POSITION.fullmatch(label) and abs(int(label)) <= len(cells)
-            if not is_position and (
-                not recurs or not any(map(_NUMERIC.fullmatch, cells))
-            ):
-                return _delimited.below(header, delimiter), body, []
+        number = None if is_position else _row_with(label, rows)
+        if number is not None and (delimiter != " " or _fit(rows[number:])):
+            return _delimited.below(rows[number], delimiter), rows[number + 1 :], []
     # Commas also mark decimals, so they come after the rarer delimiters.
     starts = {d: _start(tops[d]) for d in "\t;|, "}
     delimiter = next((d for d, rows in starts.items() if rows and _fit(rows)), None)
-    if delimiter is None or not _POSITION.fullmatch(label):
+    if delimiter is None:
+        message = f"{path} is no table: its rows differ in their numbers of cells."
+        _check.that(not is_position, message)
         rows = (cells for d in _DELIMITERS[:-1] for _, cells in tops[d])
-        first = starts[delimiter][0][1] if delimiter else max(rows, key=len, default=[])
-        _check.that(
-            delimiter or not _POSITION.fullmatch(label),
-            f"{path} is no table: its first rows differ in their numbers of cells.",
-        )
-        raise ValueError(_no_column(path, label, first))
+        raise ValueError(_no_column(path, label, max(rows, key=len, default=[])))
     (line, cells), *body = rows = starts[delimiter]
-    notes = [f"The table in {path.name} begins in line {line}."] * (
-        line > tops[delimiter][0][0]
-    )
-    if _is_header(cells, body):
+    _check.that(is_position, _no_column(path, label, cells))
+    is_below = line > tops[delimiter][0][0]
+    notes = [f"The table in {path.name} begins in line {line}."] * is_below
+    if _is_header(cells, body, label):
         return _delimited.below(rows[0], delimiter), body, notes
     return Layout(delimiter, line, [""] * len(cells)), rows, notes
+
+
+def _row_with(label: str, rows: Sequence[Row]) -> int | None:
+    """Return the number of the first row that has this name, and holds no data."""
+    for number, (_, cells) in enumerate(rows[:_TITLE_LINES]):
+        if len(cells) > 1 and _key(label) in (keys := list(map(_key, cells))):
+            place = keys.index(_key(label))
+            others = (row for _, row in rows if row != cells and len(row) > place)
+            recurs = any(row[place] == cells[place] for row in others)
+            if not (recurs and any(map(_NUMERIC.fullmatch, cells))):
+                return number
+    return None
 
 
 def _usual_width(rows: Sequence[Row]) -> int:
@@ -234,30 +230,30 @@ def _start(rows: Sequence[Row]) -> list[Row]:
     return []
 
 
-def _is_header(cells: Sequence[str], body: Sequence[Row]) -> bool:
+def _is_header(cells: Sequence[str], body: Sequence[Row], label: str) -> bool:
     """Return whether a row holds names, judging by the rows below it."""
     names = list(map(clean, cells))
-    filled = [name for name in names if name]
-    if len(set(filled)) < len(filled) and any(map(_NUMERIC.fullmatch, filled)):
-        return False
-    numbers = [name for name in filled if _NUMERIC.fullmatch(name)]
-    if len(names) > 2 and filled == list(map(str, range(len(filled)))):
-        return True  # as pandas numbers columns
-    above_numbers = recurs = False
+    numbers = [name for name in names if _NUMERIC.fullmatch(name)]
     rows = [row for _, row in body if len(row) == len(cells) and row != cells]
+    above_numbers = False
     for name, *column in zip(names, *rows, strict=True):
-        if name not in numbers and not _cells.is_missing(name):
-            column = [
-                cell for cell in map(clean, column) if not _cells.is_missing(cell)
-            ]
+        if not (_NUMERIC.fullmatch(name) or _cells.is_missing(name)):
+            column = [c for c in map(clean, column) if not _cells.is_missing(c)]
+            if name in column:
+                return False
             numeric = sum(bool(_NUMERIC.fullmatch(cell)) for cell in column)
             above_numbers |= numeric > len(column) / 2
-            recurs |= name in column
-    if not numbers:
-        return not recurs
-    # Numbers can be names next to a word, e.g. years.
-    rising = all(map(str.isdigit, numbers)) and numbers == sorted(numbers, key=int)
-    return above_numbers and rising and not recurs
+    if not numbers or not all(map(str.isdecimal, numbers)):
+        return not numbers
+    # Integers are names if they count columns or years, or if `label` can only be one.
+    steps = np.diff(list(map(float, numbers)))
+    are_positions = len(steps) > 1 and int(numbers[0]) < 2
+    are_years = len(steps) > 0 and 1800 < int(numbers[0]) < 2100
+    return bool(
+        ((are_positions or are_years) and (steps == 1).all())
+        or (above_numbers and (steps > 0).all())
+        or (label in numbers and int(label) > len(names))
+    )
 
 
 def _with_floats(layout: Layout, rows: Sequence[Row]) -> Layout:

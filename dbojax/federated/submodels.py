@@ -400,7 +400,7 @@ def _warn_of_size(layout: Layout, levels: Sequence[Level]) -> None:
         share, margin = sizes @ shares / total, min(0.2, (1 - capacity) / 2)
         if share > capacity + margin and whole.sum() > margin * total:
             largest = (leaves[i][0] for i in np.argsort(-whole)[:3] if whole[i])
-            names = ["xy"[first.idx] + jax.tree_util.keystr(p) for first, *p in largest]
+            names = ["xy"[p[0].idx] + jax.tree_util.keystr(p[1:]) for p in largest]
             warnings.warn(
                 f"A client of capacity {capacity:g} holds {share:.0%} of x and y, "
                 f"because {whole.sum() / total:.0%} of them are never cut, above all "

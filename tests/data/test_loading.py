@@ -24,11 +24,17 @@ FORMS = {
     "two accents": CLEAN.replace("é", "e\u0301", 1).encode(),
     "repeated header": CLEAN.replace("\n4", "\nsize,color,kind\n4").encode(),
     "other order": FRAME[["kind", "color", "size"]].to_csv(index=False).encode(),
+    "quotes after spaces": CLEAN.replace("red", ' "red"').encode(),
+    "ragged ends": CLEAN.replace("b\n", "b,,\n# checked\n", 1).encode(),
+    "aligned by spaces": CLEAN.replace(",", "   ").encode(),
     "index of pandas": FRAME.to_csv().encode(),
 }
 FAULTS = {
-    "line 3: column 'size' is empty": CLEAN.replace("-2", ""),
-    "line 3: column 'size' holds 'n/a'": CLEAN.replace("-2", "n/a"),
+    "stray quote in line 3": CLEAN.replace("blue", '"blue', 1),
+    "stray quote in line 2": CLEAN.replace("red", '"red'),
+    "line 3: column 'size' holds 'inf'": CLEAN.replace("-2", "inf"),
+    "day or month may come first": "on,kind\n" + "1/2/2020,a\n3/4/2020,b\n" * 2,
+    "(?s)'a' holds.*'b' holds": "a,b,kind\n1,5%,a\n2,6%,a\nx,7%,b\n3,8%,b",
     "line 5: column 'size' holds '4 kg'": CLEAN.replace("4", "4 kg"),
     "decimals or thousands": 'size,kind\n"1,250",a\n2,a\n3,b\n4,b\n',
     "'2.051', whose '.' may mark": "size;kind\n2.051;a\n747;a\n3;b\n4;b\n",
@@ -37,7 +43,7 @@ FAULTS = {
     "line 6 has 1 cells": CLEAN + "Source: our survey\n",
     "no column 'kind'.*'class'": CLEAN.replace("kind", "class"),
     "several columns named": CLEAN.replace("color", "size"),
-    "Exclude it with `ignore`": "name,kind\nann,a\nbob,a\ncy,b\ndi,b\n",
+    "no column of numbers.*'name'": "name,kind\nann,a\nbob,a\ncy,b\ndi,b\n",
 }
 
 

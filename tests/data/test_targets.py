@@ -31,6 +31,7 @@ def load(tmp_path, labels, form="csv", **options):
         ([3, 3, 7, 7], None, 2),
         ([3, 3, 7, 7], "number", 0),
         (PRICES * 2, None, 30),
+        ([3, 3, 4.5, 7, 7], None, 0),
     ],
 )
 def test_classes_and_numbers(tmp_path, form, labels, label_type, classes):
@@ -54,7 +55,7 @@ def test_integer_prices_are_numbers(tmp_path, labels):
         ([*PRICES, sum(PRICES)], {}, "line 32.*row of totals"),
         ([4.25, 1.5, 0.25, -1, 3.5], {}, "line 2.*row of totals"),
         (PRICES, {"label_type": "class"}, "only row of this class"),
-        ([1.5, "NA", 2.5], {}, r"missing value. Fill it or delete the row\.$"),
+        ([1.5, "2 kg", 2.5], {}, "line 3.*not a number"),
         ([1.5, "1e999", 2.5], {}, "line 3.*overflows"),
         (list("aabb"), {"label_type": "number"}, "line 2.*not a number"),
         (list("aabb"), {"label_type": "number", "form": "npz"}, "must be numbers"),

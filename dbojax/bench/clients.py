@@ -1,0 +1,102 @@
+"""The score of each natural client, and the table that shows it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from dbojax.base import Tree
+from dbojax.bench import statistics, tables
+from dbojax.bench.results import Comparison, Outcome, usual_score
+from dbojax.data import Samples, Source
+from dbojax.tasks import Task
+
+SCORES = "node_scores"  # in a curve: the main score of each node, on its own test rows
+ROWS = "node_test_rows"  # the number of these rows
+_MOST_CLASSES = 8  # with a column each; of more, a node shows its largest ones
+
+
+def scored(task: Task, source: Source) -> Task:
+    """Return a task that also scores on each node's test rows, if it has such rows."""
+    own, rows = task.score, task.test
+    if own is None or not isinstance(rows, Samples) or rows.ids is None:
+        return task
+    clients: Any = source.clients
+    tested = clients if source.test is None else source.test_clients
+    masks = np.asarray(rows.mask)[None].repeat(task.n, 0)
+    if tested is not None:
+        masks &= np.unique(clients)[:, None] == tested[np.asarray(rows.ids)][None]
+
+    def score(x: Tree, y: Tree, batch: Tree, test: Tree) -> dict[str, jax.Array]:
+        rows, masks = test
+        scores = own(x, y, batch, rows)
+        name = task.main_score or usual_score(list(scores))
+        # Only the mask is mapped, so the model's outputs are computed once.
+        each = jax.vmap(lambda mask: own(x, y, batch, rows._replace(mask=mask))[name])
+        return scores | {SCORES: each(masks), ROWS: masks.sum(1, float)}
+
+    return task._replace(score=score, test=(rows, jnp.asarray(masks)))
+
+
+def captioned(group: Sequence[Comparison]) -> Iterator[tuple[str, tables.Cells]]:
+    """Yield the caption and the table of each comparison with natural clients."""
+    for each in group:
+        if each.clients is None:
+            continue
+        caption = f"The nodes of {each.title}."
+        if SCORES in each.outcomes[0].curves[0]:
+            rows = "its own test rows" if each.clients.have_tests else "all test rows"
+            caption += (
+                f" Below each method: the {tables.score_title(each.score)} of the "
+                f"node's model on {rows}, as a mean over the seeds."
+            )
+        yield caption, _cells(each)
+
+
+def _cells(comparison: Comparison) -> tables.Cells:
+    """Return a row for each node, and two for the worst one of each method."""
+    clients: Any = comparison.clients
+    columns = {"node": clients.names, "rows": list(map(str, clients.sizes))}
+    if len(clients.columns) <= _MOST_CLASSES:
+        columns |= {k: [*map(statistics.number, v)] for k, v in clients.columns.items()}
+    else:
+        titles, shares = list(clients.columns), np.array([*clients.columns.values()]).T
+        columns["largest classes"] = [
+            ", ".join(
+                f"{titles[k]} {own[k]:.0f}" for k in np.argsort(-own)[:3] if own[k]
+            )
+            for own in shares
+        ]
+    table = [[title, *cells] for title, cells in columns.items()]
+    if SCORES in comparison.outcomes[0].curves[0]:
+        table = [[*column, "", ""] for column in table]
+        table[0][-2:] = "worst score", "worst node"
+        table += _score_columns(comparison, clients.names)
+    return [list(row) for row in zip(*table, strict=True)]
+
+
+def _score_columns(comparison: Comparison, names: list[str]) -> Iterator[list[str]]:
+    counts = np.array(comparison.outcomes[0].curves[0][ROWS][0])
+    yield ["test rows", *(f"{count:.0f}" for count in counts), "", ""]
+    for outcome in comparison.outcomes:
+        scores = tables.scale_of(comparison.score) * _final(outcome, comparison.score)
+        cells = [
+            statistics.number(s) * bool(k) for s, k in zip(scores, counts, strict=True)
+        ]
+        signed = statistics.sign(outcome, comparison.score) * scores
+        worst = np.where(counts > 0, signed, np.inf).argmin()
+        yield [outcome.title, *cells, cells[worst], names[worst]]
+
+
+def _final(outcome: Outcome, score: str) -> np.ndarray:
+    """Return the nodes' scores at the end; a diverged seed counts as untrained."""
+    seeds = outcome.curves, outcome.untrained, statistics.diverged(outcome, score)
+    ends = [
+        start[SCORES] if lost else curve[SCORES][-1]
+        for curve, start, lost in zip(*seeds, strict=True)
+    ]
+    return np.mean(ends, 0)
