@@ -393,11 +393,14 @@ def _warn_of_size(layout: Layout, levels: Sequence[Level]) -> None:
     """Warn if leaves that are never cut keep a sub-model far above its capacity."""
     leaves = jax.tree.leaves_with_path((layout.x, layout.y))
     sizes, total = np.array(layout.sizes), sum(layout.sizes)
-    for capacity, _, _, kept in reversed(levels if total else ()):
-        cuts = [[axis.group for _, axis in _cuts(label, kept)] for _, label in leaves]
-        shares = [math.prod(kept[g] / layout.units[g] for g in each) for each in cuts]
-        whole = sizes * np.array([not each for each in cuts])
-        share, margin = sizes @ shares / total, min(0.2, (1 - capacity) / 2)
+    if not total:
+        return
+    groups = [[a.group for _, a in _cuts(label, layout.units)] for _, label in leaves]
+    whole = sizes * np.array([not each for each in groups])
+    for capacity, _, _, kept in reversed(levels):
+        held = {name: kept.get(name, k) / k for name, k in layout.units.items()}
+        shares = [math.prod(held[name] for name in each) for each in groups]
+        share, margin = sizes @ shares / total, np.clip((1 - capacity) / 2, 0.1, 0.2)
         if share > capacity + margin and whole.sum() > margin * total:
             largest = (leaves[i][0] for i in np.argsort(-whole)[:3] if whole[i])
             names = ["xy"[p[0].idx] + jax.tree_util.keystr(p[1:]) for p in largest]
