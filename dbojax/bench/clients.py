@@ -60,23 +60,27 @@ def captioned(group: Sequence[Comparison]) -> Iterator[tuple[str, tables.Cells]]
 def _cells(comparison: Comparison) -> tables.Cells:
     """Return a row for each node, and two for the worst one of each method."""
     clients: Any = comparison.clients
-    columns = {"node": clients.names, "rows": list(map(str, clients.sizes))}
-    if len(clients.columns) <= _MOST_CLASSES:
-        columns |= {k: [*map(statistics.number, v)] for k, v in clients.columns.items()}
-    else:
-        titles, shares = list(clients.columns), np.array([*clients.columns.values()]).T
-        columns["largest classes"] = [
-            ", ".join(
-                f"{titles[k]} {own[k]:.0f}" for k in np.argsort(-own)[:3] if own[k]
-            )
-            for own in shares
-        ]
-    table = [[title, *cells] for title, cells in columns.items()]
+    table = [["node", *clients.names], ["rows", *map(str, clients.sizes)]]
+    table += _label_columns(clients.classes, np.array(clients.means))
     if SCORES in comparison.outcomes[0].curves[0]:
         table = [[*column, "", ""] for column in table]
         table[0][-2:] = "worst score", "worst node"
         table += _score_columns(comparison, clients.names)
     return [list(row) for row in zip(*table, strict=True)]
+
+
+def _label_columns(classes: list[str], means: np.ndarray) -> Iterator[list[str]]:
+    def largest(shares: np.ndarray) -> str:
+        order = (k for k in np.argsort(-shares, kind="stable")[:3] if shares[k])
+        return ", ".join(f"{classes[k]}: {100 * shares[k]:.0f} %" for k in order)
+
+    if not classes:
+        yield ["mean target", *map(statistics.number, means[:, 0])]
+    elif len(classes) > _MOST_CLASSES:
+        yield ["largest classes", *map(largest, means)]
+    else:
+        for name, shares in zip(classes, means.T, strict=True):
+            yield [f"{name} (%)", *map(statistics.number, 100 * shares)]
 
 
 def _score_columns(comparison: Comparison, names: list[str]) -> Iterator[list[str]]:

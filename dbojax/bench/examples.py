@@ -31,7 +31,8 @@ class Clients(NamedTuple):
 
     names: list[str]
     sizes: list[int]  # rows of each, in all parts of the training file
-    columns: dict[str, list[float]]  # the share of each class in %, or the mean target
+    classes: list[str]  # none for a real-valued target
+    means: list[list[float]]  # of each node: its shares of the classes, or its target
     have_tests: bool  # False if a test file does not tell the clients of its rows
 
 
@@ -39,16 +40,13 @@ def clients_of(source: Source) -> Clients:
     """Describe the clients of a data set."""
     clients: Any = source.clients
     names, nodes, sizes = np.unique(clients, return_inverse=True, return_counts=True)
-    labels = source.train.labels
-    targets = {
-        f"{name} (%)": 100 * (labels == k) for k, name in enumerate(source.classes)
-    }
-    columns = {
-        title: (np.bincount(nodes, values) / sizes).tolist()
-        for title, values in (targets or {"mean target": labels}).items()
-    }
+    labels, classes = source.train.labels, source.classes
+    targets = [labels == k for k in range(len(classes))] or [labels]
+    means = np.transpose([np.bincount(nodes, each) / sizes for each in targets])
     have_tests = source.test is None or source.test_clients is not None
-    return Clients(list(map(str, names)), sizes.tolist(), columns, have_tests)
+    return Clients(
+        [*map(str, names)], sizes.tolist(), [*classes], means.tolist(), have_tests
+    )
 
 
 def natural_clients(e: Experiment) -> Any:

@@ -6,6 +6,7 @@ header and the delimiter, and at those whose number of cells is unusual.
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import io
 import itertools
@@ -98,10 +99,11 @@ def parse(
     quoted = b'"' in content
 
     def split(quoted: bool) -> _Split:
-        try:
-            return _split(body, layout, quoted, _BLOCK + 2**10 * width)
-        except pa.ArrowInvalid:  # a word among the numbers, or a row above a block
-            return _split(body, layout._replace(floats=()), quoted, len(body) + 1)
+        as_text = layout._replace(floats=())  # if there is a word among the numbers
+        for each in layout, as_text:
+            with contextlib.suppress(pa.ArrowInvalid):
+                return _split(body, each, quoted, _BLOCK + 2**10 * width)
+        return _split(body, as_text, quoted, len(body) + 1)  # a row exceeds a block
 
     found = (
         _with_quotes(path, body, layout, split, verbatim) if quoted else split(False)
