@@ -171,6 +171,6 @@ def test_no_part_may_lack_values(seed, value):
 def test_late_surprises_do_not_depend_on_the_first_rows(read):
     start = "x,text,y\n" + "0.5,one two three four,a\n1.5,one two three five,b\n" * 60
     found = read(start + f"-,{'long ' * 2**19},a\n", label="y")
-    assert found.train.inputs[-1].toarray()[0, -1] == 1  # the median
+    assert found.train.inputs.toarray()[-1, -1] == 1  # the median
     with pytest.raises(ValueError, match="line 124: column 'x' holds 'ten'"):
         read(start + '1,"one\ntwo",a\nten,one,b\n', label="y")
