@@ -101,6 +101,7 @@ class Job:
             swept=self.swept,
             remarks=tuple(self._remarks()),
             shared=trainer.layout.runs > 1,
+            clients=trainer.problems.clients,
         )
 
     def outcome(self, scheduler: Scheduler, row: Row) -> Outcome:

@@ -12,6 +12,7 @@ import numpy as np
 
 from dbojax import _check
 from dbojax.bench import components, statistics
+from dbojax.bench.examples import Clients
 from dbojax.bench.experiment import Experiment
 
 StepSizes = tuple[float, float]  # upper, lower
@@ -114,6 +115,7 @@ class Comparison:
     difference: str = ""  # from other experiments with the same title
     remarks: tuple[str, ...] = ()  # sentences for the caption
     shared: bool = False  # whether other work ran beside a run, and changed `seconds`
+    clients: Clients | None = None  # if the data define the nodes
 
     def outcome(self, name: str) -> Outcome:
         """Return a method's outcome; the control's name is ``frozen <method>``."""

@@ -37,7 +37,7 @@ def run(
         experiments: one or several; ``run(*SYSTEMS)`` is the default benchmark.
         out: directory for tables, figures, the report and each finished run.
         resume: use the finished runs in ``out``. False discards them first.
-        progress: show the progress and the time left.
+        progress: show what was read from files, the progress and the time left.
 
     Raises:
         ValueError: before any run, if the parts of an experiment do not fit together,
@@ -70,6 +70,9 @@ def _run(
     progress: bool,
 ) -> Results:
     every = [job for jobs in tables for job in jobs]
+    for text in dict.fromkeys(job.trainer.problems.report for job in every):
+        if text and progress:
+            print(text, end="\n\n", flush=True)
     plans = [plan for job in every for plan in job.plans.values()]
     names = report.files(
         any(e.sweep for e in experiments), any(p.is_tuned for p in plans)

@@ -12,7 +12,7 @@ import numpy as np
 from dbojax import _check, nodes
 from dbojax._tracing import cache
 from dbojax.base import Tree
-from dbojax.bench import workers
+from dbojax.bench import clients, workers
 from dbojax.bench.programs import Traced
 from dbojax.bench.results import usual_score
 from dbojax.tasks import Task
@@ -97,6 +97,8 @@ class Scorer:
             return {
                 name: means[name] for name in ("validation_loss", task.tuning_score)
             }
+        if clients.SCORES in each and rows > 1:  # a node's model on its own test rows
+            means[clients.SCORES] = jnp.diagonal(each[clients.SCORES][:rows])
         of_mean = {name: each[name][-1] for name in each} if with_mean else means
         return means | {
             f"mean_model_{k}": v for k, v in of_mean.items() if not jnp.ndim(v)
