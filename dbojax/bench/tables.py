@@ -20,6 +20,8 @@ def caption(*comparisons: Comparison) -> str:
     first = comparisons[0]
     e = first.experiment
     given = {k: v for k, v in e.as_dict().items() if k not in first.swept}
+    if any(each.experiment.nodes != e.nodes for each in comparisons):
+        given.pop("nodes", None)  # natural clients set their own number
     keywords = {
         k: v for k, v in given.get("keywords", {}).items() if k not in first.swept
     }
