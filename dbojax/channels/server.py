@@ -260,6 +260,9 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
         return ServerState(_initial(up, known), server, _initial(down, mean))
 
     def exchange(key, v, state, mask=None):
+        dtypes = map(jnp.result_type, jax.tree.leaves(v))
+        if not all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes):
+            _trees.floating(v, "v")  # raises; a mean of equal integers may round down
         key_up, key_down = _keys(key)
         n, v = nodes.count(v), nodes.without_absent(mask, v)
 

@@ -473,3 +473,11 @@ def test_messages_that_overflow_when_decoded_are_left_out(name):
     mean, *_ = channel.send(jax.random.key(0), v, channel.init(v), mask=everyone)
     assert jnp.isfinite(mean).all()
     assert mean.max() <= 10
+
+
+@pytest.mark.parametrize("dtype", ["int32", "uint8", "bool"])
+def test_a_server_averages_no_integers(dtype):
+    channel = dbo.channels.server()
+    state, counters = channel.init(jnp.ones((10, 3))), jnp.ones((10, 3), dtype)
+    with pytest.raises(ValueError, match=f"floating-point arrays; got {dtype}"):
+        channel.send(jax.random.key(0), counters, state)
