@@ -83,8 +83,8 @@ def test_stored_step_sizes_serve_all_methods_of_the_same_problem_or_none():
 
 
 def test_decoys_are_shuffled_copies_of_the_most_frequent_features():
-    pixels = Problems(Experiment(), False).train.inputs
-    rows = Problems(Experiment(features=8, decoys=1), False).train.inputs
+    pixels = Problems(Experiment()).train.inputs
+    rows = Problems(Experiment(features=8, decoys=1)).train.inputs
     kept, decoys = np.split(rows, 2, axis=1)
     assert sorted((kept != 0).sum(0)) == sorted((pixels != 0).sum(0))[-8:]
     assert sorted(map(tuple, decoys)) == sorted(map(tuple, kept))
