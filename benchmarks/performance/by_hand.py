@@ -108,7 +108,7 @@ def run(method: str, sizes: list[float], seed: int, shards: data.Shards) -> Any:
 def main() -> None:
     out, rows = Path(sys.argv[1]), {}
     [experiment] = bench.read(out / "experiment.toml")
-    train, test, _ = examples.read(experiment)
+    train, test, *_ = examples.read(experiment)[0]
     by_label = functools.partial(data.split_by_label, h=0.8)
     split = functools.partial(data.distribute, train, NODES, by_label)
     seeds = [*range(SEEDS), *range(TRIES, TRIES + 8)]

@@ -106,6 +106,12 @@ def implicit_diff(
             )
             args, kwargs = merge(_constant(arrays))
             output = _constant(solve(*args, **kwargs))
+            _check.that(
+                not has_aux or (isinstance(output, tuple | list) and len(output) == 2),
+                "With `has_aux=True`, the decorated function must return `(y, aux)`; "
+                f"got {type(output).__name__}. `has_aux` does not concern "
+                "`optimality`, which must return no aux.",
+            )
             y, aux = output if has_aux else (output, None)
             y = _trees.arrays(y, "y")
             gap = jax.eval_shape(condition, y, arrays)

@@ -104,6 +104,12 @@ def test_a_derivative_whose_system_breaks_down_is_nan_and_the_value_is_not():
     assert jnp.isnan(grad)
 
 
+@pytest.mark.parametrize("y", [jnp.ones(3), jnp.ones(2), {"u": 1.0, "v": 1.0}])
+def test_has_aux_needs_a_solver_that_returns_a_pair(y):
+    with pytest.raises(ValueError, match=r"`has_aux=True`.* must return `\(y, aux\)`"):
+        implicit_diff(lambda x, y: y, has_aux=True)(lambda x, y0: y0)(1.0, y)
+
+
 def test_what_cannot_be_differentiated_is_refused():
     with pytest.raises(ValueError, match="`y` must hold floating-point arrays"):
         implicit_diff(lambda x, y: y)(lambda x, y0: 3)(1.0, 0.0)
