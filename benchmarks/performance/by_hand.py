@@ -9,6 +9,7 @@ end when they diverge, are scored as often, and share the cores as threads.
 import csv
 import functools
 import os
+import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -111,24 +112,18 @@ def main() -> None:
     train, test, *_ = examples.read(experiment)[0]
     by_label = functools.partial(data.split_by_label, h=0.8)
     split = functools.partial(data.distribute, train, NODES, by_label)
-    seeds = [*range(SEEDS), *range(TRIES, TRIES + 8)]
     shards = functools.cache(lambda seed: split((0.5, 0.5, 0), seed, test))
     with (out / "tuning.csv").open(encoding="utf-8") as file:
         for row in csv.DictReader(file):
-            sizes = [float(row["upper_step"]), float(row["lower_step"])]
-            tried = (
-                float(row["validation_loss"]),
-                sizes,
-                seeds[SEEDS + int(row["seed"])],
-            )
-            rows.setdefault(row["method"], []).append(tried)
+            sizes = float(row["upper_step"]), float(row["lower_step"])
+            rows.setdefault(row["method"], []).append((sizes, TRIES + int(row["seed"])))
+    table = (out / "summary.md").read_text("utf-8")
+    chosen = re.findall(r"\| (?:([\d.e+-]+), )?([\d.e+-]+) \| 12 \|", table)
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         ends = {}
-        for label, tries in rows.items():
-            method = METHODS[label.split(",")[0]]
-            runs = [each[1:] for each in tries] + [
-                (min(tries)[1], s) for s in seeds[:3]
-            ]
+        for (label, tries), best in zip(rows.items(), chosen, strict=True):
+            method, sizes = METHODS[label.split(",")[0]], [float(s or 0) for s in best]
+            runs = [*tries, *((sizes, seed) for seed in range(SEEDS))]
             ends[label] = [pool.submit(run, method, *r, shards(r[1])) for r in runs]
         for label, futures in ends.items():
             accuracy = np.mean([future.result()[1] for future in futures[-SEEDS:]])

@@ -122,7 +122,7 @@ class Job:
 
             choice = tuning.search(
                 losses,
-                lambda seed: trainer.problems.untrained(seed)[name],
+                lambda seed: trainer.untrained(seed)[name],
                 plan.start,
                 plan.grid,
                 e.tune if isinstance(e.tune, int) else None,
@@ -138,7 +138,7 @@ class Job:
             _pair(values),
             [Trial(_pair(plan.fixed | own), loss) for own, _, loss in choice.tries],
             curves,
-            untrained=[trainer.problems.untrained(seed) for seed in range(e.seeds)],
+            untrained=[trainer.untrained(seed) for seed in range(e.seeds)],
             tried=[
                 {"seed": seed - tuning.SEED} | _further(own)
                 for own, seed, _ in choice.tries

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 import math
 from collections.abc import Callable, Hashable
@@ -142,7 +141,6 @@ class Problems:
         self._model = self._network(e, shape)
         self._instances: dict[int, Instance] = {}  # the most recently used is last
         self._derived: dict[int, dict[Hashable, Any]] = {}
-        self.untrained = functools.cache(lambda seed: self.scorer(seed).untrained())
         self._problem = None
         n = self.instance(0).task.n
         _check.that(

@@ -122,6 +122,7 @@ class Scheduler(workers.Workers):
     def _find(self, row: Row, run: Run, claims: list[_Claim]) -> tuple[Any, Future]:
         """Return a run's name and its curve; claim it if it is not stored or begun."""
         key = row.key(run)
+        row.trainer.untrained(run.seed)  # while the seed's data are in memory
         name = key.name if key else (row, repr(run))
         with self._lock:
             if name in self._claimed:

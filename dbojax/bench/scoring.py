@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -15,6 +15,7 @@ from dbojax.base import Tree
 from dbojax.bench import clients, workers
 from dbojax.bench.programs import Traced
 from dbojax.bench.results import usual_score
+from dbojax.bench.stacking import Stack, on_one_device
 from dbojax.tasks import Task
 from dbojax.tasks.task import upper_losses
 
@@ -57,7 +58,7 @@ class Scorer:
     def __call__(self, x: Tree, y: Tree) -> dict[str, jax.Array]:
         """Score stacked variables."""
         score, variables = self.traced((x, y)).call, on_one_device((x, y))
-        return workers.compiled(_call, score, *variables)(score, *variables)
+        return Stack([score], False).call(scores_of, variables).bound()(variables)
 
     def traced(self, variables: tuple[Tree, Tree]) -> Traced:
         """Return the function ``(x, y) -> scores`` for variables of these shapes."""
@@ -75,11 +76,13 @@ class Scorer:
         shapes = jax.eval_shape(self._of_one, task.x0, task.y0)
         return task.main_score or usual_score([k for k in shapes if not shapes[k].ndim])
 
-    def untrained(self) -> dict[str, Any]:
-        """Return the scores of the task's start, as Python numbers."""
-        start = jax.tree.map(
-            lambda a: np.asarray(a)[None], (self.task.x0, self.task.y0)
-        )
+    def untrained(self, rows: Sequence[int] = (1, 1)) -> dict[str, Any]:
+        """Return the scores of the task's start, given so many rows of x and y."""
+
+        def repeated(tree: Tree, n: int) -> Tree:
+            return jax.tree.map(lambda a: np.broadcast_to(a, (n, *np.shape(a))), tree)
+
+        start = map(repeated, (self.task.x0, self.task.y0), rows)
         return {name: np.asarray(v).tolist() for name, v in self(*start).items()}
 
     def scores(self, x: Tree, y: Tree) -> dict[str, Any]:
@@ -143,19 +146,6 @@ def _mean(values: jax.Array) -> jax.Array:
     return jnp.where((values == values[:1]).all(0), values[0], values.mean(0))
 
 
-@jax.jit
-def _call(f: Callable, *args: Tree) -> Tree:
-    return f(*args)
-
-
-def on_one_device(tree: Tree) -> Tree:
-    """Move arrays, or their shapes, to the device that scores."""
-    there = jax.sharding.SingleDeviceSharding(jax.devices()[0])
-
-    def moved(leaf: Any) -> Any:
-        if isinstance(leaf, jax.ShapeDtypeStruct):
-            return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=there)
-        is_there = getattr(leaf, "sharding", None) == there
-        return leaf if is_there else jax.device_put(leaf, there)
-
-    return jax.tree.map(moved, tree)
+def scores_of(score: Callable, solution: tuple[Tree, Tree]) -> dict[str, jax.Array]:
+    """Call the traced scores; this is the function of their program."""
+    return score(*solution)

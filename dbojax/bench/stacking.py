@@ -13,7 +13,7 @@ from jax.sharding import Mesh
 
 from dbojax import _trees
 from dbojax.base import Tree
-from dbojax.bench import scoring, workers
+from dbojax.bench import workers
 
 
 class Call(NamedTuple):
@@ -93,7 +93,7 @@ class Stack:
 
     def beside(self, results: Tree) -> Tree:
         """Move results of the runs to the devices that score them."""
-        return results if self.mesh else scoring.on_one_device(results)
+        return results if self.mesh else on_one_device(results)
 
     def rows(self, results: Tree) -> list[Tree]:
         """Return the results of each run, on the host."""
@@ -101,6 +101,19 @@ class Stack:
         if self.own is None:
             return [results]
         return [jax.tree.map(lambda a, i=i: a[i], results) for i in range(self.count)]
+
+
+def on_one_device(tree: Tree) -> Tree:
+    """Move arrays, or their shapes, to the device that scores."""
+    there = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+
+    def moved(leaf: Any) -> Any:
+        if isinstance(leaf, jax.ShapeDtypeStruct):
+            return jax.ShapeDtypeStruct(leaf.shape, leaf.dtype, sharding=there)
+        is_there = getattr(leaf, "sharding", None) == there
+        return leaf if is_there else jax.device_put(leaf, there)
+
+    return jax.tree.map(moved, tree)
 
 
 def _spec(own: bool) -> jax.P:

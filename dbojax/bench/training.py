@@ -17,7 +17,7 @@ import optax
 from dbojax import _check, _trees
 from dbojax._tracing import fingerprint
 from dbojax.base import State, Tree
-from dbojax.bench import components, programs, stacking, workers
+from dbojax.bench import components, programs, scoring, stacking, workers
 from dbojax.bench.entries import STEPS, Entry, entries_of
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.methods import Setting
@@ -85,6 +85,8 @@ class Trainer:
         # A program may hold the data of its seed, so only the first ones stay for good.
         self._programs = weakref.WeakValueDictionary[Any, Program]()
         self._first: dict[Any, Program] = {}
+        self._rows: list[int] = []  # of x and y in the first method's solution
+        self._untrained: dict[int, dict[str, Any]] = {}
         self._fitting: dict[str, int] = {}  # runs of a method that fit into memory
 
     def program(self, entry: Entry, run: Run) -> Program:
@@ -139,7 +141,12 @@ class Trainer:
             draw = self.problems.derived(run.seed, kind, sampler)
             start = self._start(run.seed)[0]
             method = self.program(entry, run).traced(run.sizes, start, draw.results)
-            score = self.problems.scorer(run.seed).traced(method[-1].results)
+            solution = method[-1].results
+            score = self.problems.scorer(run.seed).traced(solution)
+            self._rows = self._rows or [
+                max((a.shape[0] for a in jax.tree.leaves(v)), default=1)
+                for v in solution
+            ]
         return _Parts(*method, draw, score)
 
     def _start(self, seed: int) -> tuple[tuple[Tree, Tree], str]:
@@ -151,6 +158,13 @@ class Trainer:
             return batching.placed(start, everywhere), fingerprint.digest(start)
 
         return self.problems.derived(seed, "start", placed)
+
+    def untrained(self, seed: int) -> dict[str, Any]:
+        """Return the scores of a seed's start, by the program of the first method."""
+        if seed not in self._untrained:
+            scorer = self.problems.scorer(seed)
+            self._untrained[seed] = scorer.untrained(self._rows or (1, 1))
+        return self._untrained[seed]
 
     def identity(self, entry: Entry, run: Run) -> list[str | None] | None:
         """Return digests of the traced start, step and scores, and of all their data.
@@ -187,7 +201,7 @@ class Trainer:
         given = start.results(), draw.results() if draw else ()
         chunk = steps.call(_chunk_of(self._every), *given, *span, carried=True)
         solution = steps.shapes(self.parts(entry, runs[0]).solution.results)
-        return _Calls(start, draw, chunk, scorers.call(_score, solution))
+        return _Calls(start, draw, chunk, scorers.call(scoring.scores_of, solution))
 
     def compile(self, entry: Entry, *runs: Run) -> jax.stages.Compiled:
         """Compile a batch without running it; return the program of its steps."""
@@ -308,10 +322,6 @@ def _chunk_of(longest: int) -> Callable:
         return state, (inputs.solution(state), extra)
 
     return chunk
-
-
-def _score(score: Callable, solution: tuple[Tree, Tree]) -> dict[str, jax.Array]:
-    return score(*solution)
 
 
 def _lacks_memory(error: Exception) -> bool:

@@ -241,7 +241,7 @@ def test_every_task_factory_can_enter():
     rows = [np.full(4, float(k)) for k in range(toys.N)]
     task = dbo.tasks.source_weights(jnp.subtract, jnp.zeros(()), rows, rows[1], rows[2])
     trainer = training.Trainer(Experiment(task=task))
-    assert trainer.problems.untrained(0)["test_loss"] == -2
+    assert trainer.untrained(0)["test_loss"] == -2
 
 
 @pytest.mark.slow

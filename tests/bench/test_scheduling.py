@@ -190,7 +190,7 @@ def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
     results = [bench.run(experiment)]
     assert len(threads) == 2
     # The scores with and without test data; one trace of each method.
-    counts = {"jit(chunk)": 2, "jit(draws)": 1, "jit(_score)": 2, "_step": 2}
+    counts = {"jit(chunk)": 2, "jit(draws)": 1, "jit(scores_of)": 2, "_step": 2}
     assert all(compilations[name] <= most for name, most in counts.items())
     assert compilations["jit(chunk)"] == 2
     results += [bench.run(dataclasses.replace(experiment, jobs=j)) for j in (1, 16)]
