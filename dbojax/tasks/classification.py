@@ -34,7 +34,11 @@ _MOST_DENSE = 2**26  # entries of one batch of sparse rows that a network may ge
 
 
 def _losses(logits, samples):
-    return optax.softmax_cross_entropy_with_integer_labels(logits, samples.labels)
+    # A selection, since the derivative of indexing is slow to compile and to run.
+    labels, classes = samples.labels, logits.shape[-1]
+    is_label = jax.nn.one_hot(labels % classes, classes, dtype=bool)
+    losses = jax.nn.logsumexp(logits, -1) - jnp.where(is_label, logits, 0).sum(-1)
+    return jnp.where(labels < classes, losses, jnp.nan)
 
 
 def cross_entropy(logits: jax.Array, samples: Samples) -> jax.Array:
