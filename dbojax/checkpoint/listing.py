@@ -5,7 +5,6 @@ dbojax moves or deletes only what this module lists.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 import re
@@ -17,17 +16,17 @@ import numpy as np
 from etils import epath
 
 from dbojax._legacy import formats
-from dbojax.checkpoint import store
+from dbojax.checkpoint import paths, store
 from dbojax.checkpoint.manifest import Entry, Manifest
 
-_KEPT = 2  # steps
+KEPT = 2  # steps, by default
 _PART = re.compile(r"dbojax-(save|run)-(\d+)-(\d+)-of-(\d+)(?:\.(\d+))?", re.ASCII)
 _STATE = re.compile(r"dbojax-training-(\d+)-[0-9a-f]{64}", re.ASCII)
 
 
 def entries(directory: epath.Path) -> list[Entry]:
     """Return the committed parts of all formats."""
-    children = sorted(directory.iterdir()) if directory.exists() else []
+    children = paths.children(directory)
     listed = (_entry(path, path.name) for path in children)
     committed = [e for e in listed if e and store.is_committed(e.paths[0])]
     return committed + formats.entries(children)
@@ -50,7 +49,11 @@ def state_path(directory: epath.Path, step: int, digest: str) -> epath.Path:
 
 
 def add(
-    directory: epath.Path, kind: str, manifest: Manifest, arrays: Sequence[np.ndarray]
+    directory: epath.Path,
+    kind: str,
+    manifest: Manifest,
+    arrays: Sequence[np.ndarray],
+    keep: int = KEPT,
 ) -> None:
     """Commit the part of this process; only then remove what it supersedes."""
     step, writer = manifest.step, (jax.process_index(), jax.process_count())
@@ -67,7 +70,7 @@ def add(
     others = [e for e in before if e.writer != writer or e.step != step]
     later = [e for e in others if e.step >= step and not _is_peer(e, writer)]
     _set_aside(directory, later, step)
-    kept = sorted({step} | {e.step for e in before if e.step < step})[-_KEPT:]
+    kept = sorted({step} | {e.step for e in before if e.step < step})[-keep:]
     remove(replaced + [entry for entry in before if entry.step < kept[0]])
 
 
@@ -88,7 +91,7 @@ def _remove_uncommitted(
     directory: epath.Path, kind: str, writer: tuple[int, int]
 ) -> None:
     """Delete what killed writers left."""
-    for path in list(directory.iterdir()):
+    for path in paths.children(directory):
         name, temporary, _ = path.name.partition(store.UNCOMMITTED)
         entry = _entry(path, name)
         if entry is None or entry.kind != kind or _is_peer(entry, writer):
@@ -110,11 +113,7 @@ def _set_aside(directory: epath.Path, later: list[Entry], step: int) -> None:
 
     aside = next(filter(is_free, places))
     for name in moved:
-        (aside / name).parent.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(
-            FileNotFoundError, FileExistsError
-        ):  # a peer was faster
-            (directory / name).rename(aside / name)
+        store.move(directory / name, aside / name)
     warnings.warn(
         f"Saving step {step} moved the checkpoints of steps {steps} to {aside}. "
         "Restore them from there, or delete them.",

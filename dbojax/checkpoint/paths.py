@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
 from etils import epath
+from etils.epath import backend
 
 from dbojax import _check
 
@@ -26,7 +28,7 @@ def resolve(directory: str | os.PathLike) -> epath.Path:
         "0.2 created. Move its checkpoints to the intended place, and remove it.",
     )
     if url is None:
-        return epath.Path(os.path.abspath(os.path.expanduser(given)))
+        return _local(os.path.abspath(os.path.expanduser(given)))
     if url[1] == "gs":
         return epath.Path(f"gs://{url[2]}")
     parts = urlsplit(given, allow_fragments=False)
@@ -36,7 +38,21 @@ def resolve(directory: str | os.PathLike) -> epath.Path:
         f"A checkpoint directory must be a path, file:///path or gs://bucket/path, got "
         f"{given!r}. Mount other storage as a file system.",
     )
-    return epath.Path(url2pathname(parts.path))
+    return _local(url2pathname(parts.path))
+
+
+def _local(absolute: str) -> epath.Path:
+    """Return a path on a disk; `epath` alone would take /gs/run for gs://run."""
+    path = epath.Path(absolute)
+    return epath.Path(f"/..{absolute}") if "://" in os.fspath(path) else path
+
+
+def children(directory: epath.Path) -> list[epath.Path]:
+    """Return what a directory holds now. In a bucket, an empty one does not exist."""
+    if is_remote(directory) and "gcsfs" in sys.modules:
+        # It would never see what other processes have written since its first look.
+        backend.fsspec_backend.fs(directory).invalidate_cache()
+    return sorted(directory.iterdir()) if directory.exists() else []
 
 
 def is_remote(path: epath.Path) -> bool:

@@ -98,6 +98,12 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
             advice = "This may be due to other devices. If not, use another directory."
         message = f"Changed since the checkpoint: {', '.join(changed)}. {advice}"
         warnings.warn(message, stacklevel=6)
+    elif over and saved["method"] != ours["method"] and not jax.process_index():
+        warnings.warn(
+            f"{where} holds a run that another version of dbojax finished. Its result "
+            f"is returned, but may be of another method. {FROM_SCRATCH}",
+            stacklevel=6,
+        )
 
 
 def _agree(saved: Identity, ours: Identity, name: str) -> bool:

@@ -16,13 +16,14 @@ from dbojax.optim import _workers
 __all__ = ["restore", "save"]
 
 
-def save(folder: str | os.PathLike, step: int, tree: Tree) -> None:
+def save(
+    folder: str | os.PathLike, step: int, tree: Tree, *, keep: int = listing.KEPT
+) -> None:
     """Save a tree atomically; each process writes the arrays that it holds.
 
-    No process waits for another, so each host can use its own disk. The directory keeps
-    the last two steps. Checkpoints of later steps are moved to a subdirectory
-    ``set-aside-*``, with a warning. Other files are never touched. With
-    ``dbo.optim.local_updates``, save after an exchange.
+    No process waits for another, so each host can use its own disk. Checkpoints of
+    later steps are moved to a subdirectory ``set-aside-*``, with a warning. Other files
+    are never touched. With ``dbo.optim.local_updates``, save after an exchange.
 
     Args:
         folder: a directory, shared or not: a path, ``file://...`` or ``gs://...``.
@@ -30,10 +31,13 @@ def save(folder: str | os.PathLike, step: int, tree: Tree) -> None:
         tree: e.g. ``(params, state)``, a flax ``TrainState``, or ``(model, optimizer)``
             of nnx. Arrays, random keys, numbers and strings are saved. Functions and
             dtypes, such as those in an equinox model, come from the template of
-            :func:`restore`.
+            :func:`restore`. So do options such as a ``Namespace``, with a warning.
+        keep: number of steps that the directory keeps. With several processes, keep at
+            least 2, since a kill can leave the last one incomplete.
 
     Raises:
-        ValueError: if a leaf is anything else, and could not be restored.
+        ValueError: if a leaf has state that could not be restored: a random generator,
+            an object that holds weights, or an array of objects.
 
     Examples:
         >>> import tempfile
@@ -46,7 +50,8 @@ def save(folder: str | os.PathLike, step: int, tree: Tree) -> None:
     integer = np.ndim(step) == 0 and np.asarray(step).dtype.kind in "iu"
     message = f"`step` must be a non-negative integer, got {step!r}."
     _check.that(integer and step >= 0, message)
-    listing.add(paths.resolve(folder), "save", *trees.snapshot(tree, int(step)))
+    _check.count(keep, "keep", "steps")
+    listing.add(paths.resolve(folder), "save", *trees.snapshot(tree, int(step)), keep)
     if note := os.environ.get("DBOJAX_SAVED"):  # for `python -m dbojax.machines`
         paths.resolve(note).write_text(str(int(step)))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import logging
 import os
 import shutil
@@ -17,6 +18,7 @@ from dbojax.checkpoint import paths
 from dbojax.checkpoint.manifest import Manifest, Part, as_block, as_bytes, checksum
 
 UNCOMMITTED = ".orbax-checkpoint-tmp"  # follows the name of a part that is not whole
+_COMMITTED = "commit_success.txt"  # in a bucket, Orbax writes this file last
 
 
 def write(path: epath.Path, manifest: Manifest, arrays: Sequence[np.ndarray]) -> None:
@@ -26,7 +28,7 @@ def write(path: epath.Path, manifest: Manifest, arrays: Sequence[np.ndarray]) ->
         # NumPy's format would lose dtypes such as bfloat16.
         members: Any = {str(i): as_bytes(array) for i, array in enumerate(arrays)}
         with durable(directory / "arrays.npz", "wb") as file:
-            np.savez(file, **members)
+            np.savez(_Stream(file) if paths.is_remote(path) else file, **members)
         with durable(directory / "manifest.json", "wb") as file:
             file.write(manifest.dumps().encode())
 
@@ -40,6 +42,17 @@ def write(path: epath.Path, manifest: Manifest, arrays: Sequence[np.ndarray]) ->
         _orbax.commit(path, files)
     finally:
         logging.root.removeHandler(silent)
+
+
+class _Stream(io.RawIOBase):
+    """A file that admits that it cannot seek, unlike those of TensorFlow."""
+
+    def __init__(self, file: IO[bytes]):
+        self.file = file
+
+    def write(self, data: Any) -> int:
+        self.file.write(content := bytes(data))
+        return len(content)
 
 
 @contextlib.contextmanager
@@ -61,7 +74,7 @@ def remove(path: epath.Path) -> None:
         if not path.is_dir():
             path.unlink()
         elif paths.is_remote(path):
-            (path / "commit_success.txt").unlink(missing_ok=True)
+            (path / _COMMITTED).unlink(missing_ok=True)
             path.rmtree()
         else:
             uncommitted = path.with_name(path.name + UNCOMMITTED)
@@ -70,9 +83,31 @@ def remove(path: epath.Path) -> None:
             shutil.rmtree(uncommitted, ignore_errors=True)
 
 
+def move(path: epath.Path, target: epath.Path) -> None:
+    """Move a part, so that a kill leaves it whole in at least one place.
+
+    Another process may be moving it, too.
+    """
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(FileNotFoundError, FileExistsError):
+        if paths.is_remote(path):  # a bucket cannot rename a directory
+            _copy(path, target)
+            remove(path)
+        else:
+            path.rename(target)
+
+
+def _copy(path: epath.Path, target: epath.Path) -> None:
+    if not path.is_dir():
+        path.copy(target, overwrite=True)
+        return
+    for child in sorted(path.iterdir(), key=lambda child: child.name == _COMMITTED):
+        _copy(child, target / child.name)
+
+
 def is_committed(path: epath.Path) -> bool:
     """Return whether a part was written to its end, here under its final name."""
-    return (path / "commit_success.txt" if paths.is_remote(path) else path).exists()
+    return (path / _COMMITTED if paths.is_remote(path) else path).exists()
 
 
 def open_part(path: epath.Path) -> Part:

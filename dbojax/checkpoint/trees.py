@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import json
+import random
 import sys
 import warnings
 from collections.abc import Sequence
@@ -27,6 +28,9 @@ from dbojax.checkpoint.manifest import (
 
 _ARRAY = jax.Array | np.ndarray | np.generic | complex
 _VALUE = int | float | str
+_GENERATOR = (
+    np.random.Generator | np.random.RandomState | np.random.BitGenerator | random.Random
+)
 
 
 def snapshot(tree: Tree, step: int) -> tuple[Manifest, list[np.ndarray]]:
@@ -46,7 +50,7 @@ def snapshot(tree: Tree, step: int) -> tuple[Manifest, list[np.ndarray]]:
             leaves.append(Leaf(name, PYTHON, ()))
             values[name] = leaf
         else:
-            _check.that(_is_code(leaf), _refusal(name, type(leaf).__name__))
+            _skip(name, leaf)
     group = checksum(json.dumps([jax.process_count(), leaves, common]).encode())
     process = jax.process_index()
     return Manifest(
@@ -95,13 +99,18 @@ def _dtype(name: str, array: Any) -> str:
     return str(dtype)
 
 
-def _is_code(leaf: Any) -> bool:
-    """Return whether a leaf has no state, like an activation function in a model."""
+def _skip(name: str, leaf: Any) -> None:
+    """Leave a leaf to the template: code silently, and options with a warning."""
     if isinstance(leaf, np.dtype | type):
-        return True
+        return
+    kind = type(leaf).__name__
     attributes = jax.tree.leaves(list(getattr(leaf, "__dict__", {}).values()))
-    holds_arrays = any(isinstance(a, jax.Array | np.ndarray) for a in attributes)
-    return callable(leaf) and not holds_arrays
+    weights = jax.Array | np.ndarray if callable(leaf) else jax.Array
+    has_state = any(isinstance(a, weights) for a in attributes)
+    _check.that(not (has_state or isinstance(leaf, _GENERATOR)), _refusal(name, kind))
+    if not callable(leaf):
+        message = f"`tree{name}` is a {kind}, which is not saved."
+        warnings.warn(f"{message} `restore` takes it from its template.", stacklevel=4)
 
 
 def _refusal(name: str, kind: str) -> str:

@@ -23,6 +23,7 @@ __all__ = [
     "classification",
     "coefficient_tuning",
     "condensation",
+    "data",  # pyright: ignore[reportUnsupportedDunderAll]
     "few_shot",
     "from_problem",
     "hyper_cleaning",
@@ -31,6 +32,7 @@ __all__ = [
     "mlp",
     "quadratic",
     "representation",
+    "samplers",  # pyright: ignore[reportUnsupportedDunderAll]
     "source_weights",
     "supervised",
     "token_weights",

@@ -1,7 +1,9 @@
 """Trees come back as they were saved, or are refused when they are saved."""
 
+import argparse
 import collections
 import dataclasses
+import pathlib
 import random
 from typing import Any, NamedTuple
 
@@ -198,14 +200,34 @@ class Model:  # no pytree
     "leaf",
     [
         np.random.default_rng(0),
-        {1, 2},
+        argparse.Namespace(weights=jnp.ones(2)),
         Model(np.ones(2)),
         np.array([{}, []], object),
         np.ma.masked_less(np.arange(2), 1),
     ],
-    ids=["generator", "set", "callable with arrays", "objects", "masked"],
+    ids=[
+        "generator",
+        "object with weights",
+        "callable with arrays",
+        "objects",
+        "masked",
+    ],
 )
 def test_what_cannot_be_restored_is_refused_before_anything_is_written(leaf, tmp_path):
     with pytest.raises(ValueError, match=r"`tree\['extra'\]` is a .* not be restored"):
         dbo.save(tmp_path, 1, {"w": np.ones(2), "extra": leaf})
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    "leaf", [argparse.Namespace(rate=0.1), pathlib.Path("out"), {1, 2}, b"id", range(3)]
+)
+def test_options_come_from_the_template_with_a_warning(leaf, tmp_path):
+    with pytest.warns(
+        UserWarning, match=r"`tree\['extra'\]` is a \w+, which is not saved"
+    ):
+        dbo.save(tmp_path, 1, {"w": 2.0, "extra": leaf})
+    assert dbo.restore(tmp_path, {"w": 0.0, "extra": leaf}) == (
+        1,
+        {"w": 2, "extra": leaf},
+    )

@@ -38,6 +38,16 @@ def test_every_public_name_is_still_there_and_takes_the_same_arguments(release):
     assert not broken
 
 
+@pytest.mark.parametrize("release", RELEASES)
+def test_star_imports_of_packages_give_the_same_names(release):
+    lost = []
+    for path, texts in recorded(release)["modules"].items():
+        if hasattr(importlib.import_module(path), "__path__"):
+            exec(f"from {path} import *", found := {})
+            lost += [f"{path}.{n}" for n in texts if "." not in n and n not in found]
+    assert not lost
+
+
 def now(module, name, old):
     """Return today's text of a name; its path if it is still the same object."""
     try:

@@ -16,6 +16,7 @@ import dbojax as dbo
 from tests.compat import ends, payloads, resumed, runs, sampled, saves, states
 
 DATA = Path(__file__).parent
+FINISHED = ".* holds a run that another version of dbojax finished"
 WRITTEN_WITH = "0.10.2"  # version of JAX that wrote the data
 RELEASES = "v0_1", "v0_2", "v0_3"
 
@@ -82,6 +83,7 @@ def test_a_folder_of_a_run_continues(name, folders):
     with warnings.catch_warnings():
         if jax.__version__ != WRITTEN_WITH:
             warnings.filterwarnings("ignore", "Changed since the checkpoint: method")
+        warnings.filterwarnings("ignore", FINISHED)
         found, history = runs.solve(name, checkpoint=folder)
     assert_agrees(found, state)
     assert set(columns) <= set(history)
@@ -90,6 +92,22 @@ def test_a_folder_of_a_run_continues(name, folders):
     # Times show which steps were not repeated.
     kept = runs.STEPS if name == "fixed" else runs.LAST
     assert history["seconds"][:kept].tolist() == before[:kept].tolist()
+
+
+@pytest.mark.parametrize("version", ["0.2.0", "9.0.0"])
+def test_a_run_finished_by_another_version_may_be_of_another_method(
+    version, tmp_path, monkeypatch, key
+):
+    def run(rate):
+        step = lambda key, s, batch: (rate * s, {})  # noqa: E731
+        return dbo.run(step, key, np.ones(()), None, 2, checkpoint=tmp_path)[0]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(dbo, "__version__", version)
+        run(2.0)
+    assert run(2.0) == 4
+    with pytest.warns(UserWarning, match=FINISHED):
+        assert run(3.0) == 4
 
 
 @pytest.mark.slow
@@ -180,7 +198,9 @@ def test_a_run_with_a_sampler_continues(release, name, tmp_path):
     folder, steps = tmp_path / name, sampled.STEPS
     with pytest.raises(ValueError, match="other data"):
         sampled.solve(name, steps, shift=1.0, checkpoint=folder)
-    end, _ = sampled.solve(name, steps, checkpoint=folder)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", FINISHED)
+        end, _ = sampled.solve(name, steps, checkpoint=folder)
     total, history = sampled.solve(name, 2 * steps, checkpoint=folder)
     assert history["total"][steps] == end < total
     if (release, name) != ("v0_2", "large"):
