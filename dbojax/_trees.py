@@ -144,6 +144,12 @@ def finite(tree: Tree) -> jax.Array:
     return jnp.array([jnp.isfinite(leaf).all() for leaf in floats]).all()
 
 
+def nan_unless_finite(tree: Tree) -> Tree:
+    """Return a tree, or NaN throughout: a sparse message could omit a single NaN."""
+    good = finite(tree)
+    return jax.tree.map(lambda a: jnp.where(good, a, jnp.nan), tree)
+
+
 def stays_finite(before: Tree, after: Tree) -> jax.Array:
     """Return whether ``after`` is finite, but for the infinities of ``before``."""
     pairs = zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)

@@ -411,3 +411,13 @@ class RoundProtocol(NamedTuple):
     # Needed if the server's state depends on those of the clients. It returns the
     # server's state for the case that all clients start again from `init_client`.
     reset: Callable[[State], State] | None = None
+    # (key, state, answers) -> the Euclidean norm of each decoded answer, (n,)
+    norms: Callable[[jax.Array, State, Mapping[int, Payload]], Any] | None = None
+    # State of a client -> its part that enters later answers, e.g. personal variables.
+    # A bound on the norm of answers holds for the change of this part, too.
+    carried: Callable[[State], Tree] | None = None
+    # The server and its clients compare these two, to check that they run the same
+    # method. `draws()` returns integers that follow from its seeds. `rehearse()` is
+    # only traced: it computes answers with a stand-in for the objectives and the data.
+    draws: Callable[[], Tree] | None = None
+    rehearse: Callable[[], Tree] | None = None

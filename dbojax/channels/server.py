@@ -68,6 +68,7 @@ class Ends(NamedTuple):
     aggregate: Callable[..., tuple[Payload, jax.Array, ServerState]]
     # (payload, like, state) -> (the mean as all workers decode it, state)
     download: Callable[..., tuple[Tree, State]]
+    decode: Callable[[Payload, Tree], Tree]  # (a worker's payload, like) -> its content
 
 
 class Compressing(Channel):
@@ -234,7 +235,10 @@ def _ends(up: Link, down: Link, per_sender: bool) -> Ends:
         mean, state = _decode(down, sent, state)
         return optax.tree.cast_like(mean, like), state
 
-    return Ends(init, upload, aggregate, download)
+    def decode(payload, like):
+        return up.compressor.decompress(payload, _trees.wide_shapes(like))
+
+    return Ends(init, upload, aggregate, download, decode)
 
 
 def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:

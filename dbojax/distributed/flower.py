@@ -16,8 +16,8 @@ import jax
 
 from dbojax import _check
 from dbojax.base import RoundProtocol, Tree
-from dbojax.checkpoint import lock, paths
-from dbojax.distributed.rounds import Load, Packet, Report, Server, reply
+from dbojax.checkpoint import listing, lock, paths
+from dbojax.distributed.rounds import Load, Packet, Report, Server, check_options, reply
 
 __all__ = ["client_app", "server_app"]
 
@@ -36,13 +36,16 @@ def server_app(
     timeout: float = 600.0,
     min_clients: int = 1,
     callback: Callable[[Tree, Report], None] | None = None,
+    max_norm: float | None = None,
+    keep: int = listing.KEPT,
+    patience: int = 3,
 ) -> Any:
     """Return a ``flwr.serverapp.ServerApp`` that runs a protocol.
 
     A round ends when all participants that are connected have replied, or after
-    ``timeout``. A client counts as absent if it does not reply, raises an error, or
-    answers with other shapes or with values that are not finite. The run fails if its
-    last round, or five rounds in a row, have no usable answer.
+    ``timeout``. A client counts as absent if it does not reply, raises an error, runs
+    another method, or if its answer would break the model or its own state. The run
+    fails if its last round, or five rounds in a row, have no usable answer.
 
     Args:
         protocol: from ``dbo.federated.protocol`` or ``dbo.optim.protocol``.
@@ -54,8 +57,13 @@ def server_app(
         min_clients: number of clients that must be connected before a round begins.
         callback: function ``(model, report)``, called after each round, before the
             checkpoint is written.
+        max_norm: bound on the Euclidean norm of a decoded answer, and of the change of
+            a client's personal variables or error feedback. Others are not counted.
+        keep: number of checkpoints. The clients keep their states for each of them.
+        patience: number of rounds for which a client that cannot find its state is
+            absent. Then it continues from the last one that it has, if any.
     """
-    _check.kind(protocol, RoundProtocol, "protocol", "dbo.optim.protocol(...)")
+    check_options(protocol, max_norm, keep, patience)
     _check.count(rounds, "rounds", "rounds")
     _check.count(min_clients, "min_clients", "clients")
     _check.positive(min_clients, "min_clients", protocol.clients)
@@ -70,26 +78,35 @@ def server_app(
         directory = paths.resolve(checkpoint)
         directory.mkdir(parents=True, exist_ok=True)
         with lock.claimed(directory):
-            server = Server(protocol, directory, key)
+            server = Server(
+                protocol,
+                directory,
+                key,
+                max_norm=max_norm,
+                keep=keep,
+                patience=patience,
+            )
             _LOG.info("%d of %d rounds are in %s", server.round, rounds, directory)
             serve(server, _Clients(grid, protocol.clients, timeout))
 
     def serve(server: Server, clients: _Clients) -> None:
         failures = 0  # such rounds are not saved, so that a new run repeats them
         while server.round < rounds:
-            requests = server.requests(clients.wait_for(min_clients))
-            report = server.finish(clients.ask(requests))
-            _log(report, rounds)
+            connected = clients.wait_for(min_clients)
+            report = server.finish(clients.ask(server.requests(connected)))
+            _log(report, rounds, set(range(protocol.clients)) - set(connected))
             if callback is not None:
                 callback(server.model, report)
             failures = 0 if report.counted else failures + bool(report.absent)
             if not failures:
                 server.save()
-            elif failures == _PATIENCE or server.round == rounds:
+            elif failures == max(_PATIENCE, patience + 1) or server.round == rounds:
                 raise RuntimeError(
                     f"The last {failures} rounds had no usable answer. The reasons are "
                     "in the log; a new run repeats these rounds."
                 )
+            if server.round == rounds and jax.tree.leaves(protocol.init_client()):
+                clients.ask(server.receipts(clients.wait_for(0)))
 
     return app
 
@@ -130,7 +147,9 @@ def client_app(protocol: RoundProtocol, load: Load) -> Any:
         request, checkpoint = _packet(message), config.get("checkpoint")
         packet = reply(protocol, load, *identity(config), request, checkpoint)
         if packet.header.get("lost"):
-            _LOG.warning("The state of this client is missing or damaged.")
+            _LOG.warning(
+                "The state of this client is missing, damaged or out of reach."
+            )
         return _message(packet, reply_to=message)
 
     return app
@@ -216,7 +235,7 @@ def _is_client(value: Any, count: int) -> bool:
     return type(value) is int and 0 <= value < count
 
 
-def _log(report: Report, rounds: int) -> None:
+def _log(report: Report, rounds: int, offline: set[int]) -> None:
     _LOG.info(
         "Round %d of %d: clients %s, %d bytes down, %d bytes up",
         report.round + 1,
@@ -227,6 +246,8 @@ def _log(report: Report, rounds: int) -> None:
     )
     for client, reason in report.absent.items():
         _LOG.warning("Client %d is absent: %.500r", client, reason)
+    if offline:
+        _LOG.warning("Clients %s are absent: not connected", sorted(offline))
 
 
 def _flwr(module: str) -> Any:

@@ -7,31 +7,40 @@ is lost, late or rejected leaves no trace, and both sides can be killed at any t
 
 from __future__ import annotations
 
+import collections
+import contextlib
+import functools
 import math
 import os
 import secrets
+import warnings
 from collections.abc import Callable, Iterable, Mapping
+from importlib import import_module
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from etils import epath
 
 from dbojax import _check, _trees
+from dbojax._tracing import cache, fingerprint
 from dbojax.base import Payload, RoundProtocol, State, Tree
 from dbojax.checkpoint import listing, paths, restore, save, trees
 from dbojax.checkpoint.manifest import as_bytes, checksum
+from dbojax.distributed import _tagged
+from dbojax.distributed._tagged import INITIAL
 
 __all__ = ["Load", "Packet", "Report", "Server", "client_state", "reply"]
 
 Load = Callable[[int, int, str], Tree]  # (client, round, directory) -> its batch
-_INITIAL = 0  # the tag of `protocol.init_client()`
+_TOO_LARGE = "not finite, or too large to be squared"
 
 
 class Packet(NamedTuple):
     """A request of the server, or a reply of a client."""
 
-    header: Mapping[str, Any]  # integers, booleans and strings
+    header: Mapping[str, Any]  # numbers, booleans and strings
     data: bytes = b""  # the entries of the payload's arrays, one array after the other
 
 
@@ -65,6 +74,11 @@ class Server:
         checkpoint: directory in which the state is saved after each round.
         key: random key of the run; by default the checkpoint's, or else
             ``jax.random.key(0)``.
+        max_norm: bound on the Euclidean norm of a decoded answer, and of the change of
+            a client's personal variables or error feedback. Others are not counted.
+        keep: number of checkpoints. The clients keep their states for each of them.
+        patience: number of rounds for which a client that cannot find its state is
+            absent. Then it continues from the last one that it has, if any.
 
     Examples:
         >>> import tempfile
@@ -85,23 +99,33 @@ class Server:
         protocol: RoundProtocol,
         checkpoint: str | os.PathLike,
         key: jax.Array | None = None,
+        *,
+        max_norm: float | None = None,
+        keep: int = listing.KEPT,
+        patience: int = 3,
     ):
-        _check.kind(protocol, RoundProtocol, "protocol", "dbo.optim.protocol(...)")
+        check_options(protocol, max_norm, keep, patience)
+        self.max_norm, self.keep, self.patience = max_norm, keep, patience
         given, n = _typed(jax.random.key(0) if key is None else key), protocol.clients
-        tags, current = np.full(n, _INITIAL, np.int64), np.zeros(n, bool)
+        tags, current = np.full(n, INITIAL, np.int64), np.zeros(n, bool)
         start = _Ledger(protocol.init_server(), _new_tag(), given, tags, current)
         self.protocol, self.checkpoint = protocol, paths.resolve(checkpoint)
+        self._saved = _tagged.saves(self.checkpoint)
         self.round, self._ledger = restore(self.checkpoint, start)
         _check.that(
             key is None or self._ledger.key == given,
             f"{self.checkpoint} belongs to a run with another `key`. Use another "
             "directory to start from scratch.",
         )
-        self._tag, self._sent = _INITIAL, {}
+        self._tag, self._sent = INITIAL, {}
+        self._misses = collections.Counter[int]()  # rounds without the client's state
 
     @property
     def model(self) -> Tree:
-        """The trained variables."""
+        """The trained variables. Before the first round, reading them warns."""
+        if not self.round and not self._sent:
+            message = f"{self.checkpoint} holds no round, so the model is untrained."
+            warnings.warn(message, stacklevel=2)
         return self.protocol.model(self._ledger.state)
 
     def requests(self, connected: Iterable[int]) -> dict[int, Packet]:
@@ -111,69 +135,138 @@ class Server:
         messages = self.protocol.send(key, ledger.state, current)
         self._tag = _new_tag()
         header = {
-            "job": ledger.job,
-            "round": self.round,
             "tag": self._tag,
             "key": np.asarray(jax.random.key_data(key), "<u4").tobytes().hex(),
+            "max_norm": float(self.max_norm or math.inf),
             "generator": str(jax.random.key_impl(key)),
         }
-        requests = {}
-        for client, message in messages.items():
-            own = {"counted": int(ledger.tags[client]), "current": current[client]}
-            requests[client] = _packed(header | own | {"client": client}, message)
+        requests = {
+            c: _packed(header | self._header(c), m) for c, m in messages.items()
+        }
         self._sent = {client: len(packet.data) for client, packet in requests.items()}
         return requests
 
     def finish(self, replies: Mapping[int, Packet | str]) -> Report:
         """Aggregate the replies that fit, and end the round.
 
+        If they would break the server's state, the largest ones are left out.
+
         Args:
             replies: for each client that has replied, its packet, or the error.
+
+        Raises:
+            FloatingPointError: if the state breaks even without any answer.
         """
-        protocol, ledger = self.protocol, self._ledger
-        answers, absent, lost = {}, {}, []
+        ledger, answers, absent = self._ledger, {}, {}
         for client in self._sent:
-            packet = replies.get(client, "no reply in time")
-            if isinstance(packet, str):
-                absent[client] = packet
-            elif packet.header.get("tag") != self._tag:
-                absent[client] = "the reply is not for this round"
-            elif packet.header.get("lost") and ledger.tags[client] != _INITIAL:
-                absent[client] = "it has lost its state, and starts again"
-                lost.append(client)
-            else:
-                like = protocol.shapes(client, bool(ledger.current[client]))[1]
-                try:
-                    answers[client] = _unpacked(packet, like)
-                except ValueError as error:
-                    absent[client] = str(error)
-        state, current = protocol.aggregate(self._key(), ledger.state, answers)
-        current = np.array(current)
+            try:
+                answers[client] = self._answer(client, replies.get(client))
+            except ValueError as error:
+                absent[client] = str(error)
+        state, current, rejected = self._aggregate(answers)
         counted = tuple(np.flatnonzero(current).tolist())
-        absent |= {c: "the answer is not finite" for c in answers if not current[c]}
         tags = np.where(current, self._tag, ledger.tags)
-        tags[lost] = _INITIAL
-        if lost and protocol.reset:
-            state, tags[:], current[:] = protocol.reset(state), _INITIAL, False
+        if self.protocol.reset and any(map(self._gives_up, absent)):
+            state, tags[:], current[:] = self.protocol.reset(state), INITIAL, False
+            self._misses.clear()
         self._ledger = ledger._replace(state=state, tags=tags, current=current)
         up = {client: _trees.nbytes(answers[client]) for client in counted}
-        report = Report(self.round, counted, absent, self._sent, up)
+        report = Report(self.round, counted, absent | rejected, self._sent, up)
         self.round, self._sent = self.round + 1, {}
         return report
 
     def save(self) -> None:
         """Write the checkpoint. Call it before the requests of the next round leave."""
-        save(self.checkpoint, self.round, self._ledger)
+        save(self.checkpoint, self.round, self._ledger, keep=self.keep)
+        self._saved = _tagged.saves(self.checkpoint)
+
+    def receipts(self, connected: Iterable[int]) -> dict[int, Packet]:
+        """Return packets for the clients whose last answer may not have counted.
+
+        Pass them to :func:`reply` after a run, so that :func:`client_state` omits an
+        answer that was late or rejected.
+        """
+        counted = self._ledger.current & (self._ledger.tags == self._tag)
+        others = (client for client in connected if not counted[client])
+        return {c: Packet(self._header(c) | {"receipt": True}) for c in others}
+
+    def _header(self, client: int) -> dict[str, Any]:
+        """Return which state a client continues from, and which it has to keep."""
+        return _identity(self.protocol) | {
+            "job": self._ledger.job,
+            "round": self.round,
+            "client": client,
+            "current": bool(self._ledger.current[client]),
+            "counted": int(self._ledger.tags[client]),
+            "earlier": " ".join(str(tags[client]) for _, tags in self._saved),
+            "restart": self._gives_up(client),
+        }
+
+    def _gives_up(self, client: int) -> bool:
+        return self._misses[client] >= self.patience
+
+    def _answer(self, client: int, packet: Packet | str | None) -> Payload:
+        """Return the payload of a reply, or raise a ValueError with the reason."""
+        if not isinstance(packet, Packet):
+            raise ValueError("no reply in time" if packet is None else packet)
+        header, ledger = packet.header, self._ledger
+        _check.that(header.get("tag") == self._tag, "the reply is not for this round")
+        _check_method(self.protocol, header)
+        if header.get("lost") and ledger.tags[client] != INITIAL:
+            self._misses[client] += 1
+            left = self.patience - self._misses[client]
+            then = f"restarts after {left} more rounds" if left > 0 else "restarts"
+            raise ValueError(f"it has lost its state or cannot reach it, and {then}")
+        del self._misses[client]
+        _check.that("fault" not in header, str(header.get("fault")))
+        like = self.protocol.shapes(client, bool(ledger.current[client]))[1]
+        return _unpacked(packet, like)
+
+    def _aggregate(
+        self, answers: Mapping[int, Payload]
+    ) -> tuple[State, np.ndarray, dict[int, str]]:
+        """Return the new state, who is counted, and why other answers are not."""
+        protocol, key, before = self.protocol, self._key(), self._ledger.state
+
+        @functools.cache
+        def norms() -> np.ndarray:
+            if protocol.norms is None:
+                return np.zeros(protocol.clients)
+            return np.asarray(protocol.norms(key, before, answers))
+
+        rejected = {
+            c: f"the answer's norm {norms()[c]:.3g} exceeds max_norm={self.max_norm:g}"
+            for c in answers
+            if self.max_norm is not None and norms()[c] > self.max_norm
+        }
+        while True:
+            used = {c: answer for c, answer in answers.items() if c not in rejected}
+            state, counted = protocol.aggregate(key, before, used)
+            rejected |= {c: "the answer is not finite" for c in used if not counted[c]}
+            if _stays_usable(before, state):
+                return state, np.array(counted), rejected
+            if not np.any(counted):
+                raise FloatingPointError(
+                    f"Without any answer, round {self.round} makes the server's state "
+                    f"{_TOO_LARGE}. Check the server's step sizes."
+                )
+            largest = max(np.flatnonzero(counted).tolist(), key=lambda c: norms()[c])
+            rejected[largest] = f"the answer would make the model {_TOO_LARGE}"
 
     def _key(self) -> jax.Array:
         return jax.random.fold_in(jax.random.split(self._ledger.key)[0], self.round)
 
 
-class _Kept(NamedTuple):
-    """A client's checkpoint before it answers: its state before and after the round."""
-
-    tags: np.ndarray  # (2,)
-    states: tuple[State, State]
+def check_options(
+    protocol: RoundProtocol, max_norm: float | None, keep: int, patience: int
+) -> None:
+    """Check the arguments of :class:`Server`."""
+    _check.kind(protocol, RoundProtocol, "protocol", "dbo.optim.protocol(...)")
+    _check.count(keep, "keep", "checkpoints")
+    _check.count(patience, "patience", "rounds")
+    if max_norm is not None:
+        _check.positive(max_norm, "max_norm")
+        _check.that(protocol.norms, "`max_norm` needs a protocol with `norms`.")
 
 
 def reply(
@@ -191,62 +284,129 @@ def reply(
         load: function ``(client, round, directory) -> batch``.
         client: number of this client, from 0.
         directory: passed to ``load``.
-        request: from :meth:`Server.requests`.
+        request: from :meth:`Server.requests` or :meth:`Server.receipts`.
         checkpoint: directory in whose subdirectory ``dbojax-client-*`` the state is
             saved; by default ``directory``.
 
     Raises:
-        ValueError: if the request is for another client or another protocol.
+        ValueError: if the request is for another client or another method.
+        OSError: if the disk fails. The client is then absent, and loses nothing.
     """
-    header, t = request.header, int(request.header["round"])
+    header = request.header
     _check.that(
         header["client"] == client,
         f"This is client {client}, but the request is for client {header['client']}.",
     )
-    message = _unpacked(request, protocol.shapes(client, bool(header["current"]))[0])
+    _check_method(protocol, header)
+    own = _identity(protocol) | {"tag": header.get("tag", INITIAL)}
     name = f"dbojax-client-{int(header['job']):016x}-{client}"
     place = paths.resolve(directory if checkpoint is None else checkpoint) / name
-    state = protocol.init_client()
-    stateful = bool(jax.tree.leaves(state))
-    if stateful and header["counted"] != _INITIAL:
-        state = _counted(place, state, header["counted"])
-        if state is None:
-            return Packet({"tag": header["tag"], "lost": True})
-    words = jnp.asarray(np.frombuffer(bytes.fromhex(header["key"]), "<u4"))
-    key = jax.random.wrap_key_data(words, impl=header["generator"])
-    batch = load(client, t, os.path.expanduser(directory))
-    answer, new = protocol.answer(key, t, client, state, message, batch)
-    if stateful:
-        # Saves are numbered in turn, since a restarted server may repeat a round.
-        number = 1 + max((entry.step for entry in listing.entries(place)), default=0)
-        tags = np.array([header["counted"], header["tag"]], np.int64)
-        save(place, number, _Kept(tags, (state, new)))
-    return _packed({"tag": header["tag"]}, answer)
+    earlier = [int(tag) for tag in header["earlier"].split()]
+    before = _counted(place, protocol.init_client(), header, earlier)
+    if before is None:
+        return Packet(own | {"lost": True})
+    after, packet = before, Packet(own)
+    if not header.get("receipt"):
+        t, current = int(header["round"]), bool(header["current"])
+        message = _unpacked(request, protocol.shapes(client, current)[0])
+        words = jnp.asarray(np.frombuffer(bytes.fromhex(header["key"]), "<u4"))
+        key = jax.random.wrap_key_data(words, impl=header["generator"])
+        batch = load(client, t, os.path.expanduser(directory))
+        answer, state = protocol.answer(key, t, client, before.state, message, batch)
+        if fault := _fault(protocol, before.state, state, header["max_norm"]):
+            packet = Packet(own | {"fault": fault})
+        else:
+            after, packet = _tagged.Tagged(header["tag"], state), _packed(own, answer)
+    if jax.tree.leaves(before.state):
+        _tagged.add(place, before, after, earlier)
+    return packet
+
+
+def _fault(
+    protocol: RoundProtocol, before: State, after: State, max_norm: float
+) -> str | None:
+    """Return why a client must not continue from a new state, if so."""
+    if not _stays_usable(before, after):
+        return f"its new state is {_TOO_LARGE}"
+    if protocol.carried and max_norm < math.inf:
+        change = _trees.difference(*map(protocol.carried, (after, before)))
+        if (norm := float(_trees.norm(change))) > max_norm:
+            return f"its state's change {norm:.3g} exceeds max_norm={max_norm:g}"
+    return None
+
+
+def _counted(
+    place: epath.Path, initial: State, header: Mapping[str, Any], earlier: list[int]
+) -> _tagged.Tagged | None:
+    """Return the state from which a client continues; None if it has to wait."""
+    start, tags = _tagged.Tagged(INITIAL, initial), [header["counted"]]
+    if tags == [INITIAL] or not jax.tree.leaves(initial):
+        return start
+    if not header["restart"]:
+        return _tagged.find(place, initial, tags)
+    # First the states that are known to have been counted, latest first.
+    pairs = [pair.tolist() for _, pair in _tagged.saves(place)]
+    tags += earlier + [pair[side] for side in (0, 1) for pair in pairs]
+    tags = [tag for tag in tags if tag != INITIAL]
+    return _tagged.find(place, initial, tags) or start
 
 
 def client_state(protocol: RoundProtocol, checkpoint: str | os.PathLike) -> State:
-    """Return a client's state after its last answer, e.g. its personal ``(y, z)``.
+    """Return a client's last counted state, e.g. its personal ``(y, z)``.
+
+    A client takes its last answer for counted until the server says otherwise, with the
+    next request or with a receipt. ``flower.server_app`` sends the receipts.
 
     Args:
         protocol: that of the run.
         checkpoint: the client's directory ``dbojax-client-*``.
     """
-    number, kept = _restored(checkpoint, protocol.init_client())
+    number, kept = restore(checkpoint, _tagged.template(protocol.init_client()))
     _check.that(number, f"{checkpoint} holds no state of a client.")
-    return kept.states[1]
+    before, after = kept.states
+    return after if _stays_usable(before, after) else before
 
 
-def _restored(place: str | os.PathLike, like: State) -> tuple[int, _Kept]:
-    return restore(place, _Kept(np.full(2, _INITIAL, np.int64), (like, like)))
+def _stays_usable(before: Tree, after: Tree) -> bool:
+    """Return whether all entries that have changed have a finite square.
+
+    A larger entry is still finite, but overflows in the next round.
+    """
+    for old, new in zip(*map(jax.tree.leaves, (before, after)), strict=True):
+        if not _trees.is_key(new) and jnp.issubdtype(jnp.result_type(new), jnp.inexact):
+            old, new = np.asarray(old), np.asarray(new)
+            with np.errstate(all="ignore"):
+                square = np.square(new.astype(_trees.wide_dtype(new), copy=False))
+                if not np.all(np.isfinite(square) | (new == old)):
+                    return False
+    return True
 
 
-def _counted(place: os.PathLike, like: State, tag: int) -> State | None:
-    """Return the state with this tag; None if it is missing or damaged."""
-    try:
-        _, kept = _restored(place, like)
-    except ValueError:
-        return None
-    return dict(zip(kept.tags.tolist(), kept.states, strict=True)).get(tag)
+@functools.lru_cache(8)
+def _identity(protocol: RoundProtocol) -> dict[str, str]:
+    """Return the entries of a header that tell one method from another."""
+    own = {"version": import_module("dbojax").__version__}
+    if protocol.draws:
+        own["draws"] = fingerprint.digest(protocol.draws())[:16]
+    if protocol.rehearse:
+        # A user's oracle may need the real data, and then only the rest is compared.
+        with contextlib.suppress(Exception), jax.default_matmul_precision(None):
+            program, read = cache.trace(protocol.rehearse)
+            digest = fingerprint.of_program(program.content, read)
+            own[f"program {jax.__version__}"] = digest[:16]  # others trace differently
+    return own
+
+
+def _check_method(protocol: RoundProtocol, header: Mapping[str, Any]) -> None:
+    """Raise if the other side runs another method."""
+    advice = "the server and the client need the same"
+    own = dict(_identity(protocol))
+    ours, theirs = own.pop("version"), header.get("version", "0.3.0")
+    _check.that(ours == theirs, f"{advice} dbojax, but have {ours} and {theirs}")
+    for name, value in own.items():
+        what = "masks or seeds" if name == "draws" else "step sizes or other options"
+        same = header.get(name, value) == value
+        _check.that(same, f"{advice} method, but have other {what}")
 
 
 def _new_tag() -> int:

@@ -9,11 +9,22 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from dbojax import _check, _trees
-from dbojax.base import Algorithm, Channel, Payload, RoundProtocol, Tree, Variables
+from dbojax.base import (
+    Algorithm,
+    Channel,
+    Compressor,
+    Payload,
+    Problem,
+    RoundProtocol,
+    Tree,
+    Variables,
+)
 from dbojax.federated import _stages
 from dbojax.federated._clients import (
+    Client,
     Round,
     as_client,
     only,
@@ -115,12 +126,15 @@ def protocol(method: Algorithm, x: Tree, y: Tree) -> RoundProtocol:
     def level_of(client: int) -> int:
         return next(i for i, v in enumerate(fleet.levels) if client in v.members)
 
-    @functools.partial(jax.jit, static_argnums=0)
-    def answer_at(level: int, key, t, client, own, received: _Message, data: Tree):
-        round_, kept = opened(key, {})._replace(number=t), received.kept
+    def at_client(level: int, key, t, client, kept: Kept, data) -> tuple[Round, Client]:
+        round_ = opened(key, {})._replace(number=t, compressor=_showing_nan(stages))
         if not sends_masks:
             kept = fleet.kept(fleet.levels[level], t, client, {})
-        client = as_client(round_, level, client, kept, data)
+        return round_, as_client(round_, level, client, kept, data)
+
+    @functools.partial(jax.jit, static_argnums=0)
+    def answer_at(level: int, key, t, client, own, received: _Message, data: Tree):
+        round_, client = at_client(level, key, t, client, received.kept, data)
         result = _stages.answer(stages, round_, client, received.submodels, own)
         return result.payloads, result.own
 
@@ -139,29 +153,59 @@ def protocol(method: Algorithm, x: Tree, y: Tree) -> RoundProtocol:
 
         return jax.eval_shape(both, jax.random.key(0), kept_like(fleet.levels[level]))
 
+    def measured(measure, dtype, round_: Round, payloads: list[Payload]) -> jax.Array:
+        """Apply a function to the decoded answer of each participant, (n,)."""
+
+        def one(row):
+            slot, sent = row
+            return measure([decode(round_, v, slot.kept, sent[v]) for v in sent])
+
+        values = jnp.zeros(fleet.clients, dtype)
+        for slots, rows in zip(round_.slots, payloads, strict=True):
+            values = values.at[slots.clients].set(jax.lax.map(one, (slots, rows)))
+        return values
+
     @jax.jit
     def aggregate_rows(key, state: _Server, payloads: list[Payload], present):
         round_ = drawn(key, state)
-
-        def finite(row):
-            slot, sent = row
-            return _trees.finite([decode(round_, v, slot.kept, sent[v]) for v in sent])
-
-        counted = jnp.zeros(fleet.clients, bool)
-        for slots, rows in zip(round_.slots, payloads, strict=True):
-            good = present[slots.clients] & jax.lax.map(finite, (slots, rows))
-            counted = counted.at[slots.clients].set(good)
+        counted = present & measured(_trees.finite, bool, round_, payloads)
         round_ = only(round_, counted)
         shared, _, _ = _stages.aggregate(stages, round_, state.shared, payloads)
         return _Server(shared, state.round + 1), counted
 
-    def aggregate(key, state: _Server, answers: Mapping[int, Payload]):
-        payloads = [
+    def stacked(key, state: _Server, answers: Mapping[int, Payload]) -> list[Payload]:
+        return [
             _trees.stack_present(answers, clients.tolist(), shapes_at(level)[1])
             for level, clients in enumerate(participants(key, state))
         ]
+
+    def aggregate(key, state: _Server, answers: Mapping[int, Payload]):
         present = np.isin(range(fleet.clients), list(answers))
-        return aggregate_rows(key, state, payloads, present)
+        return aggregate_rows(key, state, stacked(key, state, answers), present)
+
+    @jax.jit
+    def norms(key, state: _Server, payloads: list[Payload]) -> jax.Array:
+        return measured(_trees.norm, float, drawn(key, state), payloads)
+
+    @jax.jit
+    def draws() -> list[Kept]:
+        """Return the masks of one client of each level in the first rounds."""
+
+        def masks(t):
+            return [fleet.kept(v, t, jnp.int32(v.members[0]), {}) for v in fleet.levels]
+
+        return [] if sends_masks else jax.vmap(masks)(jnp.arange(4, dtype=jnp.int32))
+
+    def rehearse() -> list[_stages.Answer]:
+        stand_in = Problem(*[lambda x, y, _: _trees.norm((x, y))] * 2)
+        own = optax.tree.zeros_like(like[1:]) if stages.personal else ()
+        numbers, answers = (jax.random.key(0), *jnp.zeros(2, jnp.int32)), []
+        for level in range(len(fleet.levels)):
+            sent = optax.tree.zeros_like(shapes_at(level)[0])
+            round_, client = at_client(level, *numbers, sent.kept, ())
+            client = client._replace(problem=stand_in, batch=lambda key=None: ())
+            answers.append(_stages.answer(stages, round_, client, sent.submodels, own))
+        return answers
 
     return RoundProtocol(
         fleet.clients,
@@ -172,6 +216,20 @@ def protocol(method: Algorithm, x: Tree, y: Tree) -> RoundProtocol:
         aggregate=aggregate,
         shapes=lambda client, current: shapes_at(level_of(client)),
         model=lambda state: Variables(*map(state.shared.values.get, Variables._fields)),
+        norms=lambda key, state, answers: norms(
+            key, state, stacked(key, state, answers)
+        ),
+        carried=lambda own: own,
+        draws=draws,
+        rehearse=rehearse,
+    )
+
+
+def _showing_nan(stages: _stages.Method) -> Compressor | None:
+    """Return the uplink's compressor, but one that cannot omit a NaN."""
+    plain = stages.channel.compressor
+    return plain and plain._replace(
+        compress=lambda key, v: plain.compress(key, _trees.nan_unless_finite(v))
     )
 
 

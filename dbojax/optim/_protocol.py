@@ -126,8 +126,7 @@ def protocol(
         del key
         return {client: message(state, known) for client, known in current.items()}
 
-    @jax.jit
-    def answer(key, t, client, state: _Client, received: Payload, data: Tree):
+    def answer(loss, sample, key, t, client, state: _Client, received, data: Tree):
         whole = isinstance(received, _Replica)
         replica = received if whole else updated(state.replica, received)
 
@@ -138,9 +137,7 @@ def protocol(
         v, local, uplink = sides.work(
             gradient, params, replica.params, state.local, state.uplink
         )
-        # A sparse message could omit the entries that are not finite.
-        finite = _trees.finite(v)
-        v = jax.tree.map(lambda a: jnp.where(finite, a, jnp.nan), v)
+        v = _trees.nan_unless_finite(v)
         payload, uplink = ends.upload(sides.key(params, t), client, v, uplink)
         return payload, optax.tree.cast_like(_Client(replica, local, uplink), state)
 
@@ -156,10 +153,21 @@ def protocol(
         new = jax.tree.map(functools.partial(jnp.where, counted.any()), new, state)
         return new._replace(round=state.round + 1), counted
 
+    def stacked(answers: Mapping[int, Payload]) -> Payload:
+        return _trees.stack_present(answers, range(n), answer_like)
+
     def aggregate(key, state: _Server, answers: Mapping[int, Payload]):
         del key
-        rows = _trees.stack_present(answers, range(n), answer_like)
-        return aggregate_rows(state, rows, np.isin(range(n), list(answers)))
+        return aggregate_rows(state, stacked(answers), np.isin(range(n), list(answers)))
+
+    @jax.jit
+    def norms(rows: Payload) -> jax.Array:
+        return jax.lax.map(lambda row: _trees.norm(ends.decode(row, like)), rows)
+
+    def rehearse() -> Tree:
+        state, sent = optax.tree.zeros_like((client_like, server_like.broadcast))
+        numbers = jax.random.key(0), *jnp.zeros(2, jnp.int32)
+        return answer(lambda w, _: _trees.norm(w), None, *numbers, state, sent, ())
 
     def reset(state: _Server) -> _Server:
         zeros = jax.tree.map(jnp.zeros_like, state.channel.server)
@@ -170,9 +178,13 @@ def protocol(
         init_server=lambda: begin(params)[0],
         init_client=lambda: begin(params)[1],
         send=send,
-        answer=answer,
+        answer=jax.jit(functools.partial(answer, loss, sample)),
         aggregate=aggregate,
         shapes=lambda client, current: (message(server_like, current), answer_like),
         model=lambda state: state.replica.params,
         reset=reset if jax.tree.leaves(server_like.channel.server) else None,
+        norms=lambda key, state, answers: norms(stacked(answers)),
+        carried=lambda state: state.uplink,
+        draws=lambda: jax.random.bits(sides.key(params, jnp.int32(0)), (4,), "uint32"),
+        rehearse=rehearse,
     )

@@ -176,7 +176,7 @@ def test_a_lost_error_feedback_state_leaves_no_bias(mean, tmp_path):
         if t == 15:
             shutil.rmtree(next(tmp_path.glob("dbojax-client-*-0")))
         report = one_round(server, tmp_path, load=target)
-        assert report.counted == ((1, 2) if t == 15 else (0, 1, 2))
+        assert report.counted == ((1, 2) if 15 <= t < 18 else (0, 1, 2))
         assert t != 15 or "lost its state" in report.absent[0]
     np.testing.assert_allclose(server.model, 1, atol=0.01)
 

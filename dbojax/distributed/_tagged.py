@@ -1,0 +1,82 @@
+"""Checkpoints of rounds, which name each state of a client by a random tag."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from etils import epath
+
+from dbojax.base import State
+from dbojax.checkpoint import listing, loading, save
+from dbojax.checkpoint.manifest import Entry
+
+INITIAL = 0  # the tag of `protocol.init_client()`
+_OF_DAMAGE = errno.ENOENT, errno.EINVAL  # a missing file; a wrong offset in an archive
+
+
+class Tagged(NamedTuple):
+    """A state of a client."""
+
+    tag: int
+    state: State
+
+
+class _Kept(NamedTuple):
+    """A client's checkpoint before it answers: its state before and after the round."""
+
+    tags: np.ndarray  # (2,)
+    states: tuple[State, State]
+
+
+def template(like: State) -> _Kept:
+    """Return the template of a client's checkpoints."""
+    return _Kept(np.full(2, INITIAL, np.int64), (like, like))
+
+
+def saves(place: epath.Path) -> list[tuple[Entry, np.ndarray]]:
+    """Return the checkpoints of a client or a server with their tags, latest first.
+
+    Damaged ones are left out. A failing disk raises, since it may recover.
+    """
+    found = []
+    for entry in sorted(listing.entries(place), key=lambda e: (-e.step, -e.serial)):
+        try:
+            manifest, read = entry.open()
+            names = [manifest.leaves[piece.leaf].name for piece in manifest.pieces]
+            found.append((entry, read([names.index(".tags")])[0]))
+        except Exception as error:  # damaged files raise all kinds
+            if isinstance(error, OSError) and error.errno not in _OF_DAMAGE:
+                raise
+    return found
+
+
+def find(place: epath.Path, like: State, tags: Sequence[int]) -> Tagged | None:
+    """Return the state of the first tag that has an intact one, if any."""
+    listed = saves(place)
+    for tag in tags:
+        for entry in (entry for entry, pair in listed if tag in pair):
+            with contextlib.suppress(ValueError):  # another one may hold it, too
+                if loaded := loading.load(place, [entry], template(like)):
+                    kept = loaded[1]
+                    return Tagged(tag, kept.states[kept.tags.tolist().index(tag)])
+    return None
+
+
+def add(
+    place: epath.Path, before: Tagged, after: Tagged, needed: Sequence[int]
+) -> None:
+    """Save a client's states; keep the previous save, and one for each needed tag."""
+    # Saves are numbered in turn, since a restarted server may repeat a round.
+    number = 1 + max((entry.step for entry in listing.entries(place)), default=0)
+    tags = np.array([before.tag, after.tag], np.int64)
+    save(place, number, _Kept(tags, (before.state, after.state)), keep=number)
+    missing, superseded = set(needed) - {INITIAL}, []
+    for age, (entry, pair) in enumerate(saves(place)):
+        if age >= 2 and missing.isdisjoint(pair.tolist()):
+            superseded.append(entry)
+        missing -= set(pair.tolist())
+    listing.remove(superseded)
