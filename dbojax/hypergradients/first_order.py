@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees, oracles
+from dbojax import _check, _precision, _trees, oracles
 from dbojax.base import Calls, Hypergradient, InnerBatches, Problem, Tree
 from dbojax.hypergradients import _common
 from dbojax.hypergradients.inner import levels, schedule
@@ -63,6 +63,7 @@ def darts(
         length = _trees.norm(v)
         scale = epsilon / jnp.where(length > 0, length, 1)  # for v = 0 no step at all
 
+        @_precision.highest
         def g_x(sign):
             at = jax.tree.map(lambda a, d: a + _trees.times(sign * scale, d), start, v)
             return jax.grad(problem.lower)(x, at, samples)
@@ -152,7 +153,8 @@ def penalty(
         (y, moved), _ = jax.lax.scan(descend, (start, state), own)
         outer = batch.outer if isinstance(batch, InnerBatches) else batch
         (hypergrad, d_y, d_z), _ = oracle.directions(key, x, y, moved.z, (), outer)
-        value, f_y = jax.value_and_grad(problem.upper, 1)(x, y, levels(batch)[0])
+        upper = _precision.highest(jax.value_and_grad(problem.upper, 1))
+        value, f_y = upper(x, y, levels(batch)[0])
         # H (y - z) = d_y - d_z - f_y / weight, where the first two should be zero.
         rest = jax.tree.map(jnp.subtract, d_y, d_z)
         far = weight * _trees.norm(rest) / _trees.norm(f_y)
@@ -162,7 +164,7 @@ def penalty(
         error = _common.rounding(y, size / weight, size * _trees.norm(g_x), hypergrad)
         # The penalty moves y away from z, which changes grad_y f. This change is the
         # bias.
-        plain_y = jax.grad(problem.upper, 1)(x, moved.z, levels(batch)[0])
+        _, plain_y = upper(x, moved.z, levels(batch)[0])
         bias = _trees.norm(jax.tree.map(jnp.subtract, f_y, plain_y)) / size
         error = jnp.where(size > 0, error + bias, 0)
         # Check the moments, too: if they overflow, Adam stops at a finite y.

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _derivatives, _trees
+from dbojax import _check, _derivatives, _precision, _trees
 from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem
 from dbojax.hypergradients import _common, linear
@@ -54,8 +54,13 @@ def implicit(
 
     def estimate(key, x, y, state, batch):
         x, start = _common.prepare(problem, x, y, batch)
-        upper, lower = levels(batch)
         y = start if inner is None else inner(key, x, start, batch)
+        return at(x, start, y, state, batch)
+
+    # An ill-conditioned system amplifies the rounding of all its terms.
+    @_precision.highest
+    def at(x, start, y, state, batch):
+        upper, lower = levels(batch)
         if warm_start:
             _common.check_state(state, init, x, y)
         value, (f_x, f_y) = jax.value_and_grad(problem.upper, (0, 1))(x, y, upper)

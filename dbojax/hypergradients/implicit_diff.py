@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from dbojax import _check, _derivatives, _trees
+from dbojax import _check, _derivatives, _precision, _trees
 from dbojax._tracing import jaxprs, rules
 from dbojax.base import Tree
 from dbojax.hypergradients import linear
@@ -111,6 +111,7 @@ def implicit_diff(
             gap = jax.eval_shape(condition, y, arrays)
             _check.like(gap, y, "optimality(x, y, *args)", "y")
 
+            @_precision.highest
             def real_condition(parts, arrays):
                 return _real_parts(condition(_joined(parts, y), arrays))
 

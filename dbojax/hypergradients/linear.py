@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees
+from dbojax import _check, _precision, _trees
 from dbojax._tracing import rules
 from dbojax.base import Tree
 
@@ -163,6 +163,7 @@ def _factorised(
 
 
 @_factorised.defjvp
+@_precision.highest
 def _factorised_jvp(eps, primals, tangents):
     (matrix, b), (d_matrix, d_b) = primals, tangents
     z, error = _factorised(matrix, b, eps)
@@ -370,8 +371,7 @@ def _on_trees(solve_flat, products: int = 0) -> LinearSolver:
 
         if start is not None:
             start = _trees.ravel(start).astype(flat.dtype) / scale * (most > 0)
-        with jax.default_matmul_precision("highest"):  # not the GPU's TensorFloat32
-            solved = solve_flat(a, flat / scale, start, eps, symmetric)
+        solved = _precision.highest(solve_flat)(a, flat / scale, start, eps, symmetric)
         z = scale * solved.z
         finite = jnp.isfinite(z).all()
         gap = _norm(solved.residual) / jnp.where(most > 0, _norm(flat / scale), 1)

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees
+from dbojax import _check, _precision, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import Problem, Tree, by_level
 from dbojax.hypergradients.implicit import cg
@@ -65,6 +65,7 @@ def optimality(
     return measure(x, y, _trees.arrays(data, "data"))
 
 
+@_precision.highest
 def at_solution(
     problem: Problem,
     data: Tree,
@@ -94,6 +95,7 @@ def mean(objective: Callable, data: Tree, x: Tree, y: Tree) -> jax.Array:
 _RATES = (3.0, 1.0, 0.3, 0.03, 0.0)
 
 
+@_precision.highest
 def _measure(problem: Problem, steps: int, x: Tree, y: Tree, data: Tree) -> Optimality:
     estimator = cg(Problem(*(functools.partial(_pooled, f) for f in problem)), 1000)
     optimizer = optax.scale_by_lbfgs()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import jax
 
-from dbojax import _check, _trees
+from dbojax import _check, _precision, _trees
 from dbojax.base import Hypergradient, Problem
 from dbojax.hypergradients import _common
 from dbojax.hypergradients import directions as sampling
@@ -69,6 +69,7 @@ def zeroth_order(
     h = objective(problem, inner)
     calls = solve_calls(inner, 1 + (2 if central else 1) * directions)
 
+    @_precision.highest
     def estimate(key, x, y, state, batch):
         x, start = _common.prepare(problem, x, y, batch)
         value, y = h(key, x, start, batch)

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _derivatives, _trees
+from dbojax import _derivatives, _precision, _trees
 from dbojax.base import (
     Calls,
     Problem,
@@ -45,6 +45,14 @@ def zeros(x: Tree, y: Tree) -> tuple[Tree, State]:
 def upper_terms(problem: Problem, x: Tree, y: Tree, batch: Tree) -> UpperTerms:
     """Return the gradients of f in x and in y."""
     return UpperTerms(*jax.grad(problem.upper, (0, 1))(x, y, batch))
+
+
+@_precision.highest
+def lower_gradients(
+    problem: Problem, x: Tree, y: Tree, batch: Tree
+) -> tuple[Tree, Tree]:
+    """Return both gradients of g, precise enough to be subtracted from nearby ones."""
+    return jax.grad(problem.lower, (0, 1))(x, y, batch)
 
 
 def lower_terms(problem: Problem, x: Tree, y: Tree, z: Tree, batch: Tree) -> LowerTerms:

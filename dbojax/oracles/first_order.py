@@ -16,9 +16,7 @@ from dbojax.base import (
     Tree,
     by_level,
 )
-from dbojax.oracles._terms import (
-    plus,
-)
+from dbojax.oracles._terms import lower_gradients, plus
 
 _CALLS = Calls(gradients=3), Calls(gradients=2), Calls(gradients=1)
 
@@ -75,8 +73,8 @@ def _penalized(
     """Return the directions of :func:`penalty`."""
     upper_batch, lower_batch = by_level(batch)
     f_x, f_y = jax.grad(problem.upper, (0, 1))(x, y, upper_batch)
-    g_x, g_y = jax.grad(problem.lower, (0, 1))(x, y, lower_batch)
-    g_x_at_z, d_z = jax.grad(problem.lower, (0, 1))(x, z, lower_batch)
+    g_x, g_y = lower_gradients(problem, x, y, lower_batch)
+    g_x_at_z, d_z = lower_gradients(problem, x, z, lower_batch)
     d_x = plus(f_x, weight, optax.tree.sub(g_x, g_x_at_z))
     return d_x, plus(g_y, 1 / weight, f_y), d_z
 

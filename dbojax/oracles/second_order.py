@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _derivatives, _trees
+from dbojax import _check, _derivatives, _precision, _trees
 from dbojax.base import (
     Calls,
     Oracle,
@@ -19,6 +19,7 @@ from dbojax.base import (
 from dbojax.oracles._terms import (
     SOBA_CALLS,
     assemble,
+    lower_gradients,
     lower_terms,
     plus,
     upper_terms,
@@ -125,6 +126,7 @@ def neumann(
         upper_batch, lower_batch = by_level(batch)
         f = upper_terms(problem, x, y, upper_batch)
 
+        @_precision.highest
         def products(v):
             return _derivatives.products(problem.lower, x, y, lower_batch, v)
 
@@ -243,12 +245,12 @@ def finite_difference(
         # differences of the gradients of g.
         def add_ahead(carry):
             _, d_y, _ = carry
-            g_x, g_y = _gradients(problem, x, plus(y, delta, z), lower_batch)
+            g_x, g_y = lower_gradients(problem, x, plus(y, delta, z), lower_batch)
             return g_x, g_y if reuse else d_y, g_y
 
         def subtract_behind(carry):
             ahead_x, d_y, ahead_y = carry
-            g_x, g_y = _gradients(problem, x, plus(y, -delta, z), lower_batch)
+            g_x, g_y = lower_gradients(problem, x, plus(y, -delta, z), lower_batch)
             if reuse:
                 d_y = jax.tree.map(lambda a, b: (a + b) / 2, d_y, g_y)
             return optax.tree.sub(ahead_x, g_x), d_y, optax.tree.sub(ahead_y, g_y)
@@ -289,12 +291,6 @@ def _in_turn(passes: Sequence[Callable], x: Tree, y: Tree) -> tuple[Tree, Tree, 
 
     start = jax.tree.map(jnp.zeros_like, (x, y, y))
     return jax.lax.scan(step, start, jnp.arange(len(passes)))[0]
-
-
-def _gradients(problem: Problem, x: Tree, y: Tree, batch: Tree) -> tuple[Tree, Tree]:
-    """Return both gradients of g, precise enough to be subtracted from each other."""
-    with jax.default_matmul_precision("highest"):
-        return jax.grad(problem.lower, (0, 1))(x, y, batch)
 
 
 def _spacing(radius: float | jax.Array, y: Tree, z: Tree) -> jax.Array:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees
+from dbojax import _check, _precision, _trees
 from dbojax.base import (
     Batch,
     IndexedBatch,
@@ -222,6 +222,7 @@ def storm(oracle: Oracle, rate: float | jax.Array, together: bool = False) -> Or
     def directions(key, x, y, z, memory, batch):
         point = (x, y, z)
 
+        @_precision.highest
         def at(point):
             return oracle.directions(key, *point, memory.memory, batch)
 

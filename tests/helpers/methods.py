@@ -43,7 +43,7 @@ def _loop(strategy, channel):
     return toys.single_loop(toys.task(), strategy, channel, *SIZES.values())
 
 
-def _over_graphs(problem):
+def over_graphs(problem):
     graphs = W, RING, toys.graphs()["complete"]
     top, (mix, ring, full) = dbo.compressors.top_k(KEPT), map(M.mixer, graphs)
     exact, choco = C.exact(mix), C.choco(mix, top, 0.3)
@@ -91,7 +91,7 @@ def _over_graphs(problem):
     }
 
 
-def _with_server(problem):
+def with_server(problem):
     top, codes = dbo.compressors.top_k(KEPT), dbo.compressors.qsgd(16)
     server, compressed = {"channel": C.server()}, {"channel": C.server(top)}
     feedback = {"channel": C.diana(top, rate=0.4), "average": 0.3}
@@ -118,7 +118,7 @@ def _with_server(problem):
 def methods():
     """All methods by name."""
     problem = toys.task().problem
-    return _over_graphs(problem) | _with_server(problem)
+    return over_graphs(problem) | with_server(problem)
 
 
 @functools.cache

@@ -1,0 +1,30 @@
+"""Matrix products in full float32, where an accelerator's default would not do.
+
+By default, a TPU rounds the factors of products and convolutions to 8 significant bits,
+and a recent GPU to 11. Gradients tolerate that; their differences do not.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+import jax
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def highest(f: Callable[P, T]) -> Callable[P, T]:
+    """Return ``f`` with the highest precision as the default of its products.
+
+    Wrap the derivative, not the function: rules of ``custom_vjp`` are traced later.
+    """
+
+    @functools.wraps(f)
+    def precise(*args: P.args, **kwargs: P.kwargs) -> T:
+        with jax.default_matmul_precision("highest"):
+            return f(*args, **kwargs)
+
+    return precise
