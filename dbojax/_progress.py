@@ -24,6 +24,11 @@ def bar(
     """
     if not shown or jax.process_index():
         return tqdm.tqdm(total=total, initial=initial, disable=True)
+    return own_bar(total, initial, unit, leave)
+
+
+def own_bar(total: int | None, initial: int, unit: str, leave: bool = True) -> Any:
+    """Return the bar of any process. It starts no back end of JAX."""
     from tqdm import auto  # warns in a notebook without ipywidgets
 
     options: dict[str, Any] = {"initial": initial, "unit": unit, "leave": leave}

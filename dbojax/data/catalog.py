@@ -54,6 +54,10 @@ _BACKGROUND = Remote(
 _EVALUATION = Remote(
     f"{_OMNIGLOT}images_evaluation.zip", "6b91aef0f799c5bb55b94e3f2daec811"
 )
+_NEWSGROUPS = Remote(  # scikit-learn's copy
+    "https://ndownloader.figshare.com/files/5975967#20news-bydate.tar.gz",
+    sha256="8f1b2514ca22a5ade8fbb9cfa5727df95fa587f4c87b786e15c759fa66d95610",
+)
 _LIBSVM = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
 
 
@@ -126,26 +130,50 @@ def _omniglot_evaluation() -> Copy:
 def _newsgroups() -> Copy:
     parts = "train", "test"
     paths = [downloads.local("20newsgroups", f"{p}.tsv", f"{p}.tsv.gz") for p in parts]
-    if all(paths):
+    archive = downloads.local("20newsgroups", _NEWSGROUPS.name)
+    if all(paths) and not archive:
         tables = [table_files.read(path, "label") for path in paths if path]
         texts = [table.columns[table.name_of("text")] for table in tables]
         labels = [np.array(table.columns[table.name_of("label")]) for table in tables]
         return "20newsgroups_tsv", list(map(Labeled, features.tfidf(*texts), labels))
-    fetch = _check.require("sklearn.datasets", "20 Newsgroups").fetch_20newsgroups
+    if not archive and any(downloads.cache().glob("20news-bydate*.pkz")):
+        # What scikit-learn has downloaded for earlier versions.
+        fetch = _check.require("sklearn.datasets", "20 Newsgroups").fetch_20newsgroups
+        fetched = [fetch(data_home=downloads.cache(), subset=part) for part in parts]
+        posts = [(part.data, part.target) for part in fetched]
+    else:
+        posts = _posts(*downloads.locate("20newsgroups", [_NEWSGROUPS]))
+    texts, labels = zip(*posts, strict=True)
+    return "20newsgroups", list(map(Labeled, features.tfidf(*texts), labels))
+
+
+def _posts(path: Path) -> list[tuple[list[str], np.ndarray]]:
+    """Return the training and test posts with labels, in scikit-learn's order."""
+    parts: dict[str, list] = {"20news-bydate-train": [], "20news-bydate-test": []}
+    wrong = f"{path} is not the archive at {_NEWSGROUPS.url}"
     try:
-        posts = [fetch(data_home=downloads.cache(), subset=part) for part in parts]
-    except OSError as error:
-        raise FileNotFoundError(
-            f"Could not download 20 Newsgroups: {error}\nPut train.tsv and test.tsv, "
-            "with the columns `label` and `text`, into $DBOJAX_DATA/20newsgroups."
-        ) from error
-    rows = features.tfidf(*(part.data for part in posts))
-    return "20newsgroups", list(map(Labeled, rows, (part.target for part in posts)))
+        with tarfile.open(path) as archive:
+            for member in filter(tarfile.TarInfo.isfile, archive):
+                *_, part, group, name = "", "", *member.name.split("/")
+                if part in parts and (file := archive.extractfile(member)):
+                    parts[part].append((group, name, file.read().decode("latin1")))
+    except (tarfile.TarError, EOFError) as error:
+        raise ValueError(f"{wrong}: {error}") from error
+    _check.that(all(parts.values()), f"{wrong}: it lacks {' or '.join(parts)}.")
+    groups = sorted({group for posts in parts.values() for group, _, _ in posts})
+    for posts in parts.values():
+        posts.sort()
+        for seed in 0, 42:
+            np.random.RandomState(seed).shuffle(posts)
+    return [
+        ([text for *_, text in posts], np.array([groups.index(p[0]) for p in posts]))
+        for posts in parts.values()
+    ]
 
 
 def _libsvm(file: str) -> Copy:
-    [path] = downloads.locate("libsvm", [Remote(_LIBSVM + file)])
-    return file.partition(".")[0], [formats.libsvm(path)]
+    rows = downloads.read("libsvm", Remote(_LIBSVM + file), formats.libsvm)
+    return file.partition(".")[0], [rows]
 
 
 NAMED: dict[str, Callable[[], Copy]] = {

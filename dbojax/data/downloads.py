@@ -2,26 +2,38 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import os
-from collections.abc import Sequence
+import secrets
+import sys
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, Any, NamedTuple, TypeVar
 
-from dbojax import _check
+from dbojax import _check, _progress
 
 __all__ = ["Remote", "cache", "local", "locate"]
+
+_CHUNK = 2**16  # bytes
+_PAUSES = 0.5, 2.0, 5.0  # seconds before each new try that follows one without progress
+_TRANSIENT = 408, 416, 429  # besides the server's own errors, from 500 on
+
+T = TypeVar("T")
 
 
 class Remote(NamedTuple):
     """A published file."""
 
-    url: str
-    md5: str | None = None  # None if the publisher gives no checksum
+    url: str  # a fragment, "#name", names the file if the address does not
+    md5: str | None = None  # None if the publisher gives no such checksum
+    sha256: str | None = None
 
     @property
     def name(self) -> str:
         """Name of the file."""
-        return self.url.rpartition("/")[2]
+        return self.url.rpartition("/")[2].rpartition("#")[2]
 
 
 def cache() -> Path:
@@ -42,6 +54,7 @@ def locate(directory: str, remotes: Sequence[Remote]) -> list[Path]:
 
     A file in ``$DBOJAX_DATA`` may be compressed with gzip or not, so its checksum is
     not checked. A download enters the cache only when it is complete and correct.
+    One that breaks off continues; with a checksum, also in a later call.
     """
     paths = []
     for remote in remotes:
@@ -50,7 +63,7 @@ def locate(directory: str, remotes: Sequence[Remote]) -> list[Path]:
             paths.append(
                 local(directory, plain, f"{plain}.gz") or _download(directory, remote)
             )
-        except (OSError, ValueError) as error:  # pooch: ValueError for a checksum
+        except (OSError, ValueError) as error:
             place = Path(os.environ.get("DBOJAX_DATA") or "$DBOJAX_DATA", directory)
             urls = "".join(f"\n  {each.url}" for each in remotes)
             raise FileNotFoundError(
@@ -61,16 +74,92 @@ def locate(directory: str, remotes: Sequence[Remote]) -> list[Path]:
     return paths
 
 
+def read(directory: str, remote: Remote, reader: Callable[[Path], T]) -> T:
+    """Read a file that has no checksum. It stays in the cache only if that succeeds."""
+
+    def attempt(last: bool) -> T:
+        [path] = locate(directory, [remote])
+        try:
+            return reader(path)
+        except (OSError, ValueError, EOFError):
+            if path != cache() / directory / remote.name:
+                raise
+            path.unlink(missing_ok=True)
+            if last:
+                raise
+            return attempt(last=True)
+
+    return attempt(last=False)
+
+
 def _download(directory: str, remote: Remote) -> Path:
-    pooch = _check.require("pooch", "Downloading")
-    checksum = remote.md5 and f"md5:{remote.md5}"
-    place = remote.name, cache() / directory
-    return Path(pooch.retrieve(remote.url, checksum, *place, downloader=_copy))
+    path = cache() / directory / remote.name
+    if path.is_file() and not _fault(path, remote):
+        return path
+    path.parent.mkdir(parents=True, exist_ok=True)
+    # Each process writes a file of its own; one of them takes over what is begun.
+    begun = path.with_name(f"{path.name}.part")
+    own = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
+    with contextlib.suppress(FileNotFoundError):
+        begun.replace(own)
+    print(f"Downloading {remote.url} to {path}", file=sys.stderr)
+    try:
+        _complete(own, remote)
+        return own.replace(path)
+    finally:
+        if own.exists() and own.stat().st_size and (remote.md5 or remote.sha256):
+            own.replace(begun)
+        own.unlink(missing_ok=True)
 
 
-def _copy(url: str, path: str, _: object) -> None:
-    """Download a file; pooch's own downloader leaves failed connections open."""
-    get = _check.require("requests", "Downloading").get
-    with get(url, stream=True, timeout=30) as response, open(path, "wb") as file:
+def _complete(path: Path, remote: Remote) -> None:
+    """Download the rest of a file, for as long as new tries get further."""
+    pauses, longest = iter(_PAUSES), 0
+    while True:
+        try:
+            with path.open("ab") as file:
+                _append(file, remote.url)
+            if fault := _fault(path, remote):
+                path.write_bytes(b"")
+                raise ValueError(fault)
+            return
+        except (OSError, ValueError) as error:  # those of requests are OSErrors
+            status = getattr(getattr(error, "response", None), "status_code", 500)
+            if (size := path.stat().st_size) > longest:
+                pauses, longest = iter(_PAUSES), size
+            pause = next(pauses, None)
+            if pause is None or (status < 500 and status not in _TRANSIENT):
+                raise
+            time.sleep(pause)
+
+
+def _append(file: IO[bytes], url: str) -> None:
+    """Request what a file lacks. A server that cannot resume sends all of it."""
+    get: Any = _check.require("requests", "Downloading").get
+    headers = {"Accept-Encoding": "identity"}  # so that positions are those of the file
+    if start := file.tell():
+        headers["Range"] = f"bytes={start}-"
+    with get(url, headers=headers, stream=True, timeout=30) as response:
+        if response.status_code in (200, 416):  # 416: the file is too long to continue
+            start = file.truncate(file.seek(0))
         response.raise_for_status()
-        file.writelines(response.iter_content(2**20))
+        length = response.headers.get("Content-Length")
+        total = None if length is None else round((start + int(length)) / 1e3)
+        with _progress.own_bar(total, round(start / 1e3), "kilobyte") as bar:
+            for chunk in response.iter_content(_CHUNK):
+                file.write(chunk)
+                bar.update(round(file.tell() / 1e3) - bar.n)
+        if length is not None and response.raw.tell() < int(length):
+            raise ConnectionError("the connection broke off")
+
+
+def _fault(path: Path, remote: Remote) -> str | None:
+    """Return why a file is not the published one, if that can be seen."""
+    with path.open("rb") as file:
+        if file.read(1024).lstrip(b"\xef\xbb\xbf \t\r\n")[:1] in (b"", b"<"):
+            return "the server sent a web page or nothing, as before a login"
+        for kind, published in ("md5", remote.md5), ("sha256", remote.sha256):
+            file.seek(0)
+            if published and hashlib.file_digest(file, kind).hexdigest() != published:
+                return f"its {kind} checksum is not the published one"
+    return None

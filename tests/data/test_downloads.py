@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from dbojax import data
+from dbojax.checkpoint.manifest import checksum
 from dbojax.data import catalog, downloads
 from dbojax.data.downloads import Remote
 
@@ -21,15 +22,27 @@ MD5 = hashlib.md5(ROWS).hexdigest()
 
 @pytest.fixture
 def server(tmp_path, monkeypatch):
-    """A server of `server.files`; it breaks off the file "cut"."""
+    """A server of `server.files`; it breaks off the file "cut".
+
+    Each request takes one of `server.faults`, if any: a status, other content, or the
+    number of bytes after which the connection breaks, as a slice.
+    """
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
+            fault = self.server.faults.pop(0) if self.server.faults else None
             content = self.server.files.get(self.path[1:])
-            self.send_response(404 if content is None else 200)
-            self.send_header("Content-Length", str(len(content or b"")))
+            status = 404 if content is None else fault if type(fault) is int else 200
+            content = fault if isinstance(fault, bytes) else content or b""
+            start = int(self.headers.get("Range", "bytes=0-")[6:-1])
+            self.server.starts.append(start)
+            if start and status == 200 and self.path != "/cut":
+                status, content = 206, content[start:]
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(content)))
             self.end_headers()
-            self.wfile.write((content or b"")[: 13 if self.path == "/cut" else None])
+            sent = fault if isinstance(fault, slice) else slice(None)
+            self.wfile.write(content[:13] if self.path == "/cut" else content[sent])
 
         def log_message(self, *_):
             pass
@@ -37,8 +50,11 @@ def server(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.setenv("DBOJAX_DATA", str(tmp_path / "data"))
     monkeypatch.setattr(downloads, "cache", lambda: tmp_path / "cache")
+    monkeypatch.setattr(downloads, "_PAUSES", (0, 0, 0))
+    monkeypatch.setattr(downloads, "_CHUNK", 1)
     with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.files = {"a9a": ROWS, "cut": ROWS}
+        server.faults, server.starts = [], []
         server.url = f"http://127.0.0.1:{server.server_port}/"
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
@@ -69,7 +85,66 @@ def test_a_failed_download_leaves_no_file_and_says_what_to_put_where(
         downloads.locate("set", [Remote(server.url + name, md5)])
     assert server.url + name in str(error.value)
     assert str(tmp_path / "data" / "set") in str(error.value)
+    left = [path.name for path in tmp_path.rglob("*") if path.is_file()]
+    assert left == ["cut.part"] * (name == "cut" and md5 is not None)
+    assert len(server.starts) == (1 if name == "absent" else 4)
+
+
+def test_a_download_retries_and_resumes_also_in_a_later_call(server, capsys):
+    remote = Remote(server.url + "a9a", MD5)
+    server.faults = [503, slice(2), 429, slice(3), slice(1), 500, slice(4), 403]
+    with pytest.raises(FileNotFoundError, match="403"):
+        downloads.locate("set", [remote])
+    [path] = downloads.locate("set", [remote])
+    assert server.starts == [0, 0, 2, 2, 5, 6, 6, 10, 10]
+    assert (path.read_bytes(), list(path.parent.iterdir())) == (ROWS, [path])
+    assert "kilobytes [" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("page", [b"\n<!DOCTYPE html>", b"", b'{"error": "log in"}'])
+def test_what_is_not_the_data_does_not_stay_in_the_cache(
+    server, tmp_path, monkeypatch, page
+):
+    monkeypatch.setattr(catalog, "_LIBSVM", server.url)
+    server.faults = [page] * 9
+    with pytest.raises((FileNotFoundError, ValueError)):
+        data.load("a9a")
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
+    server.faults = []
+    (tmp_path / "cache/libsvm/a9a").write_bytes(page)  # as 0.3.0 has left it
+    assert data.load("a9a")[0].inputs.shape == (2, 3)
+
+
+def test_the_archive_of_20_newsgroups_is_read_as_scikit_learn_reads_it(
+    server, tmp_path, monkeypatch
+):
+    from sklearn import datasets
+
+    for part, group, number in np.ndindex(2, 3, 4):
+        place = tmp_path / f"posts/20news-bydate-{('train', 'test')[part]}/g{2 - group}"
+        place.mkdir(parents=True, exist_ok=True)
+        text = f"caf\xe9 part{part} group{group} number{number}"
+        (place / str(8 + number)).write_bytes(text.encode("latin1"))
+    path = tmp_path / "data/20newsgroups/20news-bydate.tar.gz"
+    path.parent.mkdir(parents=True)
+    with tarfile.open(path, "w:gz") as archive:
+        archive.add(tmp_path / "posts", ".")
+    remote = Remote(f"{server.url}5#{path.name}", sha256=checksum(path.read_bytes()))
+    monkeypatch.setattr(catalog, "_NEWSGROUPS", remote)
+    files = datasets.load_files(
+        tmp_path / "posts/20news-bydate-test", encoding="latin1"
+    )
+    order = np.random.RandomState(42).permutation(12)  # of `fetch_20newsgroups`
+    assert catalog._posts(path)[1][0] == [files.data[i] for i in order]
+    train, test = data.load("20newsgroups")
+    assert (train.name, server.starts) == ("20newsgroups", [])
+    np.testing.assert_array_equal(test.labels, files.target[order])
+    server.files["5"] = path.read_bytes()
+    path.write_bytes(server.files["5"][:99])
+    with pytest.raises(ValueError, match="is not the archive"):
+        data.load("20newsgroups")
+    path.unlink()
+    np.testing.assert_array_equal(data.load("20newsgroups")[1].labels, test.labels)
 
 
 def test_a_damaged_file_in_the_cache_is_replaced(server):

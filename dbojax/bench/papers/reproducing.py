@@ -7,7 +7,7 @@ import functools
 import inspect
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, get_args
 
@@ -15,11 +15,12 @@ import jax
 
 from dbojax import _check, data
 from dbojax._tracing import fingerprint
-from dbojax.bench import comparing, directory, report, running, store
+from dbojax.bench import comparing, directory, problems, report, running, store, sweeps
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import reproduction
 from dbojax.bench.papers.paper import Claim, Measurement, Paper, Size
 from dbojax.bench.papers.reproduction import Reproduction
+from dbojax.data import catalog
 
 __all__ = ["compile_part", "reproduce", "run_part"]
 
@@ -52,6 +53,9 @@ def reproduce(
     parts, results, environments = paper.parts(size), {}, []
     names = reproduction.names_of(paper, path) if path else []
     with directory.claimed(path, names) as claimed:
+        for name in dict.fromkeys(n for part in parts.values() for n in _data_of(part)):
+            if name in catalog.NAMED:  # so that no download fails after hours of work
+                data.load(name)
         for name, part in parts.items() if not resume else ():
             _discard(name, part, path)
         for number, (name, part) in enumerate(parts.items(), 1):
@@ -98,6 +102,17 @@ def compile_part(part: Experiment | Measurement) -> bool:
     else:
         part.compile(**part.arguments)
     return True
+
+
+def _data_of(part: Experiment | Measurement) -> Iterator[str]:
+    """Yield the names or paths of the data that a part reads."""
+    if isinstance(part, Measurement):
+        given = [part.data]
+    else:
+        points = [point for _, point in sweeps.expanded(part)]
+        given = [point.data for point in points]
+        given += [problems.recipe_of(point).keywords.get("source") for point in points]
+    yield from (name for name in given if isinstance(name, str))
 
 
 def _discard(name: str, part: Experiment | Measurement, out: Path | None) -> None:
