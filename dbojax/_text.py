@@ -11,6 +11,7 @@ import csv
 import io
 import os
 import re
+import sys
 from collections.abc import Iterable
 from typing import IO, Any
 
@@ -35,6 +36,12 @@ def for_terminal(text: object, *, multiline: bool = False) -> str:
         return match[0] if kept else match[0].encode("unicode_escape").decode()
 
     return _CONTROL.sub(spelled, str(text))
+
+
+def print_any_character() -> None:
+    """Escape what the encoding of the output lacks, e.g. on Windows if redirected."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # as stderr does
 
 
 def for_figure(text: object) -> str:

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 import dbojax as dbo
-from dbojax._text import for_terminal
+from dbojax._text import for_terminal, print_any_character
 from dbojax.bench import command
 from dbojax.bench.papers import command as papers_command
 
@@ -27,6 +27,7 @@ the repository."""
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command, by default from ``sys.argv``; return the exit status."""
+    print_any_character()
     parser = argparse.ArgumentParser(
         prog="dbojax",
         description=dbo.__doc__,

@@ -287,6 +287,7 @@ def launch(command: Sequence[str], n: int, devices: int | None = None) -> int:
         command: arguments of ``python``, e.g. ``["script.py", "--steps", "100"]``.
         n: number of processes.
         devices: virtual CPU devices per process; None uses the devices that JAX finds.
+            Of several processes, each gets one of the visible GPUs.
 
     Returns:
         0, or the exit status of the process that failed, as in ``subprocess``.
@@ -302,6 +303,8 @@ def launch(command: Sequence[str], n: int, devices: int | None = None) -> int:
     try:
         for rank in range(n):
             own = shared | {_VARIABLE: f"{address} {n} {rank}"}
+            if n > 1 and not os.environ.get("JAX_LOCAL_DEVICE_IDS"):
+                own["JAX_LOCAL_DEVICE_IDS"] = str(rank)  # one GPU; CPUs ignore it
             output = subprocess.DEVNULL if rank else None
             child = subprocess.Popen([sys.executable, *command], env=own, stdout=output)
             children.append(child)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from typing import NamedTuple
@@ -166,11 +167,29 @@ def solve(
     )
     points = equation.points if points is None else points
     steps = equation.steps if steps is None else steps
-    h, s = 1 / steps, grid(points, equation.period)
+    solved = functools.partial(_solve, equation, points, steps, frames, dealias)
+    # A TPU has no FFT in double precision.
+    single, double = (functools.partial(solved, t) for t in (np.float32, np.float64))
+    return jax.lax.platform_dependent(
+        jnp.asarray(nu, float), tpu=single, default=double
+    )
+
+
+def _solve(
+    equation: Equation,
+    points: int,
+    steps: int,
+    frames: int,
+    dealias: bool,
+    dtype: type,
+    nu: jax.Array,
+) -> jax.Array:
+    """Compute :func:`solve` in the arithmetic of ``dtype``."""
+    h, s = 1 / steps, grid(points, equation.period).astype(dtype)
     size = s.size
     modes = np.arange(size // 2 + 1)
-    kappa = jnp.asarray(2j * np.pi / equation.period * modes)
-    symbol = equation.linear(kappa, jnp.asarray(nu, float))
+    kappa = 1j * jnp.asarray(2 * np.pi / equation.period * modes, dtype)
+    symbol = equation.linear(kappa, nu.astype(dtype))
     # The highest mode of an even grid has no derivative, so it is always dropped.
     kept = modes < size * (1 / 3 if dealias else 1 / 2)
     operator = jnp.where(kept, equation.operator(kappa), 0)
@@ -187,7 +206,8 @@ def solve(
         return v, jnp.fft.irfft(v, size)[:points]
 
     _, later = jax.lax.scan(frame, jnp.fft.rfft(at_rest), length=frames)
-    return jnp.concatenate([at_rest[None, :points], later]) + equation.offset
+    values = jnp.concatenate([at_rest[None, :points], later])
+    return values.astype(nu.dtype) + equation.offset
 
 
 def etdrk4(
@@ -210,7 +230,8 @@ def etdrk4(
         The function ``v -> v`` of one step of length h.
     """
     turns = (np.arange(nodes) + 0.5) / nodes
-    w = linear[:, None] + jnp.asarray(np.exp(2j * np.pi * turns))[None, :]
+    circle = jnp.exp(1j * jnp.asarray(2 * np.pi * turns, linear.real.dtype))
+    w = linear[:, None] + circle[None, :]
     e = jnp.exp(w)
     whole, half = jnp.exp(linear), jnp.exp(linear / 2)
     q = jnp.mean((jnp.exp(w / 2) - 1) / w, 1)

@@ -1,12 +1,16 @@
 """The frame of `dbojax reproduce`, on a small paper."""
 
+import contextlib
 import functools
+import io
+import re
 
 import pytest
 
 from dbojax import cli
 from dbojax.bench import Experiment, command, figures, papers
 from dbojax.bench.papers import Claim, Figure, Measurement, Paper, Table
+from dbojax.data import catalog
 
 CALLS = []
 
@@ -87,6 +91,38 @@ def test_files_of_others_and_unknown_parts_are_refused(reproduce, tmp_path):
     assert "one of digits, squares" in reproduce("--only", "cubes")[1]
     with pytest.raises(ValueError, match="`size` must be one of"):
         papers.reproduce(TOY, "long")
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        Experiment(data="a9a"),
+        Experiment(task="logistic:source=a9a"),
+        Experiment(sweep={"data": ("digits", "a9a")}),
+        Measurement(squares, {"count": 2}, data="a9a"),
+    ],
+)
+def test_data_are_missed_before_the_first_part_runs(last, monkeypatch):
+    def unavailable():
+        raise FileNotFoundError("a9a")
+
+    monkeypatch.setitem(catalog.NAMED, "a9a", unavailable)
+    both = {"first": Measurement(squares, {"count": 1}), "last": last}
+    CALLS.clear()
+    with pytest.raises(FileNotFoundError, match="a9a"):
+        papers.reproduce(TOY._replace(parts=lambda size: both))
+    assert not CALLS
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "cp932", "ascii"])
+def test_verdicts_are_printed_in_any_encoding(encoding, reproduce, monkeypatch):
+    claim = Claim("Σ of C²DFB ≤ 中", True, "Seen.")
+    paper = TOY._replace(parts=lambda size: {}, report=lambda results: [claim])
+    monkeypatch.setitem(papers.PAPERS, "toy", paper)
+    with contextlib.redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as output:
+        assert reproduce()[0] == 0
+        output.seek(0)
+        assert re.search(r"REPRODUCED: .* \\u2264 .*Seen", output.read())
 
 
 PAPER = """

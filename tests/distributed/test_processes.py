@@ -197,6 +197,22 @@ def test_mpirun_joins_its_processes(monkeypatch, size, rank, local_size, local_r
     assert options_for(monkeypatch)["coordinator_address"] == "first:1234"
 
 
+@pytest.mark.parametrize(
+    ("n", "given", "expected"), [(3, "", "012"), (2, "5", "55"), (1, "", "")]
+)
+def test_launch_gives_each_of_several_processes_one_gpu(
+    n, given, expected, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("JAX_LOCAL_DEVICE_IDS", given)
+    code = (
+        "from os import environ as e; import sys, pathlib\n"
+        "rank = e['DBOJAX_PROCESS'][-1]\n"
+        "pathlib.Path(sys.argv[1], rank).write_text(e['JAX_LOCAL_DEVICE_IDS'])"
+    )
+    assert dbo.processes.launch(["-c", code, str(tmp_path)], n) == 0
+    assert "".join(path.read_text() for path in sorted(tmp_path.iterdir())) == expected
+
+
 def test_torchrun_joins_its_processes(monkeypatch):
     torchrun = {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "first", "MASTER_PORT": "80"}
     assert options_for(monkeypatch, **torchrun, WORLD_SIZE="1", RANK="0") is None

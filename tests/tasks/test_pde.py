@@ -33,6 +33,21 @@ def test_burgers_equals_the_cole_hopf_formula_of_fourth_order():
     assert 3.5 < np.log2(errors[0] / errors[1]) < 4.5
 
 
+@pytest.mark.parametrize("make", [spectral.burgers, spectral.allen_cahn, spectral.kdv])
+def test_a_tpu_gets_single_precision_which_suffices_for_differences(make, code_of):
+    equation = make()
+
+    def difference(nu):
+        ahead, here = (spectral.solve(equation, v, frames=9) for v in (nu + 1e-4, nu))
+        return ahead - here
+
+    derivative = jax.jit(jax.jacfwd(difference)).trace(equation.nu)
+    assert "complex<f64>" not in derivative.lower(lowering_platforms=("tpu",)).as_text()
+    exact = jax.jit(difference)(equation.nu)
+    code_of("tpu")
+    assert 0 < relative(jax.jit(lambda nu: difference(nu))(equation.nu), exact) < 0.01
+
+
 def test_a_soliton_of_kdv_keeps_its_form():
     nu, speed = 2e-3, 1.0
 

@@ -116,8 +116,9 @@ def client_costs(**setting: Any) -> list[dict[str, Any]]:
             return state
 
         # XLA counts the body of a loop once, which is right for one local step.
-        with jax.default_device(jax.devices("cpu")[0]):
-            analysis: Any = jax.jit(step).lower(state, batch).cost_analysis()
+        lowered = jax.jit(step).lower(state, batch)
+        # Some back ends count only after compiling.
+        analysis: Any = lowered.cost_analysis() or lowered.compile().cost_analysis()
         client = {"method": name, "capacity": capacity}
         return client | {"bytes": int(sent[0]), "operations": analysis["flops"]}
 
