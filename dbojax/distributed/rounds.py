@@ -376,7 +376,7 @@ def _stays_usable(before: Tree, after: Tree) -> bool:
         if not _trees.is_key(new) and jnp.issubdtype(jnp.result_type(new), jnp.inexact):
             old, new = np.asarray(old), np.asarray(new)
             with np.errstate(all="ignore"):
-                square = np.square(new.astype(_trees.wide_dtype(new), copy=False))
+                square = np.square(new, dtype=jnp.promote_types(new.dtype, np.float32))
                 if not np.all(np.isfinite(square) | (new == old)):
                     return False
     return True

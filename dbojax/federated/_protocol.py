@@ -199,10 +199,10 @@ def protocol(method: Algorithm, x: Tree, y: Tree) -> RoundProtocol:
     def rehearse() -> list[_stages.Answer]:
         stand_in = Problem(*[lambda x, y, _: _trees.norm((x, y))] * 2)
         own = optax.tree.zeros_like(like[1:]) if stages.personal else ()
-        numbers, answers = (jax.random.key(0), *jnp.zeros(2, jnp.int32)), []
+        key, zero, answers = jax.random.key(0), jnp.zeros((), jnp.int32), []
         for level in range(len(fleet.levels)):
             sent = optax.tree.zeros_like(shapes_at(level)[0])
-            round_, client = at_client(level, *numbers, sent.kept, ())
+            round_, client = at_client(level, key, zero, zero, sent.kept, ())
             client = client._replace(problem=stand_in, batch=lambda key=None: ())
             answers.append(_stages.answer(stages, round_, client, sent.submodels, own))
         return answers

@@ -112,7 +112,7 @@ def implicit_diff(
             _check.like(gap, y, "optimality(x, y, *args)", "y")
 
             @_precision.highest
-            def real_condition(parts, arrays):
+            def real_condition(parts, arrays) -> Tree:
                 return _real_parts(condition(_joined(parts, y), arrays))
 
             parts = _trees.floating(_real_parts(y), "y")

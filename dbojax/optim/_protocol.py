@@ -166,8 +166,10 @@ def protocol(
 
     def rehearse() -> Tree:
         state, sent = optax.tree.zeros_like((client_like, server_like.broadcast))
-        numbers = jax.random.key(0), *jnp.zeros(2, jnp.int32)
-        return answer(lambda w, _: _trees.norm(w), None, *numbers, state, sent, ())
+        key, zero = jax.random.key(0), jnp.zeros((), jnp.int32)
+        return answer(
+            lambda w, _: _trees.norm(w), None, key, zero, zero, state, sent, ()
+        )
 
     def reset(state: _Server) -> _Server:
         zeros = jax.tree.map(jnp.zeros_like, state.channel.server)
