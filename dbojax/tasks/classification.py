@@ -16,6 +16,7 @@ from dbojax.base import Batch, Problem, Tree
 from dbojax.data.datasets import Samples, Shards
 from dbojax.data.padding import masked_mean
 from dbojax.data.samplers import minibatches
+from dbojax.tasks._batches import in_batches
 from dbojax.tasks.representation import mlp, start
 from dbojax.tasks.task import Task, at_mean
 
@@ -102,13 +103,14 @@ def _task(
 
     def score(x, y, batch, test):
         validation = jax.vmap(upper, (None, None, 0))(x, y, batch.upper)
+        outputs = in_batches(functools.partial(logits, x, y), test.inputs)
         scores = {
             "validation_loss": jnp.mean(validation),
-            "test_loss": upper(x, y, test),
+            "test_loss": masked_mean(losses(outputs, test), test.mask),
         }
         if not classes:
             return scores | {"test_mse": variance * scores["test_loss"]}
-        return scores | {"test_accuracy": accuracy(logits(x, y, test.inputs), test)}
+        return scores | {"test_accuracy": accuracy(outputs, test)}
 
     def measure(x, y):
         scores = score(x, y, batch, shards.test)

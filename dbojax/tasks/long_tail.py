@@ -13,6 +13,7 @@ import optax
 from dbojax import _check
 from dbojax.base import Batch, Problem
 from dbojax.data import Samples, Shards, masked_mean, samplers
+from dbojax.tasks._batches import in_batches
 from dbojax.tasks.classification import _distributed, _network, accuracy, cross_entropy
 from dbojax.tasks.task import Task, at_mean
 
@@ -86,10 +87,11 @@ def loss_tuning(
 
     def score(x, y, batch, test):
         validation = jax.vmap(upper, (None, None, 0))(x, y, batch.upper)
+        outputs = in_batches(lambda a: logits(y, test._replace(inputs=a)), test.inputs)
         return {
             "validation_loss": validation.mean(),
-            "test_loss": cross_entropy(logits(y, test), test),
-            "test_accuracy": accuracy(logits(y, test), test),
+            "test_loss": cross_entropy(outputs, test),
+            "test_accuracy": accuracy(outputs, test),
         }
 
     batch = Batch(thinned(shards.validation), thinned(shards.train))

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from dbojax import _check
 from dbojax.base import Batch, Problem, Tree
 from dbojax.data import Samples, episodes, masked_mean
+from dbojax.tasks._batches import BATCH, in_batches
 from dbojax.tasks.classification import accuracy, cross_entropy
 from dbojax.tasks.representation import affine, mlp, start
 from dbojax.tasks.task import Task, at_mean
@@ -105,8 +106,10 @@ def few_shot(
     def score(x, y, batch, test):
         del y, batch
         key, pools = test
+        embed, classes = functools.partial(features, x), max(1, BATCH // size)
         validation, tested = (
-            _episodes(key, features(x, pool), ways, shots, ridge) for pool in pools
+            _episodes(key, in_batches(embed, pool, classes), ways, shots, ridge)
+            for pool in pools
         )
         return {
             "validation_loss": validation[0],

@@ -1,0 +1,25 @@
+"""Apply a network to a whole test set, with the memory of one batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+BATCH = 1024  # examples
+
+
+def in_batches(
+    f: Callable[[Any], jax.Array], rows: Any, size: int = BATCH
+) -> jax.Array:
+    """Return ``f(rows)``, computed for at most ``size`` dense rows at a time."""
+    if not hasattr(rows, "reshape") or len(rows) <= size:
+        return f(rows)
+    # Equal batches need one program; the last one is filled up with the first rows.
+    count = -(-len(rows) // size)
+    positions = jnp.arange(count * -(-len(rows) // count)) % len(rows)
+    rows = jnp.asarray(rows)
+    results = jax.lax.map(lambda own: f(rows[own]), positions.reshape(count, -1))
+    return results.reshape(-1, *results.shape[2:])[: len(rows)]
