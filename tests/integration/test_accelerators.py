@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from benchmarks.performance import accelerators
+from benchmarks.performance import accelerator_lowering, accelerators
 from benchmarks.performance.accelerator_cases import Program
 from dbojax.nodes import routes
 
@@ -119,6 +119,26 @@ def test_programs_run_on_the_devices_at_hand():
     row = dict(zip(names, row, strict=True))
     assert row["sent as"] == "messages to all"
     assert float(row["measured, ms |"].rstrip("|")) > 0
+
+
+@pytest.mark.parametrize(
+    ("f", "dtype", "lowered_for", "platform", "fault"),
+    [
+        (jnp.fft.rfft, "float64", "tpu", "tpu", "complex128"),
+        (jnp.linalg.inv, "float64", "tpu", "tpu", "a factorization in float64"),
+        (lambda v: v.view("int64"), "float64", "tpu", "tpu", "a bitcast of 64 bits"),
+        (jnp.linalg.inv, "float32", "cpu", "cuda", "a routine of CPUs"),
+        (
+            lambda v: jax.lax.conv(v[None, None], v[None, None], (1, 1), "SAME"),
+            *("int32", "cuda", "cuda", "a convolution of integers"),
+        ),
+        (lambda v: jnp.fft.rfft(jnp.linalg.inv(v)), "float32", "tpu", "tpu", None),
+    ],
+)
+def test_the_search_finds_what_lowering_accepts(f, dtype, lowered_for, platform, fault):
+    traced = jax.jit(f).trace(jax.ShapeDtypeStruct((4, 4), dtype))
+    text = traced.lower(lowering_platforms=(lowered_for,)).as_text()
+    assert accelerator_lowering.refused(text, platform) == [fault] * bool(fault)
 
 
 def benchmark(*arguments):
