@@ -8,7 +8,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _trees
+from dbojax import _precision, _trees
 from dbojax._tracing import jaxprs, rules
 from dbojax.base import Tree
 
@@ -101,6 +101,7 @@ def unmeasured(y: Tree) -> Curvature:
     return Curvature(jax.tree.map(jnp.zeros_like, y), jnp.zeros(()))
 
 
+@_precision.highest
 def measure(product: Callable, memory: Curvature) -> Curvature:
     """Continue the power iteration: 30 rounds in the first call, one in later ones.
 

@@ -177,7 +177,7 @@ def source_weighting(
     def reweight(state, scores):
         """Update the logits of one node; return its state and the gradient in x."""
         weights = jax.nn.softmax(state.x)
-        centered = scores - weights @ scores
+        centered = scores - jnp.vdot(weights, scores, precision="highest")
         updates, upper = x_opt.update(centered, state.optimizers.x, state.x)
         x = optax.apply_updates(state.x, updates)
         optimizers = state.optimizers._replace(x=upper)

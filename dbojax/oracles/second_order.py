@@ -282,6 +282,7 @@ def finite_difference(
     return Oracle(zeros, directions, calls)
 
 
+@_precision.highest
 def _both_sides(
     problem: Problem, x: Tree, y: Tree, delta: jax.Array, z: Tree, batch: Tree
 ) -> tuple[Tree, tuple[Tree, Tree]]:
@@ -296,8 +297,7 @@ def _both_sides(
 
     shifted = plus(y, delta, z), plus(y, -delta, z)
     sides = jax.tree.map(lambda *leaves: jnp.stack(leaves), *shifted)
-    with jax.default_matmul_precision("highest"):
-        g_x, g_y = jax.grad(difference, (0, 1))(x, sides)
+    g_x, g_y = jax.grad(difference, (0, 1))(x, sides)
     return g_x, (jax.tree.map(lambda a: a[0], g_y), jax.tree.map(lambda a: -a[1], g_y))
 
 
