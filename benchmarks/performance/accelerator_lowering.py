@@ -90,7 +90,9 @@ def main() -> int:
                 found = [
                     f"{platform} refuses {name}"
                     for platform in REFUSED
-                    for program in trainer().lower(entry, Run(0, {}), (platform,))
+                    for program in trainer().lower(
+                        entry, Run(0, entry.keywords), (platform,)
+                    )
                     for name in refused(program.as_text(), platform)
                 ]
             print(

@@ -27,10 +27,6 @@ class Call(NamedTuple):
         """Return the executable, which is compiled once."""
         return workers.compiled(self.jitted, self.inputs, *self.arguments)
 
-    def bound(self) -> Callable:
-        """Return the executable as a function of the further arguments."""
-        return functools.partial(self.compiled(), self.inputs)
-
     def lowered(self, platforms: Sequence[str]) -> jax.stages.Lowered:
         """Return the program for platforms that this machine need not have."""
         traced = self.jitted.trace(self.inputs, *self.arguments)
@@ -120,7 +116,7 @@ def _jitted(
     def placed(*arguments: Tree) -> Tree:
         state, others = of_all(*arguments)
         leaves, structure = jax.tree.flatten(state)
-        if any(len(sharding.device_set) > 1 for sharding in placement or ()):
+        if any(each and len(each.device_set) > 1 for each in placement or ()):
             leaves = jax.lax.with_sharding_constraint(leaves, list(placement or ()))
         return structure.unflatten(leaves), others
 

@@ -161,19 +161,25 @@ class Trainer:
         return stacking.Stack(inputs, spread), stacking.Stack(scores, spread)
 
     def _calls(
-        self, steps: stacking.Stack, scores: stacking.Stack
-    ) -> Iterator[stacking.Call]:
-        """Yield the start, a chunk of steps, and the scores."""
-        yield (start := steps.call(_start))
-        state, number = start.compiled().out_info, np.int32(0)
+        self,
+        steps: stacking.Stack,
+        scores: stacking.Stack,
+        stage: Callable[[stacking.Call], Any] = stacking.Call.compiled,
+    ) -> list[Any]:
+        """Return the start, a chunk of steps, and the scores, by default compiled."""
+        start, number = stage(steps.call(_start)), np.int32(0)
         chunk = _chunk_of(self._every)
-        yield (advance := steps.call(chunk, state, number, number, carried=True))
-        yield scores.call(_score, scores.beside(advance.compiled().out_info[1][0]))
+        chunk = stage(steps.call(chunk, start.out_info, number, number, carried=True))
+        solution = scores.beside(chunk.out_info[1][0])
+        return [start, chunk, stage(scores.call(_score, solution))]
 
     def compile(self, entry: Entry, *runs: Run) -> jax.stages.Compiled:
         """Compile a batch without running it; return the program of its steps."""
-        calls = self._calls(*self._stacks(entry, runs))
-        return [call.compiled() for call in calls][1]
+        return self.executables(entry, *runs)[1]
+
+    def executables(self, entry: Entry, *runs: Run) -> list[jax.stages.Compiled]:
+        """Return the compiled start, steps and scores of a batch."""
+        return self._calls(*self._stacks(entry, runs))
 
     def prepare(self, entry: Entry, runs: Sequence[Run]) -> None:
         """Compile a batch, unless it is too large."""
@@ -196,8 +202,8 @@ class Trainer:
     ) -> list[jax.stages.Lowered]:
         """Return the start, the steps and the scores of a batch for other platforms."""
         runs = [run._replace(seed=run.seed + i) for i in range(width)]
-        calls = self._calls(*self._stacks(entry, runs))
-        return [call.lowered(platforms) for call in calls]
+        stacks = self._stacks(entry, runs)
+        return self._calls(*stacks, lambda call: call.lowered(platforms))
 
     def train(
         self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
@@ -218,19 +224,24 @@ class Trainer:
         self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
     ) -> list[Curve]:
         steps, scores = self._stacks(entry, runs)
-        start, chunk, score = (call.bound() for call in self._calls(steps, scores))
+        start, chunk, score = self._calls(steps, scores)
         costs = self.parts(entry, runs[0]).step.results[1]
-        state, length = jax.block_until_ready(start()), self.experiment.steps
+        state, length = (
+            jax.block_until_ready(start(steps.inputs)),
+            self.experiment.steps,
+        )
         rows: list[list[dict[str, Any]]] = [[] for _ in runs]
         seconds, extra = 0.0, np.zeros((len(runs), 2))
         for first in range(0, length, self._every):
             last = min(first + self._every, length)
             begin = time.perf_counter()
-            state, (solution, more) = chunk(state, np.int32(first), np.int32(last))
+            state, (solution, more) = chunk(
+                steps.inputs, state, np.int32(first), np.int32(last)
+            )
             more = steps.rows(more)  # waits for the device
             seconds += (time.perf_counter() - begin) / len(runs)
             extra += np.sum(more, 1, float)
-            scored = scores.rows(score(scores.beside(solution)))
+            scored = scores.rows(score(scores.inputs, scores.beside(solution)))
             for own, sent, row in zip(rows, extra, scored, strict=True):
                 if not _has_diverged(own):
                     spent = _spent(costs, last, sent, entry, self.experiment.nodes)

@@ -142,7 +142,9 @@ def once(f: Callable) -> Callable:
     def first_for_all(*args: Tree) -> Tree:
         rows = len(jax.tree.leaves(args)[0])
         result = f(*jax.tree.map(lambda leaf: leaf[0], args))
-        return jax.tree.map(lambda a: jnp.broadcast_to(a, (rows, *jnp.shape(a))), result)
+        return jax.tree.map(
+            lambda a: jnp.broadcast_to(a, (rows, *jnp.shape(a))), result
+        )
 
     return on_blocks(first_for_all)
 
