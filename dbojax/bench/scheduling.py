@@ -8,6 +8,7 @@ import itertools
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -169,8 +170,11 @@ class Scheduler(workers.Workers):
                 self.bar.set_description(_text.for_terminal(row.entry.title), False)
                 self.bar.update(steps)
 
+        def place(runs: Sequence[Run]) -> Path | None:
+            return self.store.unfinished([row.key(run) for run in runs])
+
         try:
-            curves = row.trainer.train(row.entry, runs, advance)
+            curves = row.trainer.train(row.entry, runs, advance, place)
             for (_, key, wanted), curve in zip(batch, curves, strict=False):
                 wanted.set_result(self.store.put(key, curve) if key else curve)
         except BaseException as error:  # for whoever waits for these runs

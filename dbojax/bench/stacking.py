@@ -27,6 +27,14 @@ class Call(NamedTuple):
         """Return the executable, which is compiled once."""
         return workers.compiled(self.jitted, self.inputs, *self.arguments)
 
+    def bound(self) -> Callable:
+        """Return the executable as a function of the further arguments."""
+        return functools.partial(self.compiled(), self.inputs)
+
+    def shapes(self) -> Tree:
+        """Return the shapes of the results, without compiling."""
+        return self.jitted.eval_shape(self.inputs, *self.arguments)
+
     def lowered(self, platforms: Sequence[str]) -> jax.stages.Lowered:
         """Return the program for platforms that this machine need not have."""
         traced = self.jitted.trace(self.inputs, *self.arguments)

@@ -7,7 +7,8 @@ import importlib.metadata
 import json
 import os
 import platform
-from collections.abc import Callable, Iterable, Mapping
+import shutil
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -68,8 +69,17 @@ class Store:
         value = self.get(key)
         return self.put(key, compute()) if value is None else value
 
+    def unfinished(self, keys: Sequence[Key | None]) -> Path | None:
+        """Return the directory for the checkpoints of runs that advance together."""
+        names = [key.name for key in keys if key]
+        if self.runs and keys[0] and len(names) == len(keys):
+            return self.runs / f"run-{_digest(keys[0].group)}-{_digest(names)}.state"
+        return None
+
     def discard(self, group: Any) -> None:
-        """Delete the values of a group."""
+        """Delete the values and the checkpoints of a group."""
+        for path in self._files(group, "state"):
+            shutil.rmtree(path)
         for path in self._files(group):
             path.unlink()
 
@@ -77,8 +87,8 @@ class Store:
         """Return whether the disk holds any value of a group."""
         return any(self._files(group))
 
-    def _files(self, group: Any) -> Iterable[Path]:
-        return self.runs.glob(f"run-{_digest(group)}-*.json") if self.runs else ()
+    def _files(self, group: Any, kind: str = "json") -> Iterable[Path]:
+        return self.runs.glob(f"run-{_digest(group)}-*.{kind}") if self.runs else ()
 
 
 def environment(devices: int = 1) -> dict[str, str]:

@@ -7,6 +7,7 @@ import functools
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +18,7 @@ import optax
 from dbojax import _check, _trees
 from dbojax._tracing import fingerprint
 from dbojax.base import State, Tree
-from dbojax.bench import components, programs, stacking, workers
+from dbojax.bench import components, programs, stacking, unfinished, workers
 from dbojax.bench.entries import STEPS, Entry, entries_of
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.methods import Setting
@@ -164,14 +165,14 @@ class Trainer:
         self,
         steps: stacking.Stack,
         scores: stacking.Stack,
-        stage: Callable[[stacking.Call], Any] = stacking.Call.compiled,
-    ) -> list[Any]:
-        """Return the start, a chunk of steps, and the scores, by default compiled."""
-        start, number = stage(steps.call(_start)), np.int32(0)
+        results: Callable[[stacking.Call], Any] = lambda call: call.compiled().out_info,
+    ) -> Iterator[stacking.Call]:
+        """Yield the start, a chunk of steps, and the scores."""
+        yield (start := steps.call(_start))
+        state, number = results(start), np.int32(0)
         chunk = _chunk_of(self._every)
-        chunk = stage(steps.call(chunk, start.out_info, number, number, carried=True))
-        solution = scores.beside(chunk.out_info[1][0])
-        return [start, chunk, stage(scores.call(_score, solution))]
+        yield (advance := steps.call(chunk, state, number, number, carried=True))
+        yield scores.call(_score, scores.beside(results(advance)[1][0]))
 
     def compile(self, entry: Entry, *runs: Run) -> jax.stages.Compiled:
         """Compile a batch without running it; return the program of its steps."""
@@ -179,7 +180,7 @@ class Trainer:
 
     def executables(self, entry: Entry, *runs: Run) -> list[jax.stages.Compiled]:
         """Return the compiled start, steps and scores of a batch."""
-        return self._calls(*self._stacks(entry, runs))
+        return [call.compiled() for call in self._calls(*self._stacks(entry, runs))]
 
     def prepare(self, entry: Entry, runs: Sequence[Run]) -> None:
         """Compile a batch, unless it is too large."""
@@ -202,53 +203,67 @@ class Trainer:
     ) -> list[jax.stages.Lowered]:
         """Return the start, the steps and the scores of a batch for other platforms."""
         runs = [run._replace(seed=run.seed + i) for i in range(width)]
-        stacks = self._stacks(entry, runs)
-        return self._calls(*stacks, lambda call: call.lowered(platforms))
+        calls = self._calls(*self._stacks(entry, runs), stacking.Call.shapes)
+        return [call.lowered(platforms) for call in calls]
 
     def train(
-        self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
+        self,
+        entry: Entry,
+        runs: Sequence[Run],
+        advance: Callable[[int], Any],
+        place: Callable[[Sequence[Run]], Path | None] = lambda runs: None,
     ) -> list[Curve]:
         """Advance runs with equal programs together, until all have ended or diverged.
 
-        ``advance`` is told after each chunk how many steps all runs have added. A batch
-        that does not fit into memory is halved.
+        ``advance`` is told every few seconds how many steps all runs have added. A long
+        batch resumes from the directory that ``place`` gives it. A batch that does not
+        fit into memory is halved.
         """
-        whole = functools.partial(self._train, entry, runs, advance)
+        whole = functools.partial(self._train, entry, runs, advance, place(runs))
         if curves := self._if_it_fits(entry, runs, whole):
             return curves
         half = _trees.ceil_div(len(runs), 2)
         halves = runs[:half], runs[half:]
-        return [curve for each in halves for curve in self.train(entry, each, advance)]
+        return [
+            curve
+            for each in halves
+            for curve in self.train(entry, each, advance, place)
+        ]
 
     def _train(
-        self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
+        self,
+        entry: Entry,
+        runs: Sequence[Run],
+        advance: Callable[[int], Any],
+        directory: Path | None,
     ) -> list[Curve]:
         steps, scores = self._stacks(entry, runs)
-        start, chunk, score = self._calls(steps, scores)
+        start, chunk, score = (call.bound() for call in self._calls(steps, scores))
         costs = self.parts(entry, runs[0]).step.results[1]
         state, length = (
-            jax.block_until_ready(start(steps.inputs)),
+            jax.block_until_ready(start()),
             self.experiment.steps,
         )
-        rows: list[list[dict[str, Any]]] = [[] for _ in runs]
-        seconds, extra = 0.0, np.zeros((len(runs), 2))
-        for first in range(0, length, self._every):
-            last = min(first + self._every, length)
-            begin = time.perf_counter()
-            state, (solution, more) = chunk(
-                steps.inputs, state, np.int32(first), np.int32(last)
-            )
-            more = steps.rows(more)  # waits for the device
-            seconds += (time.perf_counter() - begin) / len(runs)
-            extra += np.sum(more, 1, float)
-            scored = scores.rows(score(scores.inputs, scores.beside(solution)))
-            for own, sent, row in zip(rows, extra, scored, strict=True):
-                if not _has_diverged(own):
-                    spent = _spent(costs, last, sent, entry, self.experiment.nodes)
-                    own.append(spent | {"seconds": seconds} | row)
+        saves, size = unfinished.Checkpoints(directory), unfinished.FIRST_SLICE
+        notes = [[] for _ in runs], 0.0, np.zeros((len(runs), 2))
+        first, state, (rows, seconds, extra) = saves.restore(state, notes)
+        while first < length and not all(map(_has_diverged, rows)):
+            scored_at = min(first - first % self._every + self._every, length)
+            last, begin = min(first + size, scored_at), time.perf_counter()
+            state, (solution, more) = chunk(state, np.int32(first), np.int32(last))
+            extra = extra + np.sum(steps.rows(more), 1, float)  # waits for the device
+            took = time.perf_counter() - begin
+            seconds += took / len(runs)
+            if last == scored_at:
+                scored = scores.rows(score(scores.beside(solution)))
+                for own, sent, row in zip(rows, extra, scored, strict=True):
+                    if not _has_diverged(own):
+                        spent = _spent(costs, last, sent, entry, self.experiment.nodes)
+                        own.append(spent | {"seconds": seconds} | row)
+            saves.save_if_due(last, state, (rows, seconds, extra))
             advance(len(runs) * (last - first))
-            if all(map(_has_diverged, rows)):
-                break
+            first, size = last, unfinished.next_slice(last - first, took)
+        saves.remove()
         return [
             {name: [np.asarray(row[name]).tolist() for row in own] for name in own[0]}
             for own in rows

@@ -78,6 +78,7 @@ def test_verdicts_follow_the_results_and_finished_parts_resume(reproduce, tmp_pa
     assert "0.123" not in reproduce("--only", "digits", "--tune")[1]
     text = reproduce("--full", "--compile")[1]
     assert "digits: compiled" in text
+    assert re.search(r"AMSGrad: step [\d.]+ MB, \S+ operations; scores [\d.]+ MB", text)
     assert CALLS == [2, 3]
 
 

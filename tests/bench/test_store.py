@@ -9,7 +9,7 @@ import jax
 import pytest
 
 from dbojax import bench, cli
-from dbojax.bench import command, directory, report, store
+from dbojax.bench import command, directory, report, store, unfinished
 from dbojax.bench.training import Trainer
 from tests.bench import toys
 
@@ -98,6 +98,34 @@ def test_discarded_runs_stay_away_after_an_interruption(tmp_path, monkeypatch, c
     resumed = bench.run(three, other, out=tmp_path)
     assert (resumed.computed, resumed.reused) == (2, 2)
     assert "Runs: 2 computed, 2 reused." in str(resumed)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_report")
+@pytest.mark.parametrize("then", ["resume", "fresh", "damage"])
+def test_a_long_run_resumes_between_its_scores(then, tmp_path, monkeypatch):
+    experiment = toys.experiment(seeds=1, steps=20, evaluations=2)
+    [whole] = bench.run(experiment).comparisons[0].outcomes[0].curves
+    slices = []
+
+    def three_steps(steps, seconds):
+        slices.append(steps)
+        if slices == [8, 2, 3]:
+            raise KeyboardInterrupt
+        return 3
+
+    monkeypatch.setattr(unfinished, "INTERVAL", 0)
+    monkeypatch.setattr(unfinished, "next_slice", three_steps)
+    with pytest.raises(KeyboardInterrupt):
+        bench.run(experiment, out=tmp_path)
+    [arrays] = tmp_path.glob("finished/*.state/*/arrays.npz")
+    if then == "damage":
+        arrays.write_bytes(b"")
+    results = bench.run(experiment, out=tmp_path, resume=then != "fresh")
+    assert sum(slices[3:]) == (7 if then == "resume" else 20)
+    [curve] = results.comparisons[0].outcomes[0].curves
+    assert curve | {"seconds": 0} == whole | {"seconds": 0}
+    assert not list(tmp_path.glob("finished/*.state"))
 
 
 @pytest.mark.slow

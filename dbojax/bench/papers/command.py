@@ -35,7 +35,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--fresh", action="store_true", help="compute finished runs again")
     add("--tune", action="store_true", help="search the stored step sizes again")
     add("--only", metavar="PART", help="run one part, without verdicts")
-    add("--compile", action="store_true", help="compile the steps, and run nothing")
+    add(
+        "--compile",
+        action="store_true",
+        help="run nothing; print memory and operations",
+    )
+
+
+def _indented(line: str) -> None:
+    print(f"  {_text.for_terminal(line)}", flush=True)
 
 
 def main(flags: argparse.Namespace) -> int:
@@ -54,8 +62,9 @@ def main(flags: argparse.Namespace) -> int:
     command.cache_compilations()
     options = {"resume": not flags.fresh, "tune": flags.tune}
     if flags.compile:
+        print("For one run on one device. The body of an inner loop is counted once.")
         for name in [flags.only] if flags.only else parts:
-            done = reproducing.compile_part(parts[name])
+            done = reproducing.compile_part(parts[name], _indented)
             print(f"{name}: {'compiled' if done else 'nothing to compile'}", flush=True)
     elif flags.only:
         part = parts[flags.only]

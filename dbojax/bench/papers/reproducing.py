@@ -90,18 +90,39 @@ def run_part(
         return _run(name, part, out, tune, tell)[0]
 
 
-def compile_part(part: Experiment | Measurement) -> bool:
-    """Compile the steps of a part without running them; return whether it has any."""
+def compile_part(
+    part: Experiment | Measurement, tell: Callable[[str], object] = lambda line: None
+) -> bool:
+    """Compile the steps of a part without running them; return whether it has any.
+
+    ``tell`` gets the memory and the operations of one run of each method.
+    """
     if isinstance(part, Experiment):
         for job in running.jobs_of(part):
             with running.precision(job.trainer.experiment):
                 for entry in job.trainer.entries:
-                    job.trainer.compile(entry, job.plans[entry.name].run())
+                    run = job.plans[entry.name].run()
+                    _, steps, scores = job.trainer.executables(entry, run)
+                    tell(
+                        f"{entry.label}: step {_needs(steps)}; scores {_needs(scores)}"
+                    )
     elif part.compile is None:
         return False
     else:
         part.compile(**part.arguments)
     return True
+
+
+def _needs(program: Any) -> str:
+    """Say what an executable needs, as far as its compiler does."""
+    used, costs, said = program.memory_analysis(), program.cost_analysis() or {}, []
+    if used is not None:
+        held = used.argument_size_in_bytes + used.output_size_in_bytes
+        size = held - used.alias_size_in_bytes + used.temp_size_in_bytes
+        said.append(f"{size / 1e6:,.1f} MB")
+    if "flops" in costs:
+        said.append(f"{costs['flops']:.2g} operations")
+    return ", ".join(said) or "unknown"
 
 
 def _data_of(part: Experiment | Measurement) -> Iterator[str]:
