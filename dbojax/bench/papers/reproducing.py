@@ -102,7 +102,7 @@ def compile_part(
             with running.precision(job.trainer.experiment):
                 for entry in job.trainer.entries:
                     run = job.plans[entry.name].run()
-                    _, steps, scores = job.trainer.executables(entry, run)
+                    steps, scores = job.trainer.executables(entry, run)
                     tell(
                         f"{entry.label}: step {_needs(steps)}; scores {_needs(scores)}"
                     )
