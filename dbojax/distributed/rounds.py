@@ -8,14 +8,12 @@ is lost, late or rejected leaves no trace, and both sides can be killed at any t
 from __future__ import annotations
 
 import collections
-import contextlib
 import functools
 import math
 import os
 import secrets
 import warnings
 from collections.abc import Callable, Iterable, Mapping
-from importlib import import_module
 from typing import Any, NamedTuple
 
 import jax
@@ -24,17 +22,15 @@ import numpy as np
 from etils import epath
 
 from dbojax import _check, _trees
-from dbojax._tracing import cache, fingerprint
 from dbojax.base import Payload, RoundProtocol, State, Tree
 from dbojax.checkpoint import listing, paths, restore, save, trees
 from dbojax.checkpoint.manifest import as_bytes, checksum
-from dbojax.distributed import _tagged
+from dbojax.distributed import _guards, _tagged
 from dbojax.distributed._tagged import INITIAL
 
 __all__ = ["Load", "Packet", "Report", "Server", "client_state", "reply"]
 
 Load = Callable[[int, int, str], Tree]  # (client, round, directory) -> its batch
-_TOO_LARGE = "not finite, or too large to be squared"
 
 
 class Packet(NamedTuple):
@@ -192,7 +188,7 @@ class Server:
 
     def _header(self, client: int) -> dict[str, Any]:
         """Return which state a client continues from, and which it has to keep."""
-        return _identity(self.protocol) | {
+        return _guards.identity(self.protocol) | {
             "job": self._ledger.job,
             "round": self.round,
             "client": client,
@@ -211,7 +207,7 @@ class Server:
             raise ValueError("no reply in time" if packet is None else packet)
         header, ledger = packet.header, self._ledger
         _check.that(header.get("tag") == self._tag, "the reply is not for this round")
-        _check_method(self.protocol, header)
+        _guards.check_method(self.protocol, header)
         if header.get("lost") and ledger.tags[client] != INITIAL:
             self._misses[client] += 1
             left = self.patience - self._misses[client]
@@ -243,15 +239,15 @@ class Server:
             used = {c: answer for c, answer in answers.items() if c not in rejected}
             state, counted = protocol.aggregate(key, before, used)
             rejected |= {c: "the answer is not finite" for c in used if not counted[c]}
-            if _stays_usable(before, state):
+            if _guards.stays_usable(before, state):
                 return state, np.array(counted), rejected
             if not np.any(counted):
                 raise FloatingPointError(
                     f"Without any answer, round {self.round} makes the server's state "
-                    f"{_TOO_LARGE}. Check the server's step sizes."
+                    f"{_guards.TOO_LARGE}. Check the server's step sizes."
                 )
             largest = max(np.flatnonzero(counted).tolist(), key=lambda c: norms()[c])
-            rejected[largest] = f"the answer would make the model {_TOO_LARGE}"
+            rejected[largest] = f"the answer would make the model {_guards.TOO_LARGE}"
 
     def _key(self) -> jax.Array:
         return jax.random.fold_in(jax.random.split(self._ledger.key)[0], self.round)
@@ -297,8 +293,8 @@ def reply(
         header["client"] == client,
         f"This is client {client}, but the request is for client {header['client']}.",
     )
-    _check_method(protocol, header)
-    own = _identity(protocol) | {"tag": header.get("tag", INITIAL)}
+    _guards.check_method(protocol, header)
+    own = _guards.identity(protocol) | {"tag": header.get("tag", INITIAL)}
     name = f"dbojax-client-{int(header['job']):016x}-{client}"
     place = paths.resolve(directory if checkpoint is None else checkpoint) / name
     earlier = [int(tag) for tag in header["earlier"].split()]
@@ -313,26 +309,13 @@ def reply(
         key = jax.random.wrap_key_data(words, impl=header["generator"])
         batch = load(client, t, os.path.expanduser(directory))
         answer, state = protocol.answer(key, t, client, before.state, message, batch)
-        if fault := _fault(protocol, before.state, state, header["max_norm"]):
+        if fault := _guards.fault(protocol, before.state, state, header["max_norm"]):
             packet = Packet(own | {"fault": fault})
         else:
             after, packet = _tagged.Tagged(header["tag"], state), _packed(own, answer)
     if jax.tree.leaves(before.state):
         _tagged.add(place, before, after, earlier)
     return packet
-
-
-def _fault(
-    protocol: RoundProtocol, before: State, after: State, max_norm: float
-) -> str | None:
-    """Return why a client must not continue from a new state, if so."""
-    if not _stays_usable(before, after):
-        return f"its new state is {_TOO_LARGE}"
-    if protocol.carried and max_norm < math.inf:
-        change = _trees.difference(*map(protocol.carried, (after, before)))
-        if (norm := float(_trees.norm(change))) > max_norm:
-            return f"its state's change {norm:.3g} exceeds max_norm={max_norm:g}"
-    return None
 
 
 def _counted(
@@ -364,49 +347,7 @@ def client_state(protocol: RoundProtocol, checkpoint: str | os.PathLike) -> Stat
     number, kept = restore(checkpoint, _tagged.template(protocol.init_client()))
     _check.that(number, f"{checkpoint} holds no state of a client.")
     before, after = kept.states
-    return after if _stays_usable(before, after) else before
-
-
-def _stays_usable(before: Tree, after: Tree) -> bool:
-    """Return whether all entries that have changed have a finite square.
-
-    A larger entry is still finite, but overflows in the next round.
-    """
-    for old, new in zip(*map(jax.tree.leaves, (before, after)), strict=True):
-        if not _trees.is_key(new) and jnp.issubdtype(jnp.result_type(new), jnp.inexact):
-            old, new = np.asarray(old), np.asarray(new)
-            with np.errstate(all="ignore"):
-                square = np.square(new, dtype=jnp.promote_types(new.dtype, np.float32))
-                if not np.all(np.isfinite(square) | (new == old)):
-                    return False
-    return True
-
-
-@functools.lru_cache(8)
-def _identity(protocol: RoundProtocol) -> dict[str, str]:
-    """Return the entries of a header that tell one method from another."""
-    own = {"version": import_module("dbojax").__version__}
-    if protocol.draws:
-        own["draws"] = fingerprint.digest(protocol.draws())[:16]
-    if protocol.rehearse:
-        # A user's oracle may need the real data, and then only the rest is compared.
-        with contextlib.suppress(Exception), jax.default_matmul_precision(None):
-            program, read = cache.trace(protocol.rehearse)
-            digest = fingerprint.of_program(program.content, read)
-            own[f"program {jax.__version__}"] = digest[:16]  # others trace differently
-    return own
-
-
-def _check_method(protocol: RoundProtocol, header: Mapping[str, Any]) -> None:
-    """Raise if the other side runs another method."""
-    advice = "the server and the client need the same"
-    own = dict(_identity(protocol))
-    ours, theirs = own.pop("version"), header.get("version", "0.3.0")
-    _check.that(ours == theirs, f"{advice} dbojax, but have {ours} and {theirs}")
-    for name, value in own.items():
-        what = "masks or seeds" if name == "draws" else "step sizes or other options"
-        same = header.get(name, value) == value
-        _check.that(same, f"{advice} method, but have other {what}")
+    return after if _guards.stays_usable(before, after) else before
 
 
 def _new_tag() -> int:

@@ -14,7 +14,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax.checkpoint import _orbax, store
-from dbojax.distributed import rounds
+from dbojax.distributed import _guards, _tagged, rounds
 
 C, F = dbo.compressors, dbo.federated
 ZEROS, CLIENTS = np.zeros(8), range(3)
@@ -173,7 +173,7 @@ def test_a_client_waits_for_its_state_then_takes_the_last_intact_one(tmp_path):
     assert "restarts after 1 more" in one_round(server, tmp_path).absent[1]
     assert one_round(server, tmp_path).counted == (0, 2)
     assert one_round(server, tmp_path).counted == (0, 1, 2)
-    template = rounds._tagged.template(first)
+    template = _tagged.template(first)
     chex.assert_trees_all_equal(dbo.restore(place, template)[1].states[0], first)
     shutil.rmtree(place)
     counted = [1 in one_round(server, tmp_path).counted for _ in range(4)]
@@ -243,7 +243,7 @@ def test_both_sides_refuse_another_method(build, values, cause, tmp_path):
     with pytest.raises(ValueError, match=cause):
         rounds.reply(theirs, load, 1, tmp_path, request[1])
     replies = {c: rounds.reply(twin, load, c, tmp_path, request[c]) for c in CLIENTS}
-    for client, header in {1: rounds._identity(theirs), 2: {"version": "9"}}.items():
+    for client, header in {1: _guards.identity(theirs), 2: {"version": "9"}}.items():
         replies[client] = replies[client]._replace(
             header=replies[client].header | header
         )
