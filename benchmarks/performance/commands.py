@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.common.report import ROOT, TIMINGS, header, insert, table
 from benchmarks.performance.regression import checkout
 
 MNIST = "--task representation --data mnist --side 14 --model mlp:64 --batch-size 64"
@@ -90,15 +90,14 @@ def main() -> None:
     parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        old = Path(directory, "old")
-        checkout(options.against, old)
+        old = checkout(options.against, Path(directory))
         for package in (old, ROOT):  # as pip does
             compileall.compile_dir(package / "dbojax", quiet=1)
         measured = list(rows(old, options.against, Path(directory), options.only))
     lines = [*table(measured, left=2), "", f"{header()}."]
     print(*lines, sep="\n")
     if options.save:
-        insert(ROOT / "benchmarks/results/speed.md", "Timings", lines, "commands")
+        insert(TIMINGS, "Timings", lines, "commands")
 
 
 if __name__ == "__main__":
