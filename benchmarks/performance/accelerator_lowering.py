@@ -1,6 +1,6 @@
 """Lower the programs of `bench` and `reproduce` for GPUs and TPUs, without either.
 
-    python -m benchmarks.performance.accelerator_lowering
+    python -m benchmarks.performance.accelerator_lowering [short] [default] [full]
 
 Lowering accepts operations that the compilers refuse, so their text is searched for
 those. Random data stand in for the papers' sets. Programs that differ only in sizes,
@@ -12,7 +12,8 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import Any
 from unittest import mock
 
 import numpy as np
@@ -58,10 +59,10 @@ def stand_in(name: str) -> tuple[str, list[Labeled]]:
     return name, [part] if classes in (2, 240) else [part, part]
 
 
-def experiments() -> Iterator[Experiment]:
-    """Yield each point of the default benchmark, and of the papers in both sizes."""
+def experiments(sizes: Sequence[Any]) -> Iterator[Experiment]:
+    """Yield each point of the default benchmark, and of the papers in these sizes."""
     listed = [*dbo.bench.SYSTEMS]
-    for size in "default", "full":
+    for size in sizes:
         for paper in papers.PAPERS.values():
             listed += [
                 p for p in paper.parts(size).values() if isinstance(p, Experiment)
@@ -77,10 +78,10 @@ def kind(point: Experiment, entry: Entry) -> tuple:
     return *plain, entry.method.label, *sorted(entry.keywords), point.batch_size is None
 
 
-def main() -> int:
+def main(sizes: Sequence[str]) -> int:
     """Print each program with what is refused in it; return the exit status."""
     seen, faults = set(), 0
-    for point in experiments():
+    for point in experiments(sizes):
         trainer = functools.cache(functools.partial(Trainer, point))
         for entry in entries_of(point):
             if entry.control or kind(point, entry) in seen:
@@ -108,4 +109,4 @@ if __name__ == "__main__":
     with mock.patch.dict(
         catalog.NAMED, {n: functools.partial(stand_in, n) for n in names}
     ):
-        sys.exit(main())
+        sys.exit(main(sys.argv[1:] or ["default"]))
