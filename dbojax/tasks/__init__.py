@@ -23,7 +23,6 @@ __all__ = [
     "classification",
     "coefficient_tuning",
     "condensation",
-    "data",  # pyright: ignore[reportUnsupportedDunderAll]
     "few_shot",
     "from_problem",
     "hyper_cleaning",
@@ -32,9 +31,10 @@ __all__ = [
     "mlp",
     "quadratic",
     "representation",
-    "samplers",  # pyright: ignore[reportUnsupportedDunderAll]
     "source_weights",
     "supervised",
     "token_weights",
     "worker_quadratic",
 ]
+# Old paths of modules, which `_legacy` enters here. They have no pages.
+__all__ += ["data", "samplers"]  # pyright: ignore[reportUnsupportedDunderAll]
