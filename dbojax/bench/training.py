@@ -7,6 +7,7 @@ import functools
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +18,7 @@ import optax
 from dbojax import _check, _trees
 from dbojax._tracing import fingerprint
 from dbojax.base import State, Tree
-from dbojax.bench import components, programs, scoring, stacking, workers
+from dbojax.bench import components, programs, scoring, stacking, unfinished, workers
 from dbojax.bench.entries import STEPS, Entry, entries_of
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.methods import Setting
@@ -205,10 +206,12 @@ class Trainer:
 
     def compile(self, entry: Entry, *runs: Run) -> jax.stages.Compiled:
         """Compile a batch without running it; return the program of its steps."""
+        return self.executables(entry, *runs)[0]
+
+    def executables(self, entry: Entry, *runs: Run) -> list[jax.stages.Compiled]:
+        """Return the compiled steps and scores of a batch."""
         calls = self._calls(entry, runs)
-        steps = calls.chunk.compiled()
-        calls.score.compiled()
-        return steps
+        return [calls.chunk.compiled(), calls.score.compiled()]
 
     def prepare(self, entry: Entry, runs: Sequence[Run]) -> None:
         """Compile a batch, unless it is too large."""
@@ -234,22 +237,35 @@ class Trainer:
         return [call.lowered(platforms) for call in self._calls(entry, runs) if call]
 
     def train(
-        self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
+        self,
+        entry: Entry,
+        runs: Sequence[Run],
+        advance: Callable[[int], Any],
+        place: Callable[[Sequence[Run]], Path | None] = lambda runs: None,
     ) -> list[Curve]:
         """Advance runs with equal programs together, until all have ended or diverged.
 
-        ``advance`` is told after each chunk how many steps all runs have added. A batch
-        that does not fit into memory is halved.
+        ``advance`` is told every few seconds how many steps all runs have added. A long
+        batch resumes from the directory that ``place`` gives it. A batch that does not
+        fit into memory is halved.
         """
-        whole = functools.partial(self._train, entry, runs, advance)
+        whole = functools.partial(self._train, entry, runs, advance, place(runs))
         if curves := self._if_it_fits(entry, runs, whole):
             return curves
         half = _trees.ceil_div(len(runs), 2)
         halves = runs[:half], runs[half:]
-        return [curve for each in halves for curve in self.train(entry, each, advance)]
+        return [
+            curve
+            for each in halves
+            for curve in self.train(entry, each, advance, place)
+        ]
 
     def _train(
-        self, entry: Entry, runs: Sequence[Run], advance: Callable[[int], Any]
+        self,
+        entry: Entry,
+        runs: Sequence[Run],
+        advance: Callable[[int], Any],
+        directory: Path | None,
     ) -> list[Curve]:
         calls = self._calls(entry, runs)
         start, draw, chunk, score = (
@@ -258,24 +274,27 @@ class Trainer:
         stack = calls.chunk.stack
         costs = self.parts(entry, runs[0]).step.results[1]
         state, length = jax.block_until_ready(start()), self.experiment.steps
-        rows: list[list[dict[str, Any]]] = [[] for _ in runs]
-        seconds, extra = 0.0, np.zeros((len(runs), 2))
-        for first in range(0, length, self._every):
-            last = min(first + self._every, length)
-            begin = time.perf_counter()
+        saves, size = unfinished.Checkpoints(directory), unfinished.FIRST_SLICE
+        notes = [[] for _ in runs], 0.0, np.zeros((len(runs), 2))
+        first, state, (rows, seconds, extra) = saves.restore(state, notes)
+        while first < length and not all(map(_has_diverged, rows)):
+            scored_at = min(first - first % self._every + self._every, length)
+            last, begin = min(first + size, scored_at), time.perf_counter()
             span = np.int32(first), np.int32(last)
             state, (solution, more) = chunk(state, draw(*span), *span)
-            more = stack.rows(more)  # waits for the device
-            seconds += (time.perf_counter() - begin) / len(runs)
-            extra += np.sum(more, 1, float)
-            scored = stack.rows(score(stack.beside(solution)))
-            for own, sent, row in zip(rows, extra, scored, strict=True):
-                if not _has_diverged(own):
-                    spent = _spent(costs, last, sent, entry, self.experiment.nodes)
-                    own.append(spent | {"seconds": seconds} | row)
+            extra = extra + np.sum(stack.rows(more), 1, float)  # waits for the device
+            took = time.perf_counter() - begin
+            seconds += took / len(runs)
+            if last == scored_at:
+                scored = stack.rows(score(stack.beside(solution)))
+                for own, sent, row in zip(rows, extra, scored, strict=True):
+                    if not _has_diverged(own):
+                        spent = _spent(costs, last, sent, entry, self.experiment.nodes)
+                        own.append(spent | {"seconds": seconds} | row)
+            saves.save_if_due(last, state, (rows, seconds, extra))
             advance(len(runs) * (last - first))
-            if all(map(_has_diverged, rows)):
-                break
+            first, size = last, unfinished.next_slice(last - first, took)
+        saves.remove()
         return [
             {name: [np.asarray(row[name]).tolist() for row in own] for name in own[0]}
             for own in rows

@@ -36,3 +36,5 @@ __all__ = [
     "token_weights",
     "worker_quadratic",
 ]
+# Old paths of modules, which `_legacy` enters here. They have no pages.
+__all__ += ["data", "samplers"]  # pyright: ignore[reportUnsupportedDunderAll]

@@ -182,9 +182,9 @@ def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
     )  # fmt: skip
     threads, train = set(), Trainer.train
 
-    def noted(self, entry, runs, advance):
+    def noted(self, entry, runs, *more):
         threads.add((threading.get_ident(), len(runs)))
-        return train(self, entry, runs, advance)
+        return train(self, entry, runs, *more)
 
     monkeypatch.setattr(Trainer, "train", noted)
     results = [bench.run(experiment)]
@@ -212,13 +212,13 @@ def test_more_seeds_keep_no_more_arrays_and_an_error_ends_all_threads(monkeypatc
     monkeypatch.setattr(problems, "_SMALL", 0)
     held, train = {}, Trainer.train
 
-    def counted(self, entry, runs, advance):
+    def counted(self, entry, runs, *more):
         if runs[0].seed == 20:
             raise ZeroDivisionError
         gc.collect()
         rows = (toys.N, 6, 4)
         held[runs[0].seed] = sum(a.shape == rows for a in jax.live_arrays())
-        return train(self, entry, runs, advance)
+        return train(self, entry, runs, *more)
 
     monkeypatch.setattr(Trainer, "train", counted)
     with pytest.raises(ZeroDivisionError):

@@ -7,7 +7,7 @@ import functools
 import inspect
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, get_args
 
@@ -15,11 +15,12 @@ import jax
 
 from dbojax import _check, data
 from dbojax._tracing import fingerprint
-from dbojax.bench import comparing, directory, report, running, store
+from dbojax.bench import comparing, directory, problems, report, running, store, sweeps
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import reproduction
 from dbojax.bench.papers.paper import Claim, Measurement, Paper, Size
 from dbojax.bench.papers.reproduction import Reproduction
+from dbojax.data import catalog
 
 __all__ = ["compile_part", "reproduce", "run_part"]
 
@@ -52,6 +53,9 @@ def reproduce(
     parts, results, environments = paper.parts(size), {}, []
     names = reproduction.names_of(paper, path) if path else []
     with directory.claimed(path, names) as claimed:
+        for name in dict.fromkeys(n for part in parts.values() for n in _data_of(part)):
+            if name in catalog.NAMED:  # so that no download fails after hours of work
+                data.load(name)
         for name, part in parts.items() if not resume else ():
             _discard(name, part, path)
         for number, (name, part) in enumerate(parts.items(), 1):
@@ -86,18 +90,50 @@ def run_part(
         return _run(name, part, out, tune, tell)[0]
 
 
-def compile_part(part: Experiment | Measurement) -> bool:
-    """Compile the steps of a part without running them; return whether it has any."""
+def compile_part(
+    part: Experiment | Measurement, tell: Callable[[str], object] = lambda line: None
+) -> bool:
+    """Compile the steps of a part without running them; return whether it has any.
+
+    ``tell`` gets the memory and the operations of one run of each method.
+    """
     if isinstance(part, Experiment):
         for job in running.jobs_of(part):
             with running.precision(job.trainer.experiment):
                 for entry in job.trainer.entries:
-                    job.trainer.compile(entry, job.plans[entry.name].run())
+                    run = job.plans[entry.name].run()
+                    steps, scores = job.trainer.executables(entry, run)
+                    tell(
+                        f"{entry.label}: step {_needs(steps)}; scores {_needs(scores)}"
+                    )
     elif part.compile is None:
         return False
     else:
         part.compile(**part.arguments)
     return True
+
+
+def _needs(program: Any) -> str:
+    """Say what an executable needs, as far as its compiler does."""
+    used, costs, said = program.memory_analysis(), program.cost_analysis() or {}, []
+    if used is not None:
+        held = used.argument_size_in_bytes + used.output_size_in_bytes
+        size = held - used.alias_size_in_bytes + used.temp_size_in_bytes
+        said.append(f"{size / 1e6:,.1f} MB")
+    if "flops" in costs:
+        said.append(f"{costs['flops']:.2g} operations")
+    return ", ".join(said) or "unknown"
+
+
+def _data_of(part: Experiment | Measurement) -> Iterator[str]:
+    """Yield the names or paths of the data that a part reads."""
+    if isinstance(part, Measurement):
+        given = [part.data]
+    else:
+        points = [point for _, point in sweeps.expanded(part)]
+        given = [point.data for point in points]
+        given += [problems.recipe_of(point).keywords.get("source") for point in points]
+    yield from (name for name in given if isinstance(name, str))
 
 
 def _discard(name: str, part: Experiment | Measurement, out: Path | None) -> None:
