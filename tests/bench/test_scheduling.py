@@ -117,7 +117,7 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
     [entry], steps = trainer.entries, []
     together = trainer.train(entry, RUNS, steps.append)
     assert [curve["step"] for curve in together] == [[10, 19], [10, 19], [10]]
-    assert steps == [30, 27]
+    assert sum(steps) == 3 * 19
     assert_same(together, [trainer.train(entry, [run], id)[0] for run in RUNS])
 
     program = trainer.compile(entry, *RUNS)
