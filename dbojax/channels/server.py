@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees, _vectors, nodes
-from dbojax.base import Channel, Compressor, Payload, State, Traffic, Tree
-from dbojax.channels._one_device import visit
+from dbojax import _check, _trees, nodes
+from dbojax.base import Channel, Compressor, State, Tree
+from dbojax.channels._links import DENSE, Ends, Link, ServerState, over_server
 from dbojax.channels.chunks import exchange_dense_chunks, exchange_in_chunks
-from dbojax.compressors import direct
-from dbojax.compressors.sparse import on_vectors
 
 __all__ = [
     "ErrorFeedback",
@@ -32,332 +29,12 @@ __all__ = [
 ]
 
 
-class Link(NamedTuple):
-    """Compressor and state of one direction: to the server, or from it."""
-
-    compressor: Compressor
-    # Both ends keep a control variate m, and the sender compresses v - m. With d
-    # entries, m += rate(d) * sent. None: no control variate.
-    rate: Callable[[int], float] | None = None
-    # Error feedback: the sender keeps the compression error, C(v) - v.
-    residual: bool = False
-    # The receiver's estimate of v is m + gain * sent. None: the updated m.
-    gain: float | None = None
-    decay: float = 1.0  # factor of the residual in the next message
-
-
-class ServerState(NamedTuple):
-    """State of a channel with a server; () where a link has none."""
-
-    workers: Tree  # (n, ...), control variate or residual of each worker
-    server: Tree  # the server's copy of the mean of their control variates
-    down: Tree  # control variate or residual of the server's messages
-
-
-class Ends(NamedTuple):
-    """One exchange as functions of a worker and of the server, for separate hosts.
-
-    ``channel.exchange.ends`` holds them if the channel can be split.
-    """
-
-    # Zeros like one worker's v -> states of a worker, the server and a receiver.
-    init: Callable[[Tree], tuple[State, ServerState, State]]
-    # (key, worker, v, state) -> (payload, state)
-    upload: Callable[..., tuple[Payload, State]]
-    # (key, stacked payloads, present, like, state) -> (payload, counted, state)
-    aggregate: Callable[..., tuple[Payload, jax.Array, ServerState]]
-    # (payload, like, state) -> (the mean as all workers decode it, state)
-    download: Callable[..., tuple[Tree, State]]
-    decode: Callable[[Payload, Tree], Tree]  # (a worker's payload, like) -> its content
-
-
 class Compressing(Channel):
     """A channel whose workers compress, and forget what they did not send."""
 
 
 class ErrorFeedback(Channel):
     """A channel whose workers remember what they did not send."""
-
-
-_DENSE = Compressor(lambda key, v: v, lambda payload, like: payload, lambda d: 1.0)
-
-
-def _content(link: Link, v: Tree, memory: Tree) -> Tree:
-    """Return what a sender compresses."""
-    if not jax.tree.leaves(memory):
-        return v
-    return jax.tree.map(lambda a, m: a - link.decay * m, v, memory)
-
-
-def _remembered(link: Link, content: Tree, sent: Tree, memory: Tree) -> Tree:
-    """Return the new state of a sender."""
-    if link.residual:
-        return jax.tree.map(jnp.subtract, sent, content)
-    return _decode(link, sent, memory)[1]
-
-
-def _encode(link: Link, key: jax.Array, v: Tree, memory: Tree) -> tuple:
-    """Return the message of one sender, its decoded value, and the new state."""
-    content = _content(link, v, memory)
-    like = _trees.wide_shapes(content)
-    if vectors := on_vectors(link.compressor):  # the same in less memory on TPUs
-        message = vectors.compress(key, _vectors.join(content))
-        decoded = vectors.decompress(message, vectors.total_like(like))
-        sent = vectors.as_tree(decoded, like)
-    else:
-        message = link.compressor.compress(key, content)
-        sent = link.compressor.decompress(message, like)
-    return message, sent, _remembered(link, content, sent, memory)
-
-
-def _simulate(link: Link, key: jax.Array, v: Tree, memory: Tree) -> tuple:
-    """Like :func:`_encode` on one device, where no message is needed."""
-    content = _content(link, v, memory)
-    sent = direct.roundtrip(link.compressor)(key, content, _trees.wide_shapes(content))
-    return sent, _remembered(link, content, sent, memory)
-
-
-def _message_bytes(link: Link, v: Tree, memory: Tree) -> int:
-    """Return the size of one sender's message, given shapes."""
-    content = jax.eval_shape(partial(_content, link), v, memory)
-    return direct.message_bytes(link.compressor, content)
-
-
-class _Uploads(NamedTuple):
-    """The messages that the workers have sent."""
-
-    mean: Tree  # the sum of the decoded messages, divided by n
-    share: float | jax.Array  # of the workers whose messages count
-    workers: Tree  # their new states
-    size: int  # bytes of one message
-
-
-def _upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Uploads:
-    """Send the workers' messages; with ``some``, only finite ones count."""
-    message, sent, workers = nodes.vmap(partial(_encode, link))(keys, v, memory)
-    if some:
-        workers = _trees.where(nodes.vmap(_trees.finite)(sent), workers, memory)
-    if jax.tree.leaves(workers):
-        # Otherwise the compiler may keep what the workers sent until the end.
-        message, workers = jax.lax.optimization_barrier((message, workers))
-    mean, share = _average(link, message, nodes.one(sent), per_sender, some)
-    return _Uploads(mean, share, workers, _trees.nbytes(nodes.one(message)))
-
-
-def _simulate_upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Uploads:
-    """Like :func:`_upload` on one device."""
-    vectors = on_vectors(link.compressor)
-    is_finite = vectors.is_finite if vectors else _trees.finite
-
-    def worker(key, v, before):
-        sent, after = _simulate(link, key, v, before)
-        present = is_finite(sent) if some else jnp.array(True)
-        sent = jax.tree.map(lambda c: jnp.where(present, c, 0), sent)
-        senders = jax.tree.map(lambda c: (c != 0).astype(c.dtype), sent)
-        shares = sent, senders if per_sender else (), present.astype(float)
-        return shares, jax.tree.map(partial(jnp.where, present), after, before)
-
-    (mean, senders, share), workers = visit(worker, keys, v, memory)
-    if per_sender:
-        mean = _per_sender(mean, senders, len(keys))
-    size = _message_bytes(link, *nodes.one((v, memory)))
-    return _Uploads(mean, share if some else 1.0, workers, size)
-
-
-def _per_sender(mean: Tree, senders: Tree, n: int) -> Tree:
-    """Divide each entry by the fraction of the workers that have sent it."""
-    return jax.tree.map(lambda c, s: c / jnp.maximum(s, 1 / n), mean, senders)
-
-
-def _decode(
-    link: Link, sent: Tree, memory: Tree, share: float | jax.Array = 1.0
-) -> tuple[Tree, Tree]:
-    """Return the receiver's estimate of v, and its new state.
-
-    Args:
-        link: the direction.
-        sent: decoded message; at the server, the sum of all messages divided by n.
-        memory: of the receiver.
-        share: fraction of the workers that take part; their mean is ``sent / share``.
-    """
-    estimate = jax.tree.map(lambda c: c / share, sent)
-    if link.rate is None:
-        return estimate, ()
-    rate = link.rate(_trees.size(sent))
-    after = jax.tree.map(lambda m, c: m + rate * c, memory, sent)
-    if link.gain is None:
-        return after, after
-    return jax.tree.map(lambda m, c: m + link.gain * c, memory, estimate), after
-
-
-def _initial(link: Link, known: Tree) -> Tree:
-    """Return the initial state of a sender."""
-    if link.residual:
-        return nodes.zeros(_trees.wide(known))
-    return _trees.wide(known) if link.rate else ()
-
-
-def _keys(key: jax.Array) -> jax.Array:
-    """Return the keys of the uplink and of the downlink."""
-    return jax.random.split(_trees.threefry(key))
-
-
-def _ends(up: Link, down: Link, per_sender: bool) -> Ends:
-    """Return the stages of :func:`over_server`, with a payload between them."""
-
-    def init(zeros):
-        def receiver(link):
-            return _initial(link, zeros) if link.rate else ()
-
-        server = ServerState((), receiver(up), _initial(down, zeros))
-        return _initial(up, zeros), server, receiver(down)
-
-    def upload(key, worker, v, state):
-        key = jax.random.fold_in(_keys(key)[0], worker)
-        payload, _, state = _encode(up, key, v, state)
-        return payload, state
-
-    def read(row, like):
-        payload, present = row
-        sent = up.compressor.decompress(payload, like)
-        return jax.tree.map(lambda c: jnp.where(present, c, jnp.nan), sent)
-
-    def aggregate(key, payloads, present, like, state):
-        rows, wide = (payloads, present), _trees.wide_shapes(like)
-        counted = present & jax.lax.map(lambda r: _trees.finite(read(r, wide)), rows)
-        masked = Link(Compressor(up.compressor.compress, read))
-        mean, share = _average(masked, rows, wide, per_sender, some=True)
-        estimate, server = _decode(up, mean, state.server, 1.0 if per_sender else share)
-        estimate = optax.tree.cast_like(estimate, like)
-        payload, _, sender = _encode(down, _keys(key)[1], estimate, state.down)
-        return payload, counted, ServerState((), server, sender)
-
-    def download(payload, like, state):
-        sent = down.compressor.decompress(payload, _trees.wide_shapes(like))
-        mean, state = _decode(down, sent, state)
-        return optax.tree.cast_like(mean, like), state
-
-    def decode(payload, like):
-        return up.compressor.decompress(payload, _trees.wide_shapes(like))
-
-    return Ends(init, upload, aggregate, download, decode)
-
-
-def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
-    """Build a channel with a server.
-
-    ``exchange`` takes a keyword ``mask``, a `Participation`. Absent workers keep their
-    states. With ``Participation(None, count)``, workers whose message is not finite
-    are absent. If all workers are absent, the result is NaN, and all states stay.
-
-    Args:
-        up: link from each worker to the server.
-        down: link from the server to all workers.
-        per_sender: average each entry only over the workers that sent a nonzero value.
-    """
-    for link in (up, down):
-        _check.kind(link.compressor, Compressor, "compressor", "dbo.compressors.int8()")
-
-    def init(known):
-        mean = nodes.mean(_trees.floating(known, "v"))
-        server = _initial(up, mean) if up.rate else ()
-        return ServerState(_initial(up, known), server, _initial(down, mean))
-
-    def exchange(key, v, state, mask=None):
-        dtypes = map(jnp.result_type, jax.tree.leaves(v))
-        if not all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes):
-            _trees.floating(v, "v")  # raises; a mean of equal integers may round down
-        key_up, key_down = _keys(key)
-        n, v = nodes.count(v), nodes.without_absent(mask, v)
-
-        # The workers send, and the server estimates the mean.
-        on_one_device = nodes.mesh_of((v, state)) is None
-        simulated = on_one_device and direct.is_direct(up.compressor)
-        mean, share, workers, size = (_simulate_upload if simulated else _upload)(
-            up, nodes.keys(key_up, v), v, state.workers, per_sender, mask is not None
-        )
-        estimate, server = _decode(up, mean, state.server, 1.0 if per_sender else share)
-
-        # The server sends its estimate, and all workers decode the same message.
-        estimate = optax.tree.cast_like(estimate, v)
-        if on_one_device and direct.is_direct(down.compressor):
-            received, memory = _simulate(down, key_down, estimate, state.down)
-            back = _message_bytes(down, estimate, state.down)
-        else:
-            answer, received, memory = _encode(down, key_down, estimate, state.down)
-            back = _trees.nbytes(answer)
-        result, _ = _decode(down, received, state.down)
-
-        if mask is not None:
-            good = n * share > mask.least - 0.5  # enough messages are finite
-            memory = jax.tree.map(partial(jnp.where, good), memory, state.down)
-            result = jax.tree.map(lambda r: jnp.where(good, r, jnp.nan), result)
-        rows = jax.tree.map(
-            lambda r, a: jnp.broadcast_to(r, a.shape).astype(a.dtype), result, v
-        )
-        traffic = _traffic(down, size, back, n, mask)
-        return rows, ServerState(workers, server, memory), traffic
-
-    vars(exchange)["ends"] = _ends(up, down, per_sender)
-    return Channel(init, exchange, "server")
-
-
-def _traffic(down, up, back, n, mask):
-    """Count the bytes of one message per participant, and of the server's answers."""
-    senders = n if mask is None else mask.count
-    # An uncompressed answer is sent to participants only. A compressed one may be a
-    # difference, which all workers need.
-    receivers = senders if down.compressor is _DENSE else n
-    return Traffic(up, senders * up + receivers * back, 2, back)
-
-
-def _average(link, message, like, per_sender, some):
-    """Return the sum of the messages divided by n, and the fraction of finite ones.
-
-    With ``some``, workers may be absent: messages that are not finite count as zero.
-    """
-    vectors, mesh = on_vectors(link.compressor), nodes.mesh_of(message)
-    if mesh is not None and len(mesh.axis_names) > 1:
-        vectors = None  # the second axis may shard leaves, which must not be joined
-    whole = vectors.total_like(like) if vectors else like
-
-    def plus(message, total, change):
-        """Return ``total + change(decoded message)``."""
-        if vectors:
-            return vectors.add(message, total, change)
-        decoded = link.compressor.decompress(message, like)
-        return jax.tree.map(lambda t, c: t + change(c), total, decoded)
-
-    def add(total, message, n):
-        sent, senders, share = total
-        present: Any = True
-        if some:
-            read = vectors.numbers if vectors else link.compressor.decompress
-            numbers = read(message, jax.tree.map(jnp.zeros_like, sent))
-            present = _trees.finite(numbers)
-            share += present / n
-
-        def part(c):
-            return jnp.where(present, _trees.widened(c), 0) / n
-
-        def is_sent(c):
-            return part((c != 0).astype(c.dtype))
-
-        if per_sender:
-            senders = plus(message, senders, is_sent)
-        return plus(message, sent, part), senders, share
-
-    def read(message):
-        zeros = jax.tree.map(lambda a: jnp.zeros(a.shape, a.dtype), whole)
-        share = jnp.zeros(()) if some else ()
-        return add((zeros, zeros if per_sender else (), share), message, 1)
-
-    mean, senders, share = nodes.mean(message, read, add)
-    if per_sender:
-        mean = _per_sender(mean, senders, nodes.count(message))
-    if vectors:
-        mean = vectors.as_tree(mean, like)
-    return mean, share if some else 1.0
 
 
 def server(
@@ -392,7 +69,7 @@ def server(
         >>> bool((mean == mean[:1]).all()), traffic.rounds
         (True, 2)
     """
-    up, down = uplink or _DENSE, downlink or _DENSE
+    up, down = uplink or DENSE, downlink or DENSE
     plain = over_server(Link(up), Link(down))
     if uplink:
         plain = Compressing(*plain)
@@ -442,7 +119,7 @@ def ef14(
     _check.positive(decay, "decay", 1)
     up = Link(_check.contraction(uplink, "ef14"), residual=True, decay=decay)
     if downlink is None:
-        return ErrorFeedback(*over_server(up, Link(_DENSE), per_sender))
+        return ErrorFeedback(*over_server(up, Link(DENSE), per_sender))
     down = Link(_check.contraction(downlink, "ef14"), residual=True, decay=decay)
     return ErrorFeedback(*over_server(up, down, per_sender))
 
@@ -477,7 +154,7 @@ def ef21(uplink: Compressor, downlink: Compressor | None = None) -> Channel:
     """
     up = Link(_check.contraction(uplink, "ef21"), _full_rate)
     if downlink is None:
-        return over_server(up, Link(_DENSE))
+        return over_server(up, Link(DENSE))
     return over_server(up, Link(_check.contraction(downlink, "ef21"), _full_rate))
 
 
@@ -535,7 +212,7 @@ def diana(
     damped = _damped_rate(uplink) if rate is None else lambda size: rate
     up = Link(uplink, damped, gain=gain)
     if downlink is None:
-        return over_server(up, Link(_DENSE))
+        return over_server(up, Link(DENSE))
     if not (downlink.delta or downlink.omega):
         raise ValueError(
             "`diana` needs a downlink that declares `omega` (unbiased) or `delta` (a "

@@ -13,7 +13,7 @@ import optax
 
 from dbojax import _check, _trees
 from dbojax.base import Payload, RoundProtocol, State, Tree
-from dbojax.channels.server import Ends, ServerState
+from dbojax.channels._links import Ends, ServerState
 from dbojax.optim._sides import chain, sides_of
 
 
