@@ -67,17 +67,20 @@ class Scheduler(workers.Workers):
         self.store, self.resume, self.bar = store, resume, _progress.bar(0, False)
         self.computed = self.reused = 0
         self._lock = threading.Lock()
+        self._early: list[Future] = []  # compilations while later rows are checked
         self._claimed: dict[Any, Future] = {}  # runs whose curve no row has taken yet
 
     def expect(self, row: Row, run: Run) -> None:
         """Have an idle core compile a row, unless it has run before."""
-        key, layout = row.key(run), row.trainer.layout
+        key, trainer, layout = row.key(run), row.trainer, row.trainer.layout
         is_new = not (self.resume and key and self.store.has(row.group))
         if is_new and layout.threads > 1 and layout.width == 1:
-            self._runs(row).submit(row.trainer.compile, row.entry, run)
+            self._early.append(self._runs(row).submit(trainer.compile, row.entry, run))
 
     def drive(self, outcome: Callable[[Scheduler, Row], Any], row: Row) -> Future:
         """Start a row. One more than there are threads compiles while they run."""
+        while self._early:  # from now on, runs come first
+            self._early.pop().cancel()
         layout = row.trainer.layout
         rows = 1 if layout.runs == 1 else layout.threads + 1  # a lone run is timed
         return self.pool("rows", rows).submit(outcome, self, row)

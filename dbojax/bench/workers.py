@@ -18,6 +18,8 @@ from dbojax.bench.experiment import Experiment
 
 # Held while a user's function runs, so that it need not be safe for threads.
 PYTHON = threading.RLock()
+# LLVM's higher levels take longer, and make no step of our methods faster.
+_ON_CPU: Any = {"xla_backend_optimization_level": 1}
 _WIDEST = 64  # runs in one batch of an accelerator, unless `jobs` is given
 
 
@@ -116,7 +118,8 @@ def compiled(jitted: Any, *args: Any) -> jax.stages.Compiled:
     kinds = tuple((a.shape, a.dtype, getattr(a, "sharding", None)) for a in leaves)
     with _known(jitted, structure, kinds) as found:
         if not found:
-            found.append(jitted.lower(*args).compile())
+            options = _ON_CPU if jax.default_backend() == "cpu" else None
+            found.append(jitted.lower(*args).compile(options))
         return found[0]
 
 
