@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -14,6 +15,8 @@ from jax.sharding import Mesh
 from dbojax import _trees
 from dbojax.base import Tree
 from dbojax.bench import workers
+
+_MAKING = threading.Lock()
 
 
 class Call(NamedTuple):
@@ -79,7 +82,8 @@ class Stack:
         if carried:
             placement = tuple(leaf.sharding for leaf in jax.tree.leaves(arguments[0]))
         width = self.own and self.width // (self.mesh.size if self.mesh else 1)
-        jitted = _jitted(f, self.own, width, self.mesh, placement)
+        with _MAKING:  # two threads would each make, and compile, a function
+            jitted = _jitted(f, self.own, width, self.mesh, placement)
         return Call(jitted, self, arguments)
 
     def shapes(self, types: Tree) -> Tree:

@@ -83,6 +83,7 @@ class Trainer:
         size = len(self.mix.neighbours)
         _check.that(size == n, f"`graph` has {size} nodes, and the task {n}.")
         self._every = _trees.ceil_div(experiment.steps, experiment.evaluations)
+        self._draws, self._chunk = _draws_of(self._every), _chunk_of(self._every)
         # A program may hold the data of its seed, so only the first ones stay for good.
         self._programs = weakref.WeakValueDictionary[Any, Program]()
         self._first: dict[Any, Program] = {}
@@ -198,9 +199,9 @@ class Trainer:
 
         steps, scorers, span = stack(inputs), stack(scores), (np.int32(0), np.int32(0))
         start = steps.call(_start)
-        draw = stack(samplers).call(_draws_of(self._every), *span) if ahead else None
+        draw = stack(samplers).call(self._draws, *span) if ahead else None
         given = start.results(), draw.results() if draw else ()
-        chunk = steps.call(_chunk_of(self._every), *given, *span, carried=True)
+        chunk = steps.call(self._chunk, *given, *span, carried=True)
         solution = steps.shapes(self.parts(entry, runs[0]).solution.results)
         return _Calls(start, draw, chunk, scorers.call(scoring.scores_of, solution))
 
