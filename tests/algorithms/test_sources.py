@@ -42,6 +42,7 @@ def random_case(n):
     return sources, validation, task, method
 
 
+@pytest.mark.slow
 def test_it_is_the_numpy_loop(key):
     sources, validation, task, method = random_case(4)
     start = jax.jit(method.init)(*dbo.replicate((task.x0, task.y0), 4))

@@ -98,6 +98,7 @@ SLOW = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rafbo", *SLOW])
 def test_smaller_networks_give_the_numbers_of_whole_ones_with_zeros(name):
     state, metrics = after_two(name)
@@ -219,6 +220,7 @@ def test_absent_clients_are_neither_read_nor_written():
     assert (np.abs(state.y[here] - first.y[here]).max((1, 2)) > 1e-4).all()
 
 
+@pytest.mark.slow
 def test_failed_estimates_are_counted():
     """One of five clients has no hypergradient that can be trusted."""
     near = dbo.Problem(

@@ -123,6 +123,7 @@ def test_lemma_of_the_paper_and_that_a_mean_of_scalars_is_enough(key):
     assert within(told, wanted)
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_depth_and_moments_matter(key):
     """Without its tangent, a momentum would change the length of the gradient."""
 
@@ -157,6 +158,7 @@ def mesh(devices):
     return jax.make_mesh((devices,), ("d",), auto, devices=jax.devices()[:devices])
 
 
+@pytest.mark.slow
 def test_devices_do_not_matter_and_exchange_little(key):
     inner = descent(PROBLEM, optax.sgd(0.1, momentum=0.9), T)
     one, scalars, vectors = (
@@ -212,6 +214,7 @@ def test_a_guide_takes_its_part_out_of_the_error(key):
         assert (int(info.cost.gradients[0]), int(info.cost.tangents[0])) == (3, b + 1)
 
 
+@pytest.mark.slow
 def test_guides_see_the_same_solver_but_draw_directions_of_their_own(key):
     n = 6
     g = jnp.arange(1.0, n + 1)
@@ -320,6 +323,7 @@ def test_online_directions_stay_for_an_episode(key):
     assert within(found[:, 1], g)
 
 
+@pytest.mark.slow
 def test_two_phases_take_turns(key):
     inner = descent(PROBLEM, optax.sgd(0.2), T)
     first = fixed_guide(jax.tree.map(jnp.ones_like, X))

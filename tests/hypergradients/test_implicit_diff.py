@@ -53,6 +53,7 @@ def test_both_modes_give_the_derivative_of_the_closed_form_in_batches():
             np.testing.assert_allclose(in_b[i], inverse, rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 def test_lineax_solvers_give_the_same():
     lineax = pytest.importorskip("lineax")
     solver = lineax.CG(rtol=1e-12, atol=1e-12)
@@ -258,6 +259,7 @@ def test_derivatives_far_from_a_root_are_nan():
     assert zero == 0
 
 
+@pytest.mark.slow
 def test_defaults_and_keywords_of_the_solver():
     @implicit_diff(lambda x, y, a=1.0, t=1.0: a * y - t * x)
     def solve(x, y0, a=1.0, t=2.0, *, option=None):

@@ -73,6 +73,7 @@ def test_systems_are_solved_or_flagged(name):
     assert found.error[-1] == 0
 
 
+@pytest.mark.slow
 def test_singular_systems_have_the_solution_of_least_norm():
     shift = np.ones(5) / np.sqrt(5)
     plane = np.eye(5) - np.outer(shift, shift)

@@ -28,6 +28,7 @@ def upper(x, y, bowl):
 BOWLS = dbo.Problem(upper, lambda x, y, bowl: jnp.sum((y - x) ** 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("condition", [1, 10, 100, 1000])
 def test_the_gain_is_the_excess_over_the_optimum(condition):
     """Also where the slope along one step would promise little."""

@@ -304,6 +304,7 @@ def test_derivatives_pass_through_roots_at_zero_gradients(optimizer):
         np.testing.assert_allclose(hypergrad, expected, rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer",
     [optax.lion(0.1), optax.rprop(0.1), optax.lbfgs(0.1, linesearch=None)],

@@ -141,6 +141,37 @@ def test_the_search_finds_what_lowering_accepts(f, dtype, lowered_for, platform,
     assert accelerator_lowering.refused(text, platform) == [fault] * bool(fault)
 
 
+WITHOUT_CPU = """
+import sys
+import jax
+import pytest
+from jax._src import xla_bridge
+from jax.extend.backend import register_backend_factory
+
+register_backend_factory("standin", xla_bridge.make_cpu_client, priority=500)
+jax.config.update("jax_platforms", "standin")
+import dbojax as dbo
+from dbojax.bench.papers import rabo
+from tests.bench import toys
+
+with pytest.raises(RuntimeError):
+    jax.devices("cpu")
+setting = {"task": "representation", "data": "digits", "model": "mlp:4"}
+costs = rabo.client_costs(**setting, partition="iid", batch_size=2, capacities=(1.0,))
+assert costs[0]["operations"] > 0
+assert dbo.bench.run(toys.experiment()).computed == 2
+dbo.save(sys.argv[1], 3, jax.numpy.ones(2))
+assert dbo.restore(sys.argv[1], jax.numpy.zeros(2))[1].sum() == 2
+"""
+
+
+@pytest.mark.slow
+def test_papers_benchmarks_and_checkpoints_need_no_back_end_named_cpu(tmp_path):
+    command = [sys.executable, "-c", WITHOUT_CPU, str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+
+
 def benchmark(*arguments):
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.performance.accelerators", *arguments],

@@ -16,6 +16,7 @@ pytest.importorskip("tokenizers")
 BROADCASTING = jax.numpy_rank_promotion("allow")  # of biases
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [gpt2, llama])
 @BROADCASTING
 def test_models_read_from_left_to_right(family, tmp_path):

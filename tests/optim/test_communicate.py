@@ -112,6 +112,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.slow
 def test_only_messages_cross_in_a_plain_program():
     """Gradients that users compute themselves, with parameters placed or not."""
     channel = dbo.channels.ef21(dbo.compressors.top_k(0.1))

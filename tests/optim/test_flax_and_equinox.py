@@ -246,6 +246,7 @@ OPTIMISERS = {
 }
 
 
+@pytest.mark.slow
 def test_frozen_parameters_keep_their_shape_and_cost_nothing():
     params = {"w": jnp.ones((3, 2)), "b": jnp.zeros(2), "calls": jnp.array(3)}
     gradients = dbo.replicate(params, N)
