@@ -18,8 +18,6 @@ from dbojax.bench.experiment import Experiment
 
 # Held while a user's function runs, so that it need not be safe for threads.
 PYTHON = threading.RLock()
-# LLVM's higher levels take longer, and make no step of our methods faster.
-_ON_CPU: Any = {"xla_backend_optimization_level": 1}
 _WIDEST = 64  # runs in one batch of an accelerator, unless `jobs` is given
 
 
@@ -118,9 +116,15 @@ def compiled(jitted: Any, *args: Any) -> jax.stages.Compiled:
     kinds = tuple((a.shape, a.dtype, getattr(a, "sharding", None)) for a in leaves)
     with _known(jitted, structure, kinds) as found:
         if not found:
-            options = _ON_CPU if jax.default_backend() == "cpu" else None
-            found.append(jitted.lower(*args).compile(options))
+            found.append(jitted.lower(*args).compile(_options()))
         return found[0]
+
+
+def _options() -> Any:
+    """Skip LLVM's higher levels, which take longer and make no step of ours faster."""
+    name = "xla_backend_optimization_level"
+    is_open = name not in os.environ.get("XLA_FLAGS", "")
+    return {name: 1} if is_open and jax.default_backend() == "cpu" else None
 
 
 @contextlib.contextmanager

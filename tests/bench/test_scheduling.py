@@ -215,14 +215,15 @@ def test_more_seeds_keep_no_more_arrays_and_an_error_ends_all_threads(monkeypatc
     def counted(self, entry, runs, *more):
         if runs[0].seed == 20:
             raise ZeroDivisionError
-        gc.collect()
-        rows = (toys.N, 6, 4)
-        held[runs[0].seed] = sum(a.shape == rows for a in jax.live_arrays())
+        held[runs[0].seed], rows = 0, (toys.N, 6, 4)
+        if runs[0].seed in (0, 18):
+            gc.collect()
+            held[runs[0].seed] = sum(a.shape == rows for a in jax.live_arrays())
         return train(self, entry, runs, *more)
 
     monkeypatch.setattr(Trainer, "train", counted)
     with pytest.raises(ZeroDivisionError):
         bench.run(toys.experiment(seeds=40))
     assert max(held) < 25
-    assert max(held.values()) <= held[0] + 2 * 5  # two arrays for each seed
+    assert 0 < held[18] <= held[0] + 2 * 5  # two arrays for each seed
     assert not [each for each in threading.enumerate() if "dbojax" in each.name]

@@ -1,11 +1,14 @@
 """Checkpoints in a bucket, which has objects and no directories.
 
 Orbax, etils and gcsfs are the real ones. A dictionary answers the requests of gcsfs,
-and sockets are refused, so nothing is contacted.
+and sockets are refused, so nothing is contacted. That holds to the end of a process of
+its own, since `dbo.training` deletes its files whenever the garbage is collected.
 """
 
 import io
 import socket
+import subprocess
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -24,9 +27,9 @@ def refuse(*arguments, **options):
     raise AssertionError("This test must not use the network.")
 
 
-@pytest.fixture
-def objects(monkeypatch):
-    """The contents by "bucket/name". Changing them is like another process's work."""
+def mock_for_good():
+    """Return the contents by "bucket/name"; a change is like another process's work."""
+    monkeypatch = pytest.MonkeyPatch()  # never undone
     monkeypatch.setenv("EPATH_USE_TF", "0")
     monkeypatch.setenv("GCSFS_EXPERIMENTAL_ZB_HNS_SUPPORT", "false")
     monkeypatch.setattr(socket, "getaddrinfo", refuse)
@@ -120,8 +123,7 @@ def save(*steps, **options):
         dbo.save(PLACE, step, np.array(float(step)), **options)
 
 
-@pytest.mark.slow
-def test_saves_are_kept_set_aside_and_seen_as_on_a_disk(objects):
+def saves_are_kept_set_aside_and_seen_as_on_a_disk(objects):
     assert restored() == 0
     save(70, 80, 90, 100, keep=3)
     with pytest.warns(
@@ -138,8 +140,9 @@ def test_saves_are_kept_set_aside_and_seen_as_on_a_disk(objects):
     assert restored() == 20
 
 
-@pytest.mark.slow
-def test_runs_and_training_resume_in_a_bucket(objects, key):
+def runs_and_training_resume(objects):
+    key = jax.random.key(7)
+
     def step(key, state, batch):
         return state + 1, {"x": state}
 
@@ -156,6 +159,17 @@ def test_runs_and_training_resume_in_a_bucket(objects, key):
     np.testing.assert_allclose(derivative("gs://bucket/training"), 1 - 0.8**9)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "check", [saves_are_kept_set_aside_and_seen_as_on_a_disk, runs_and_training_resume]
+)
+def test_a_bucket_is_like_a_disk(check):
+    command = [sys.executable, "-m", "tests.checkpoint.test_buckets", check.__name__]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+    assert "Traceback" not in done.stderr, done.stderr[-3000:]
+
+
 def test_a_directory_named_like_a_scheme_stays_on_the_disk(tmp_path, monkeypatch):
     for given in "/gs/run", "file:///s3/run", "/hf":
         assert not paths.is_remote(path := paths.resolve(given))
@@ -165,3 +179,8 @@ def test_a_directory_named_like_a_scheme_stays_on_the_disk(tmp_path, monkeypatch
         paths.resolve(tmp_path) / "dbojax-save-3-0-of-1", *trees.snapshot(3.0, 3)
     )
     assert dbo.restore(tmp_path, 0.0) == (3, 3.0)
+
+
+if __name__ == "__main__":
+    jax.config.update("jax_enable_x64", True)
+    globals()[sys.argv[1]](mock_for_good())
