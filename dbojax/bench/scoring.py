@@ -50,9 +50,9 @@ class Scorer:
         if task.exact is None and any(size > (_VALIDATION,) for size in sizes):
             draw = cache.jit(task.sampler(_VALIDATION))
             validation = draw(jax.random.key(0), np.int32(0))
-        self.data = on_one_device((validation, task.test))
+        data = on_one_device((validation, task.test))
         score: Any = task.score
-        self._of_one = cache.jit(lambda x, y: score(x, y, *self.data))
+        self._of_one = cache.jit(lambda x, y: score(x, y, *data))
         self._traces: dict[Any, Traced] = {}
 
     def __call__(self, x: Tree, y: Tree) -> dict[str, jax.Array]:
