@@ -22,7 +22,7 @@ _WIDEST = 64  # runs in one batch of an accelerator, unless `jobs` is given
 
 
 class Layout(NamedTuple):
-    """How many runs advance at once, and where."""
+    """The number of runs that advance at once, and their devices."""
 
     threads: int = 1
     width: int = 1  # runs in the `vmap` of each thread

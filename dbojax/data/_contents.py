@@ -1,4 +1,4 @@
-"""What a reader found in a user's files."""
+"""The contents of a user's files, as a reader returns them."""
 
 from __future__ import annotations
 
