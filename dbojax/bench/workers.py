@@ -121,7 +121,7 @@ def compiled(jitted: Any, *args: Any) -> jax.stages.Compiled:
 
 
 def _options() -> Any:
-    """Skip LLVM's higher levels, which take longer and make no step of ours faster."""
+    """Skip LLVM's higher levels, which take longer and gained nothing on our steps."""
     name = "xla_backend_optimization_level"
     is_open = name not in os.environ.get("XLA_FLAGS", "")
     return {name: 1} if is_open and jax.default_backend() == "cpu" else None

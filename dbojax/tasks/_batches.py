@@ -8,6 +8,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from dbojax._trees import ceil_div
+
 BATCH = 1024  # examples
 
 
@@ -18,8 +20,8 @@ def in_batches(
     if not hasattr(rows, "reshape") or len(rows) <= size:
         return f(rows)
     # Equal batches need one program; the last one is filled up with the first rows.
-    count = -(-len(rows) // size)
-    positions = jnp.arange(count * -(-len(rows) // count)) % len(rows)
+    count = ceil_div(len(rows), size)
+    positions = jnp.arange(count * ceil_div(len(rows), count)) % len(rows)
     rows = jnp.asarray(rows)
     results = jax.lax.map(lambda own: f(rows[own]), positions.reshape(count, -1))
     return results.reshape(-1, *results.shape[2:])[: len(rows)]
