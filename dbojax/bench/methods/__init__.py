@@ -1,0 +1,18 @@
+"""The methods of the package by name, each built from a `Setting`."""
+
+from dbojax.bench.methods import (
+    _decentralized,
+    _federated,
+    _server,
+    _single_level,
+    _unrolled,
+)
+from dbojax.bench.methods._setting import SCHEDULES, Method, Setting
+from dbojax.bench.methods._single_level import amsgrad, minimizing
+
+__all__ = ["METHODS", "SCHEDULES", "Method", "Setting", "amsgrad", "minimizing"]
+
+_KINDS = _decentralized, _server, _unrolled, _federated, _single_level
+METHODS: dict[str, Method] = {
+    name: method for kind in _KINDS for name, method in kind.METHODS.items()
+}

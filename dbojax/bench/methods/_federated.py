@@ -1,0 +1,79 @@
+"""Federated methods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import numpy as np
+import optax
+
+from dbojax import (
+    federated,
+)
+from dbojax.base import (
+    Algorithm,
+    Tree,
+)
+from dbojax.bench.methods._setting import Method, Setting
+
+_LOCAL_STEPS = 5
+
+
+def _rows_as_units(name: str, variable: Tree) -> Tree:
+    """Label a variable that is no network: clients hold rows of each leaf."""
+    leaves, structure = jax.tree.flatten(variable)
+    axes = (
+        [f"{name}{i}", *"_" * leaf.ndim][: leaf.ndim] for i, leaf in enumerate(leaves)
+    )
+    return structure.unflatten(map(" ".join, axes))
+
+
+def _federated(
+    label: str,
+    factory: Callable[..., Algorithm],
+    small: Literal["sub-models", "full size", "left out"] = "full size",
+) -> Method:
+    """Return a federated method; ``small`` is what clients of capacity below 1 do."""
+
+    def build(s: Setting, **keywords: Any) -> Algorithm:
+        x, y = optax.tree.zeros_like(s.shapes[:2])
+        labels = s.labels or (_rows_as_units("x", x), _rows_as_units("y", y))
+        layout = federated.layout(x, y, labels)
+        capacities = np.ones(s.nodes) if small == "full size" else s.capacities
+        capable = {1.0: int(np.sum(capacities == 1))} if small == "left out" else None
+        fleet = federated.fleet(layout, capacities, participants=capable)
+        defaults = {
+            "local_steps": _LOCAL_STEPS,
+            "clip": s.clip,
+            "extracted": s.labels is not None,  # otherwise masked, at full width
+        }
+        channel = federated.channel(fleet)
+        return factory(
+            s.problem, channel=channel, **s.step_sizes, **defaults | keywords
+        )
+
+    return Method(
+        label,
+        build,
+        "clients",
+        None,
+        compresses=False,
+        personal=factory is federated.rabo,
+        factory=factory,
+    )
+
+
+METHODS: dict[str, Method] = {
+    "rabo": _federated("RABO", federated.rabo, "sub-models"),
+    "rafbo": _federated("RAFBO", federated.rafbo, "sub-models"),
+    "rabo_full": _federated("RABO, full size", federated.rabo),
+    "rafbo_full": _federated("RAFBO, full size", federated.rafbo),
+    "rabo_capable": _federated("RABO, no small clients", federated.rabo, "left out"),
+    "rafbo_capable": _federated("RAFBO, no small clients", federated.rafbo, "left out"),
+    "simfbo": _federated("SimFBO", federated.simfbo),
+    "shrofbo": _federated("ShroFBO", federated.shrofbo),
+    "fedbio": _federated("FedBiO", federated.fedbio),
+    "fednest": _federated("FedNest", federated.fednest),
+}

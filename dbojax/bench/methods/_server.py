@@ -1,0 +1,61 @@
+"""Bilevel methods with a server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+
+from dbojax import (
+    algorithms,
+    channels,
+)
+from dbojax.base import (
+    Algorithm,
+    by_level,
+)
+from dbojax.bench.methods._setting import Method, Setting
+
+
+def _uploading(
+    label: str, factory: Callable[..., Algorithm], rounds: int = 1
+) -> Method:
+    def build(s: Setting, rounds: int = rounds, **keywords: Any) -> Algorithm:
+        keywords |= {"compressor": s.compressor, "rounds": rounds}
+        return factory(s.problem, **s.step_sizes, **keywords)
+
+    return Method(label, build, "server", "random_k:0.1", factory=factory)
+
+
+def _averaging(label: str, factory: Callable[..., Algorithm]) -> Method:
+    def build(s: Setting, **keywords: Any) -> Algorithm:
+        channel = channels.server(s.compressor)
+        return factory(s.problem, channel=channel, **s.step_sizes, **keywords)
+
+    return Method(label, build, "server", None, factory=factory)
+
+
+def _saba(s: Setting, **keywords: Any) -> Algorithm:
+    sizes = (
+        jax.tree.leaves(getattr(level, "mask", level))[0].shape[1]
+        for level in by_level(s.shapes[2])
+    )
+    keywords = dict(zip(("num_upper", "num_lower"), sizes, strict=True)) | keywords
+    channel = channels.server(s.compressor)
+    return algorithms.saba(s.problem, channel=channel, **s.step_sizes, **keywords)
+
+
+METHODS: dict[str, Method] = {
+    "c_soba": _uploading("C-SOBA", algorithms.c_soba),
+    "cm_soba": _uploading("CM-SOBA", algorithms.cm_soba),
+    "ef_soba": _uploading("EF-SOBA", algorithms.ef_soba),
+    "c_soba_msc": _uploading("C-SOBA-MSC", algorithms.c_soba, rounds=2),
+    "cm_soba_msc": _uploading("CM-SOBA-MSC", algorithms.cm_soba, rounds=2),
+    "ef_soba_msc": _uploading("EF-SOBA-MSC", algorithms.ef_soba, rounds=2),
+    "soba": _averaging("SOBA", algorithms.soba),
+    "ma_soba": _averaging("MA-SOBA", algorithms.ma_soba),
+    "saba": Method(
+        "SABA", _saba, "server", None, indexed=True, factory=algorithms.saba
+    ),
+}

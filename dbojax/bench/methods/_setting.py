@@ -1,0 +1,115 @@
+"""A method of an experiment, and the inputs of its builder."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import numpy as np
+import optax
+
+from dbojax import (
+    _check,
+    channels,
+    hypergradients,
+)
+from dbojax.base import (
+    Algorithm,
+    Channel,
+    Compressor,
+    Problem,
+    Tree,
+)
+from dbojax.bench.components import contraction
+from dbojax.data import samplers
+from dbojax.hypergradients.inner import Inner
+from dbojax.mixing import Mix
+from dbojax.tasks import Task
+
+# (initial value, steps) -> a schedule that ends at zero
+SCHEDULES: dict[str, Callable[[Any, int], optax.Schedule]] = {
+    "cosine": optax.cosine_decay_schedule,
+    "linear": lambda size, steps: optax.linear_schedule(size, 0.0, steps),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Setting:
+    """The inputs of a method's builder. The step sizes are traced scalars."""
+
+    problem: Problem  # the objectives of one node
+    nodes: int
+    upper_step: jax.Array
+    lower_step: jax.Array
+    steps: int  # of the run, for schedules
+    mix: Mix  # Metropolis weights of the graph
+    compressor: Compressor | None
+    gamma: float  # consensus step of compressed gossip
+    shapes: tuple[Tree, Tree, Tree]  # of one node's x and y, and of all nodes' data
+    capacities: np.ndarray  # (n,), widths of the clients' sub-models
+    labels: tuple[Tree, Tree] | None  # sub-model labels of x and y
+    mesh: jax.sharding.Mesh | None  # None on one device
+    schedule: str | None = None  # "cosine", "linear", or None for constant step sizes
+    clip: float = math.inf  # largest norm of z, in federated methods
+    inner: Callable[[Any, int], Inner] | None = None  # as the task has it
+
+    @property
+    def step_sizes(self) -> dict[str, Any]:
+        """``upper_step`` and ``lower_step`` as keyword arguments, with the schedule."""
+        sizes = {"upper_step": self.upper_step, "lower_step": self.lower_step}
+        return {name: self.scheduled(size) for name, size in sizes.items()}
+
+    def scheduled(self, size: jax.Array) -> Any:
+        """Return a step size with the experiment's schedule, if it has one."""
+        return SCHEDULES[self.schedule](size, self.steps) if self.schedule else size
+
+    def solver(self, steps: int) -> Inner:
+        """Return so many steps of the task's inner solver, or of gradient descent."""
+        if self.inner is not None:
+            return self.inner(self.lower_step, steps)
+        return hypergradients.descent(self.problem, optax.sgd(self.lower_step), steps)
+
+    @property
+    def channel(self) -> Channel:
+        """Gossip over the graph: CHOCO with the compressor, or exact without one."""
+        if self.compressor is None:
+            return channels.exact(self.mix)
+        return channels.choco(self.mix, contraction(self.compressor), self.gamma)
+
+
+@dataclasses.dataclass(frozen=True)
+class Method:
+    """A method as an experiment runs it.
+
+    The ``solution`` of its algorithm has one row per node, or one row for all. Its
+    metrics have ``traffic`` and ``calls``, as those of
+    :func:`~dbojax.algorithms.compose` do. Further arguments of ``build`` are its
+    keywords.
+    """
+
+    label: str  # in tables and figures
+    build: Callable[..., Algorithm]  # (setting, **keywords)
+    network: Literal["graph", "server", "clients"] = "graph"
+    # The compressor unless the experiment names one. None: the method is a baseline
+    # without compression, which only `method+compressor` changes.
+    compressor: str | None = "none"
+    compresses: bool = True  # whether `build` uses `setting.compressor`
+    bilevel: bool = True  # False: it minimizes the lower objective over y alone
+    adam: bool = False  # whether its steps are normalized, so that tuning starts there
+    indexed: bool = False  # whether it needs the positions of the samples
+    relative: bool = False  # whether its lower step is in units of 1 / smoothness
+    personal: bool = False  # whether each node has its own y*, another problem
+    tuned: tuple[str, ...] = ("upper_step", "lower_step")  # the step sizes that it has
+    factory: Callable[..., Any] | None = None  # gets the `**keywords` of `build`
+
+    def batches(self, task: Task, batch_size: int | None) -> Tree | samplers.Sampler:
+        """Return the ``batches`` of :func:`dbojax.run` for this method."""
+        if batch_size is None:
+            _check.that(not self.indexed, f"{self.label} needs a `batch_size`.")
+            return task.batch
+        if self.indexed:
+            return samplers.indexed(task.batch, batch_size)
+        return task.sampler(batch_size)

@@ -1,0 +1,82 @@
+"""Optimizers that train y alone."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import optax
+
+from dbojax import (
+    algorithms,
+    channels,
+    optim,
+)
+from dbojax.base import (
+    Algorithm,
+    Channel,
+    Compressor,
+)
+from dbojax.bench.methods._setting import Method, Setting
+
+
+def minimizing(
+    label: str, factory: Callable[..., Any], compressor: str | None, adam: bool = True
+) -> Method:
+    """Train y by the optimizer ``factory(learning_rate, compressor, **keywords)``."""
+
+    def build(s: Setting, **keywords: Any) -> Algorithm:
+        # The schedule of CD-Adam's authors; one-bit messages need a decaying rate.
+        drops = {s.steps // 2: 0.1, 3 * s.steps // 4: 0.1}
+        rate = optax.piecewise_constant_schedule(s.lower_step, drops)  # type: ignore
+        rate = s.step_sizes["lower_step"] if s.schedule else rate
+        axis = None if s.mesh is None else "nodes"
+        place = {"nodes": s.nodes, "mesh": s.mesh, "axis_name": axis}
+        optimizer = factory(rate, s.compressor, **place | keywords)
+        return algorithms.single_level(s.problem, optimizer)
+
+    return Method(
+        label, build, "server", compressor, bilevel=False, adam=adam, factory=factory
+    )
+
+
+def amsgrad(channel: Callable[..., Channel]) -> Callable[..., Any]:
+    """Return the factory of AMSGrad over ``channel(uplink, downlink)``."""
+
+    def factory(
+        learning_rate: optax.ScalarOrSchedule,
+        compressor: Compressor | None,
+        b1: float = 0.9,
+        b2: float = 0.99,
+        **place: Any,
+    ) -> optax.GradientTransformation:
+        return optax.chain(
+            optim.communicate(channel(compressor, compressor), **place),
+            optim.scale_by_amsgrad(b1, b2),
+            optax.scale_by_learning_rate(learning_rate),
+        )
+
+    return factory
+
+
+def _one_bit_adam(
+    learning_rate: optax.ScalarOrSchedule,
+    compressor: None,
+    freeze: int = 100,
+    b2: float = 0.99,
+    **place: Any,
+) -> optax.GradientTransformation:
+    return optim.one_bit_adam(learning_rate, freeze, b2=b2, **place)
+
+
+METHODS: dict[str, Method] = {
+    "cd_adam": minimizing("CD-Adam", optim.cd_adam, "sign"),
+    "amsgrad": minimizing("AMSGrad", amsgrad(channels.server), None),
+    "ef_amsgrad": minimizing("EF-AMSGrad", amsgrad(channels.ef14), "sign"),
+    "one_bit_adam": dataclasses.replace(
+        minimizing("1-bit Adam", _one_bit_adam, None), compresses=False
+    ),
+    "ef_sgd": minimizing("EF-SGD", optim.ef_sgd, "sign", adam=False),
+    "ef21_sgdm": minimizing("EF21-SGDM", optim.ef21_sgdm, "top_k:0.1", adam=False),
+}

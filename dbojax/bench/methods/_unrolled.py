@@ -1,0 +1,88 @@
+"""Methods that unroll each node's own lower level."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import optax
+
+from dbojax import (
+    algorithms,
+    channels,
+    hypergradients,
+    strategies,
+)
+from dbojax.base import (
+    Algorithm,
+    Hypergradient,
+    Problem,
+)
+from dbojax.bench.methods._setting import Method, Setting
+from dbojax.hypergradients.inner import Inner
+
+
+def _adam(s: Setting, lowest: float, highest: float) -> optax.GradientTransformation:
+    """Return Adam for x, which keeps each entry within the bounds."""
+    adam = optax.adam(s.step_sizes["upper_step"])
+    if (lowest, highest) == (-math.inf, math.inf):
+        return adam
+
+    def bounded(update: Any, x: Any) -> jax.Array:
+        return (x + update).clip(lowest, highest) - x
+
+    return optax.chain(adam, optax.stateless_with_tree_map(bounded))
+
+
+def _fg2u(
+    s: Setting,
+    inner_steps: int = 10,
+    directions: int = 16,
+    chunk: int = 8,
+    lowest: float = -math.inf,
+    highest: float = math.inf,
+) -> Algorithm:
+    inner = s.solver(inner_steps)
+    hyper = hypergradients.forward_scalars(s.problem, inner, directions, chunk)
+    return algorithms.fg2u(s.problem, upper_step=_adam(s, lowest, highest), hyper=hyper)
+
+
+def _personal(label: str, estimator: Callable[..., Hypergradient]) -> Method:
+    """Return Adam on the mean of the nodes' estimates, the baselines of (FG)²U."""
+
+    def build(
+        s: Setting,
+        inner_steps: int = 10,
+        lowest: float = -math.inf,
+        highest: float = math.inf,
+        **keywords: Any,
+    ) -> Algorithm:
+        return algorithms.personal(
+            s.problem,
+            channel=channels.server(s.compressor),
+            upper_step=_adam(s, lowest, highest),
+            hyper=estimator(s.problem, inner=s.solver(inner_steps), **keywords),
+            upper_rule=strategies.allreduce,
+        )
+
+    return Method(
+        label, build, "server", None, adam=True, personal=True, factory=estimator
+    )
+
+
+def _truncated(problem: Problem, inner: Inner, last: int = 6) -> Hypergradient:
+    return hypergradients.truncated(problem, inner, last)
+
+
+METHODS: dict[str, Method] = {
+    "fg2u": Method(
+        "(FG)²U", _fg2u, "server", None, compresses=False, adam=True, personal=True
+    ),
+    "fg2u_zo": _personal("(FG)²U-ZO", hypergradients.zeroth_order),
+    "unrolled": _personal("exact unrolled gradient", hypergradients.reverse),
+    "nested": _personal("exact, nested checkpoints", hypergradients.nested),
+    "truncated": _personal("truncated", _truncated),
+    "hessian_free": _personal("Hessian-free", hypergradients.hessian_free),
+}
