@@ -33,6 +33,7 @@ COMPRESSORS: dict[str, Callable[..., Compressor | None]] = {
     "none": lambda: None,
     **SPARSIFIERS,
     "qsgd": compressors.qsgd,
+    "blockwise": compressors.blockwise,
     "codebook": compressors.codebook,
     "int8": compressors.int8,
     "natural": compressors.natural,

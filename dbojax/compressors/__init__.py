@@ -7,6 +7,7 @@ floating-point arrays as one vector; :func:`per_leaf` compresses each leaf separ
 The formulas give ``delta`` of contractions and ``omega`` of unbiased compressors.
 """
 
+from dbojax.compressors._blockwise import blockwise
 from dbojax.compressors.direct import with_roundtrip
 from dbojax.compressors.packed import codebook, coded_bytes, dct, ternary
 from dbojax.compressors.quantised import cast, identity, int8, natural, qsgd, sign
@@ -21,6 +22,7 @@ from dbojax.compressors.wrappers import composed, multi_step, per_leaf, scaled
 
 __all__ = [
     "block_top_k",
+    "blockwise",
     "cast",
     "chunked_top_k",
     "codebook",

@@ -19,6 +19,7 @@ EXACT = {
 ROUNDED = {
     "sign": K.sign(),
     "ternary": K.ternary(),
+    "blockwise": K.blockwise(),
     "codebook": K.codebook(2),
     "qsgd": K.scaled(K.qsgd(7)),
     "random_k": K.multi_step(K.random_k(0.1), 2),

@@ -1,0 +1,217 @@
+"""Quantization to two, three or four levels in randomly rotated blocks."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import scipy.linalg
+
+from dbojax import _check, _hashing, _precision, _trees
+from dbojax.base import Compressor
+from dbojax.compressors._codes import pack, unpack
+from dbojax.compressors.sparse import (
+    cached,
+    from_vectors,
+    in_rows,
+    with_vector_roundtrip,
+)
+
+# Levels, and the thresholds between them in units of the mean magnitude: those of
+# Lloyd and Max for Gaussian entries, rounded.
+_GRIDS = {
+    2: ((-1.0, 1.0), (0.0,)),
+    3: ((-1.0, 0.0, 1.0), (-0.75, 0.75)),
+    4: ((-1.0, -0.3, 0.3, 1.0), (-1.23, 0.0, 1.23)),
+}
+_LONGEST = 4096  # of rotated blocks, whose time per entry grows with their length
+
+
+class _Blocks(NamedTuple):
+    words: jax.Array  # the codes of all blocks, packed
+    scales: jax.Array  # (blocks,), at least float32
+    seed: Any  # (), uint32, determines the rotation; without one, ()
+
+
+@cached
+def blockwise(
+    levels: int = 3, block: int = 256, *, rotate: bool = True, unbiased: bool = False
+) -> Compressor:
+    r"""Rotate blocks of entries at random, and round each to a few levels and a scale.
+
+    For a block v and a random orthogonal matrix R, the entries of :math:`u = R v` are
+    rounded to levels q, which are the best ones for Gaussian entries. Then
+
+    .. math::
+        C(v) = s R^\top q, \qquad
+        s = \frac{\langle u, q \rangle}{\|q\|^2}, \quad \text{or with ``unbiased``}
+        \quad s = \frac{\|u\|^2}{\langle u, q \rangle}.
+
+    The rotation spreads large entries over their block. So the error of most vectors
+    is near that of Gaussian ones: 0.36, 0.19 and 0.12 times :math:`\|v\|^2` for 2, 3
+    and 4 levels, and with ``unbiased`` 0.57, 0.23 and 0.13. The first scale minimizes
+    the error. It gives a contraction with :math:`\delta = 1 / m` for blocks of m
+    entries, since :math:`|u|` and :math:`|q|` are in the same order.
+
+    R flips random signs, and then applies the Kronecker product of a Hadamard and a
+    Hartley matrix. A message holds the packed levels, a scale for each block, and four
+    bytes that determine the signs. An infinity or NaN makes its whole block NaN, as do
+    entries above 1e35 in float32.
+
+    Args:
+        levels: 2, 3 or 4, which take 1, 1.6 and 2 bits per entry.
+        block: neighboring entries that share a scale. Rotated blocks have at most 4096,
+            and are shortened to equal lengths, so that little padding is sent.
+        rotate: with False, R is the identity. A small entry then gets no noise from
+            the large ones of its block, but error feedback delays it for longer.
+        unbiased: do not shrink the message: :math:`\langle C(v), v \rangle = \|v\|^2`.
+            The mean of C(v) is then close to v for dense blocks, but not for all. So
+            the compressor declares neither ``omega`` nor ``delta``. Use it in
+            ``server``, or in ``diana`` with a ``rate``.
+
+    Examples:
+        >>> v, c = jnp.zeros(1000, jnp.float32).at[7].set(1.0), blockwise(3)
+        >>> payload = c.compress(jax.random.key(0), v)
+        >>> sum(a.nbytes for a in payload)  # of 4000
+        225
+        >>> bool(jnp.sum((c.decompress(payload, v) - v) ** 2) < 0.1)
+        True
+
+    References:
+        Vargaftik et al. (2021), DRIVE, arXiv:2105.08339, for two levels; Vargaftik et
+        al. (2022), EDEN, arXiv:2108.08842, for more.
+    """
+    _check.count(levels, "levels", "levels")
+    _check.that(levels in _GRIDS, f"`levels` must be 2, 3 or 4, got {levels}.")
+    _check.count(block, "block", "entries per scale")
+    _check.that(
+        not rotate or block <= _LONGEST,
+        f"`block` must be at most {_LONGEST} with `rotate=True`, got {block}.",
+    )
+    code = _Code(int(levels), int(block), bool(rotate), bool(unbiased))
+
+    def decompress(payload, zeros):
+        return _decompress(code, payload, zeros.size).astype(zeros.dtype)
+
+    delta = None if unbiased else lambda d: 1 / code.width(d)
+    made = from_vectors(functools.partial(_compress, code), decompress, delta)
+    made.numbers = lambda payload, like: payload.scales
+    return with_vector_roundtrip(made, functools.partial(_roundtrip, code))
+
+
+@dataclasses.dataclass(frozen=True)
+class _Code:
+    """The arguments of :func:`blockwise`, and the layout of d entries."""
+
+    levels: int
+    block: int
+    rotate: bool
+    unbiased: bool
+
+    def width(self, d: int) -> int:
+        """Return the length of a block."""
+        if not self.rotate:
+            return min(self.block, d)
+        least = _trees.ceil_div(d, _trees.ceil_div(d, self.block))
+        return least + -least % _slabs(least)
+
+    def sent(self, d: int) -> int:
+        """Return the number of codes: a rotation mixes the padding with the entries."""
+        return d + -d % self.width(d) if self.rotate else d
+
+
+# These three are jitted, because `run` traces a step in each call.
+@functools.partial(jax.jit, static_argnums=0)
+def _compress(code: _Code, key: jax.Array, v: jax.Array) -> _Blocks:
+    q, scales, seed = _rounded(code, key, v)
+    grid = np.asarray(_GRIDS[code.levels][0], q.dtype)
+    codes = sum((q > level).astype(jnp.uint8) for level in grid[:-1])
+    codes = jnp.ravel(codes)[: code.sent(v.size)]
+    return _Blocks(pack(codes, code.levels), scales, seed)
+
+
+@functools.partial(jax.jit, static_argnums=(0, 2))
+def _decompress(code: _Code, payload: _Blocks, d: int) -> jax.Array:
+    codes = unpack(payload.words, code.levels, code.sent(d))
+    rows = in_rows(codes, code.width(d))
+    above = [rows > k for k in range(code.levels - 1)]
+    q = _levels(code, above, payload.scales.dtype)
+    return _restored(code, q, payload.scales, payload.seed)[:d]
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def _roundtrip(code: _Code, key: jax.Array, v: jax.Array) -> jax.Array:
+    return _restored(code, *_rounded(code, key, v))[: v.size]
+
+
+def _rounded(code: _Code, key: jax.Array, v: jax.Array) -> tuple:
+    """Return the levels (blocks, width), their scales (blocks,), and the seed."""
+    width, seed = code.width(v.size), ()
+    u = in_rows(v.astype(_trees.wide_dtype(v)), width)
+    if code.rotate:
+        seed = _hashing.seed_of(key)[0]
+        u = _mixed(u * _signs(seed, u))
+    first = width * jnp.arange(len(u))[:, None]
+    entries = jnp.minimum(code.sent(v.size) - first, width)
+    mean = jnp.sum(jnp.abs(u), axis=1, keepdims=True) / entries.astype(u.dtype)
+    # In this unit no square leaves the range. The result does not depend on it.
+    unit = jax.lax.stop_gradient(jnp.maximum(mean, jnp.finfo(u.dtype).tiny))
+    u = u * (1 / unit)
+    q = _levels(code, [u > t for t in _GRIDS[code.levels][1]], u.dtype)
+    if code.sent(v.size) < u.size:
+        q = jnp.where(jnp.arange(width)[None] < entries, q, 0)
+    along = jnp.sum(u * q, axis=1)
+    if code.unbiased:
+        above, below = jnp.sum(u * u, axis=1), along
+    else:
+        above, below = along, jnp.sum(q * q, axis=1)
+    scales = unit[:, 0] * (above / jnp.where(below > 0, below, 1))
+    return q, jnp.where(jnp.isfinite(mean[:, 0]), scales, jnp.nan), seed
+
+
+def _levels(code: _Code, above: list[jax.Array], dtype: Any) -> jax.Array:
+    """Return the level of each entry, given a mask for each threshold."""
+    q, *higher = np.asarray(_GRIDS[code.levels][0], dtype)
+    for mask, level in zip(above, higher, strict=True):
+        q = jnp.where(mask, level, q)
+    return q
+
+
+def _restored(code: _Code, q: jax.Array, scales: jax.Array, seed: Any) -> jax.Array:
+    """Return the vector that levels stand for, with its padding."""
+    rows = _mixed(q) * _signs(seed, q) if code.rotate else q
+    return jnp.ravel(rows * scales[:, None])
+
+
+def _signs(seed: jax.Array, rows: jax.Array) -> jax.Array:
+    """Return a random sign for each column: (1, width)."""
+    columns = jax.lax.iota(jnp.uint32, rows.shape[1])
+    coins = _hashing.hashed(jnp.stack([seed, ~seed]), columns) >> 31
+    return (1 - 2 * coins.astype(rows.dtype))[None]
+
+
+def _slabs(width: int) -> int:
+    """Return the size of the Hadamard factor; up to 256 entries, the other is <= 32."""
+    return min(8, 1 << (_trees.ceil_div(width, 32) - 1).bit_length())
+
+
+@_precision.highest
+def _mixed(rows: jax.Array) -> jax.Array:
+    """Multiply each row by an orthogonal matrix that is its own inverse.
+
+    On CPU, the two factors take a fifth of the time of one matrix of 256 x 256.
+    """
+    width = rows.shape[1]
+    slabs = _slabs(width)
+    k = np.arange(width // slabs)
+    angles = 2 * np.pi * np.outer(k, k) / k.size
+    hartley = np.asarray((np.cos(angles) + np.sin(angles)) / width**0.5, rows.dtype)
+    hadamard = np.asarray(scipy.linalg.hadamard(slabs), rows.dtype)[None]
+    parts = rows.reshape(-1, slabs, k.size)
+    terms = [parts[:, i, None] * hadamard[:, i, :, None] for i in range(slabs)]
+    added = functools.reduce(jnp.add, terms)
+    return (added.reshape(-1, k.size) @ hartley).reshape(rows.shape)
