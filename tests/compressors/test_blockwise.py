@@ -101,10 +101,12 @@ def test_channels_find_the_mean_on_one_device_and_on_eight(name):
             return (mean if name == "choco" else v, state), mean["a"]
 
         start = v, channel.init(jax.tree.map(lambda a: 0 * a, v))
-        return jax.lax.scan(step, start, jax.random.split(jax.random.key(0), 200))[1]
+        return jax.lax.scan(step, start, jax.random.split(jax.random.key(0), 200))
 
     rows = jax.NamedSharding(dbo.mesh(8), jax.P("nodes"))
-    one, eight = run(v), run(jax.device_put(v, rows))
+    (_, one), ((_, state), eight) = run(v), run(jax.device_put(v, rows))
     np.testing.assert_allclose(one[:10], eight[:10], atol=1e-10)
-    found = eight.mean(0) if name == "ef14" else eight[-1]
-    assert np.abs(found - v["a"].mean(0)[None]).max() < 0.01
+    found = np.asarray(eight[-1])
+    if name == "ef14":  # what has not arrived is in the residuals
+        found = (eight.sum(0)[0] - state.workers["a"].mean(0) - state.down["a"]) / 200
+    assert np.abs(np.asarray(found) - v["a"].mean(0)).max() < 1e-4
