@@ -101,6 +101,8 @@ def written(keywords: Mapping[str, Any]) -> str:
 def in_words(text: str) -> str:
     """Write a compressor for readers: ``top_k:0.2`` becomes ``top 20 %``."""
     name, _, size = text.partition(":")
+    if name == "blockwise":
+        return text.replace(":", " ").replace("=true", "")
     amount = value_of(size)
     if name not in SPARSIFIERS or not isinstance(amount, int | float):
         return text
@@ -223,6 +225,11 @@ def usage(name: str, function: Callable, given: int = 0) -> str:
 
 def contraction(compressor: Compressor) -> Compressor:
     """Return the compressor, scaled to a contraction if it is unbiased."""
+    _check.that(
+        compressor.delta or compressor.omega,
+        "This method needs a compressor that declares `delta` or `omega`, e.g. "
+        "`blockwise` without `unbiased`.",
+    )
     return compressor if compressor.delta else compressors.scaled(compressor)
 
 

@@ -74,8 +74,8 @@ class Entry:
         name = self.compression.partition(":")[0]
         if self.compressor is None or name == "ternary":
             return 1.0
-        delta = components.contraction(self.compressor).delta
-        if delta and name in components.SPARSIFIERS:
+        sparse = name in components.SPARSIFIERS
+        if delta := sparse and components.contraction(self.compressor).delta:
             return min(0.3, 1.5 * delta(size))  # delta is the share that is sent
         return 0.3
 

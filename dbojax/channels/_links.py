@@ -49,8 +49,10 @@ class Ends(NamedTuple):
     init: Callable[[Tree], tuple[State, ServerState, State]]
     # (key, worker, v, state) -> (payload, state)
     upload: Callable[..., tuple[Payload, State]]
-    # (key, stacked payloads, present, like, state) -> (payload, counted, state)
-    aggregate: Callable[..., tuple[Payload, jax.Array, ServerState]]
+    # (stacked payloads, present, like, state) -> (their mean, counted, state)
+    aggregate: Callable[..., tuple[Tree, jax.Array, ServerState]]
+    # (key, the server's answer, state) -> (payload, state)
+    broadcast: Callable[..., tuple[Payload, ServerState]]
     # (payload, like, state) -> (the mean as all workers decode it, state)
     download: Callable[..., tuple[Tree, State]]
     decode: Callable[[Payload, Tree], Tree]  # (a worker's payload, like) -> its content
@@ -199,15 +201,18 @@ def _ends(up: Link, down: Link, per_sender: bool) -> Ends:
         sent = up.compressor.decompress(payload, like)
         return jax.tree.map(lambda c: jnp.where(present, c, jnp.nan), sent)
 
-    def aggregate(key, payloads, present, like, state):
+    def aggregate(payloads, present, like, state):
         rows, wide = (payloads, present), _trees.wide_shapes(like)
         counted = present & jax.lax.map(lambda r: _trees.finite(read(r, wide)), rows)
         masked = Link(Compressor(up.compressor.compress, read))
         mean, share = _average(masked, rows, wide, per_sender, some=True)
         estimate, server = _decode(up, mean, state.server, 1.0 if per_sender else share)
         estimate = optax.tree.cast_like(estimate, like)
-        payload, _, sender = _encode(down, _keys(key)[1], estimate, state.down)
-        return payload, counted, ServerState((), server, sender)
+        return estimate, counted, state._replace(server=server)
+
+    def broadcast(key, v, state):
+        payload, _, sender = _encode(down, _keys(key)[1], v, state.down)
+        return payload, state._replace(down=sender)
 
     def download(payload, like, state):
         sent = down.compressor.decompress(payload, _trees.wide_shapes(like))
@@ -217,7 +222,7 @@ def _ends(up: Link, down: Link, per_sender: bool) -> Ends:
     def decode(payload, like):
         return up.compressor.decompress(payload, _trees.wide_shapes(like))
 
-    return Ends(init, upload, aggregate, download, decode)
+    return Ends(init, upload, aggregate, broadcast, download, decode)
 
 
 def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
@@ -225,7 +230,8 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
 
     ``exchange`` takes a keyword ``mask``, a `Participation`. Absent workers keep their
     states. With ``Participation(None, count)``, workers whose message is not finite
-    are absent. If all workers are absent, the result is NaN, and all states stay.
+    are absent. If all workers are absent, the result is NaN, and all states stay. With
+    the keyword ``serve``, a function, the server answers with ``serve(mean)``.
 
     Args:
         up: link from each worker to the server.
@@ -240,7 +246,7 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
         server = _initial(up, mean) if up.rate else ()
         return ServerState(_initial(up, known), server, _initial(down, mean))
 
-    def exchange(key, v, state, mask=None):
+    def exchange(key, v, state, mask=None, serve=lambda mean: mean):
         dtypes = map(jnp.result_type, jax.tree.leaves(v))
         if not all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes):
             _trees.floating(v, "v")  # raises; a mean of equal integers may round down
@@ -256,7 +262,7 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
         estimate, server = _decode(up, mean, state.server, 1.0 if per_sender else share)
 
         # The server sends its estimate, and all workers decode the same message.
-        estimate = optax.tree.cast_like(estimate, v)
+        estimate = serve(optax.tree.cast_like(estimate, v))
         if on_one_device and direct.is_direct(down.compressor):
             received, memory = _simulate(down, key_down, estimate, state.down)
             back = _message_bytes(down, estimate, state.down)

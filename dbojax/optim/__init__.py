@@ -10,6 +10,7 @@
 ``optax.inject_hyperparams``, name integers such as ``rank`` in ``static_args``.
 """
 
+from dbojax.optim._plus import cd_adam_plus
 from dbojax.optim._protocol import protocol
 from dbojax.optim.cd_adam import cd_adam, scale_by_amsgrad
 from dbojax.optim.communicate import communicate, frozen, specs
@@ -23,6 +24,7 @@ from dbojax.optim.powersgd import low_rank_updates, powersgd
 __all__ = [
     "Sent",
     "cd_adam",
+    "cd_adam_plus",
     "communicate",
     "ef21_sgdm",
     "ef_sgd",

@@ -30,6 +30,7 @@ class _Server(NamedTuple):
     channel: ServerState
     broadcast: Payload  # led to `replica`
     round: jax.Array
+    optimizer: optax.OptState  # of a transform that runs at the server alone
 
 
 class _Client(NamedTuple):
@@ -50,13 +51,14 @@ def protocol(
     A round is one exchange: one gradient, or ``every`` steps of :func:`local_updates`.
     Each client holds a replica of the parameters and of the optimizer's state, and
     updates it from the server's compressed broadcast. A client that is new or has
-    missed a round gets the replica itself, without compression.
+    missed a round gets the replica itself, without compression. With
+    :func:`cd_adam_plus`, the server alone holds the optimizer's state.
 
     Args:
-        optimizer: :func:`cd_adam`, :func:`ef21_sgdm`, :func:`local_updates`, or a list
-            of transforms that begins with :func:`communicate`. It needs ``nodes=n`` and
-            one of the channels ``server``, ``ef14``, ``ef21``, ``diana`` and
-            ``smoothed``.
+        optimizer: :func:`cd_adam`, :func:`cd_adam_plus`, :func:`ef21_sgdm`,
+            :func:`local_updates`, or a list of transforms that begins with
+            :func:`communicate`. It needs ``nodes=n`` and one of the channels
+            ``server``, ``ef14``, ``ef21``, ``diana`` and ``smoothed``.
         loss: function ``(params, batch) -> scalar`` of one client.
         params: initial parameters, without a worker axis.
         sample: function ``(key, one client's data) -> batch``, called for each
@@ -91,6 +93,7 @@ def protocol(
     )
     ends: Ends = vars(sides.channel.exchange)["ends"]
     after = optax.chain(*sides.after) if sides.after else optax.identity()
+    at_server = sides.at_server or optax.identity()
     params = _trees.floating(_trees.arrays(params, "params"), "params")
     like, _ = jax.eval_shape(sides.init, params)
 
@@ -100,13 +103,9 @@ def protocol(
         zeros = jax.tree.map(jnp.zeros_like, shared)
         uplink, channel, downlink = ends.init(zeros)
         replica = _Replica(shared, after.init(shared), downlink)
-        key = jax.random.key(0)
-        rows = jax.tree.map(lambda a: a[None], ends.upload(key, 0, zeros, uplink)[0])
-        sent = jax.eval_shape(
-            ends.aggregate, key, rows, jnp.ones(1, bool), zeros, channel
-        )[0]
-        broadcast = jax.tree.map(jnp.zeros_like, sent)
-        server = _Server(replica, channel, broadcast, jnp.zeros((), jnp.int32))
+        sent, _ = jax.eval_shape(ends.broadcast, jax.random.key(0), zeros, channel)
+        broadcast, first = jax.tree.map(jnp.zeros_like, sent), jnp.zeros((), jnp.int32)
+        server = _Server(replica, channel, broadcast, first, at_server.init(shared))
         return server, _Client(replica, local, uplink)
 
     server_like, client_like = jax.eval_shape(begin, params)
@@ -143,13 +142,11 @@ def protocol(
 
     @jax.jit
     def aggregate_rows(state: _Server, rows: Payload, present: jax.Array):
-        key = sides.key(params, state.round)
-        broadcast, counted, channel = ends.aggregate(
-            key, rows, present, like, state.channel
-        )
-        new = _Server(
-            updated(state.replica, broadcast), channel, broadcast, state.round
-        )
+        mean, counted, channel = ends.aggregate(rows, present, like, state.channel)
+        v, optimizer = at_server.update(mean, state.optimizer, state.replica.params)
+        broadcast, channel = ends.broadcast(sides.key(params, state.round), v, channel)
+        replica = updated(state.replica, broadcast)
+        new = _Server(replica, channel, broadcast, state.round, optimizer)
         new = jax.tree.map(functools.partial(jnp.where, counted.any()), new, state)
         return new._replace(round=state.round + 1), counted
 

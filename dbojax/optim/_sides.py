@@ -24,6 +24,8 @@ class Sides(NamedTuple):
     # step, `like` has the dtypes of its parameters, and v goes into the channel.
     work: Callable[..., tuple[Tree, State, State]]
     after: tuple[optax.GradientTransformation, ...] = ()  # applied to the mean of v
+    # Applied to the mean before the server sends it, and so before `after`.
+    at_server: optax.GradientTransformation | None = None
 
 
 def with_sides(tx: Any, sides: Callable[[], Sides]) -> Any:
@@ -37,9 +39,10 @@ def sides_of(tx: Any) -> Sides:
     sides = getattr(getattr(tx, "update", None), "sides", None)
     if sides is None:
         raise ValueError(
-            "`optimizer` must be `cd_adam`, `ef21_sgdm`, `local_updates`, or a list of "
-            "transforms that begins with `communicate`. In place of "
-            "`optax.chain(communicate(...), tx)`, pass `[communicate(...), tx]`."
+            "`optimizer` must be `cd_adam`, `cd_adam_plus`, `ef21_sgdm`, "
+            "`local_updates`, or a list of transforms that begins with `communicate`. "
+            "In place of `optax.chain(communicate(...), tx)`, pass "
+            "`[communicate(...), tx]`."
         )
     return sides()
 

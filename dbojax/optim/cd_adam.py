@@ -47,6 +47,8 @@ def cd_adam(
     gets all leaves as one vector (``flatten`` in the authors' code). To compress each
     leaf separately (``layerwise``), pass ``dbo.compressors.per_leaf(compressor)``.
 
+    This is the published form. :func:`cd_adam_plus` loses less to compression.
+
     With one-bit messages, use a decaying learning rate: at a constant one, the error
     stops decreasing. For T steps the authors use
     ``optax.piecewise_constant_schedule(rate, {T // 2 - 1: 0.1, 3 * T // 4 - 1: 0.1})``.
@@ -64,7 +66,8 @@ def cd_adam(
         downlink: compressor of the server; by default ``compressor``. To send answers
             without compression, pass ``dbo.compressors.identity()``.
         momentum: weight in (0, 1] of the new gradient in a moving average. Workers send
-            this average, as in :func:`ef21_sgdm`; with 1 they send the gradient.
+            this average, as in :func:`ef21_sgdm`; with 1 they send the gradient. A
+            smaller weight adds lag to that of ``b1``, and hurts: keep the default.
         bias_correction: divide the moments by :math:`1 - \beta^t`. Most analyses use
             False, with ``eps_inside_sqrt=True``.
         eps_inside_sqrt: add epsilon to the second moment, not to its square root.

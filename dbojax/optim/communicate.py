@@ -107,11 +107,13 @@ def communicate(
             traffic=traffic,
         )
 
-    def step(rows, state, mask, key=None, **extra):
+    def step(rows, state, mask, key=None, serve=None, **extra):
         del extra
         next_key, drawn = jax.random.split(jax.random.wrap_key_data(state.key))
         key = drawn if key is None else key
         options = {"mask": mask} if shared else {}
+        if serve is not None:  # see `over_server`
+            options["serve"] = serve
         received, memory, _ = channel.send(key, rows, state.channel, **options)
         state = state._replace(key=jax.random.key_data(next_key), channel=memory)
         return first(received) if shared else received, state

@@ -27,7 +27,7 @@ class Row(NamedTuple):
     """A method with a compressor."""
 
     method: str
-    compressor: dbo.Compressor
+    compressor: dbo.Compressor | None  # None: the method's own
     in_torch: str | None  # the name of the compressor in `pytorch`
     target: float  # floors
 
@@ -38,6 +38,7 @@ ROWS = {
     "C²DFB, sign": Row("c2dfb", K.sign(), "sign", 1.5),
     "CD-Adam, top 20 %": Row("cd_adam", K.top_k(0.2), "top_k", 2.5),
     "CD-Adam, sign": Row("cd_adam", K.sign(), "sign", 1.5),
+    "CD-Adam+": Row("cd_adam_plus", None, None, 2.5),
     "EF-SOBA, rand-k 10 %": Row("ef_soba", K.random_k(0.1), None, 1.5),
 }
 GROWING = "C²DFB, top 20 %", "CD-Adam, top 20 %", "EF-SOBA, rand-k 10 %"
@@ -141,7 +142,7 @@ def tables(options):
     """Yield the lines of each table."""
     work = w.work(options.hidden)
     if "steps" in options.only:
-        rows = [step_row(label, work, options.turns) for label in ROWS]
+        rows = [step_row(label, work, options.turns) for label in options.rows]
         yield from map(table, zip(*rows, strict=True))
     if "others" in options.only:
         yield table(list(other_rows(work, options.turns)), left=2)
@@ -156,6 +157,9 @@ def main():
     parts = ["steps", "others", "growth"]
     parser.add_argument("--hidden", type=int, default=128, help="units of the MLP")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
+    parser.add_argument(
+        "--rows", nargs="+", choices=ROWS, default=ROWS, help="of steps"
+    )
     parser.add_argument("--turns", type=int, default=7)
     parser.add_argument("--save", action="store_true", help="write the page")
     options, lines = parser.parse_args(), []

@@ -47,7 +47,16 @@ def _gradients(y, batch):
 
 def cd_adam(work: Work, compressor: dbo.Compressor) -> Program:
     tx = dbo.optim.cd_adam(w.RATE, compressor, nodes=work.nodes, axis_name=None)
+    return _training(tx, work)
 
+
+def cd_adam_plus(work: Work, compressor: None) -> Program:
+    amsgrad = optax.chain(dbo.optim.scale_by_amsgrad(), optax.scale(-w.RATE))
+    tx = dbo.optim.cd_adam_plus(amsgrad, nodes=work.nodes, axis_name=None)
+    return _training(tx, work)
+
+
+def _training(tx: optax.GradientTransformation, work: Work) -> Program:
     def step(key, state, batch):
         y, memory = state
         updates, memory = tx.update(_gradients(y, batch), memory, y)
@@ -99,6 +108,9 @@ def cd_adam_floor(work: Work) -> tuple:
         return _moved(y, direction), memories, _touched(server)
 
     return step, (work.y, dbo.replicate(work.y, work.nodes), [work.y] * 5)
+
+
+cd_adam_plus_floor = cd_adam_floor  # its state has the same arrays
 
 
 def ef_soba_floor(work: Work) -> tuple:

@@ -9,8 +9,10 @@ from typing import Any
 import optax
 
 from dbojax import (
+    _check,
     algorithms,
     channels,
+    compressors,
     optim,
 )
 from dbojax.base import (
@@ -19,6 +21,7 @@ from dbojax.base import (
     Compressor,
 )
 from dbojax.bench.methods._setting import Method, Setting
+from dbojax.optim.cd_adam import decay
 
 
 def minimizing(
@@ -60,6 +63,29 @@ def amsgrad(channel: Callable[..., Channel]) -> Callable[..., Any]:
     return factory
 
 
+def _cd_adam_plus(
+    learning_rate: optax.ScalarOrSchedule,
+    compressor: Compressor | None,
+    optimizer: str = "amsgrad",
+    b1: float = 0.9,
+    b2: float = 0.99,
+    weight_decay: float = 0.0,
+    **place: Any,
+) -> optax.GradientTransformation:
+    """Compress around AMSGrad or AdamW; without a compressor, in neither direction."""
+    scalings = {"amsgrad": optim.scale_by_amsgrad, "adamw": optax.scale_by_adam}
+    message = f"`optimizer` must be {' or '.join(scalings)}, got {optimizer!r}."
+    _check.that(optimizer in scalings, message)
+    inner = optax.chain(
+        scalings[optimizer](b1, b2),
+        *decay(weight_decay),
+        optax.scale_by_learning_rate(learning_rate),
+    )
+    exact = compressors.identity()
+    links = (exact, exact) if compressor is None else (compressor, None)
+    return optim.cd_adam_plus(inner, *links, **place)
+
+
 def _one_bit_adam(
     learning_rate: optax.ScalarOrSchedule,
     compressor: None,
@@ -72,6 +98,7 @@ def _one_bit_adam(
 
 METHODS: dict[str, Method] = {
     "cd_adam": minimizing("CD-Adam", optim.cd_adam, "sign"),
+    "cd_adam_plus": minimizing("CD-Adam+", _cd_adam_plus, "blockwise:4:unbiased=true"),
     "amsgrad": minimizing("AMSGrad", amsgrad(channels.server), None),
     "ef_amsgrad": minimizing("EF-AMSGrad", amsgrad(channels.ef14), "sign"),
     "one_bit_adam": dataclasses.replace(

@@ -1,0 +1,133 @@
+"""CD-Adam+: any optimizer at the server, with compressed gradients and steps."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, NamedTuple, Unpack
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _check, _trees
+from dbojax.base import Channel, Compressor
+from dbojax.channels._links import Link, over_server
+from dbojax.compressors import blockwise, identity
+from dbojax.compressors._balanced import balanced
+from dbojax.optim._guards import guarded
+from dbojax.optim._sides import chain, sides_of, with_sides
+from dbojax.optim.communicate import Place, communicate
+
+_RATE = 0.1  # of the control variates; a larger one fills them with sampling noise
+
+
+def cd_adam_plus(
+    optimizer: optax.GradientTransformation,
+    compressor: Compressor | None = None,
+    downlink: Compressor | None = None,
+    **place: Unpack[Place],
+) -> optax.GradientTransformationExtraArgs:
+    r"""Run any optimizer on two bits per entry to the server and one back (CD-Adam+).
+
+    This form is ours, not the paper's; :func:`cd_adam` is the published one. Keep the
+    learning rate of the uncompressed optimizer.
+
+    .. math::
+        c_i &= C(g_i - h_i), \quad
+        \hat g = \tfrac1n \textstyle\sum_i (h_i + c_i), \quad
+        h_i \leftarrow h_i + c_i / 10, \\
+        u &= \mathrm{optimizer}(\hat g), \quad s = C'(u + e), \quad
+        e \leftarrow u + e - s, \quad x \leftarrow x + s
+
+    Neither compressor shrinks its message, so nothing arrives late on average. The
+    server keeps the optimizer and sends its steps, so the noise of the downlink stays
+    out of the moments. Before C, a worker divides the rows and columns of each leaf by
+    their sizes, which it sends in a byte each. Then small gradients get small errors.
+
+    Parameters without a gradient move by the noise of the downlink. To freeze them, put
+    this transform and :func:`frozen` into ``optax.partition``.
+
+    Args:
+        optimizer: an optax transform with its learning rate, e.g. ``optax.adamw(...)``.
+            It gets the estimate of the mean gradient, the parameters, and the further
+            keywords of ``update``.
+        compressor: C; by default ``dbo.compressors.blockwise(4, unbiased=True)``.
+            ``dbo.compressors.identity()`` sends everything.
+        downlink: C'; by default ``dbo.compressors.blockwise(2, unbiased=True)``.
+        place: ``nodes``, ``mesh``, ``seed`` and ``axis_name`` of :func:`communicate`.
+
+    Returns:
+        An optax transform: it takes one gradient per worker and returns one update.
+
+    Examples:
+        >>> tx = cd_adam_plus(optax.adamw(1e-2), nodes=4)
+        >>> params = jnp.ones((256, 256), jnp.float32)
+        >>> gradients = dbo.replicate(params, 4)
+        >>> updates, state = tx.update(gradients, tx.init(params), params)
+        >>> sent = optax.tree.get(state, "traffic")
+        >>> updates.shape, round(2 * params.nbytes / (sent.message + sent.down), 1)
+        ((256, 256), 19.3)
+
+    References:
+        The uplink is DIANA, Mishchenko et al. (2019), arXiv:1901.09269. The downlink is
+        EF21-P, Gruntkowska, Tyurin and Richtárik (2022), arXiv:2209.15218.
+    """
+    _check.kind(optimizer, optax.GradientTransformation, "optimizer", "optax.adam(0.1)")
+    up = blockwise(4, unbiased=True) if compressor is None else compressor
+    down = blockwise(2, unbiased=True) if downlink is None else downlink
+    for given, name in ((up, "compressor"), (down, "downlink")):
+        _check.kind(given, Compressor, name, "dbo.compressors.blockwise(unbiased=True)")
+    channel = over_server(
+        Link(up if up is identity() else balanced(up), lambda size: _RATE, gain=1.0),
+        Link(down, residual=True),
+    )
+    return chain(_at_server(optimizer, channel, place), guarded(optax.identity()))
+
+
+class _ServedState(NamedTuple):
+    exchange: optax.OptState  # of `communicate`
+    optimizer: optax.OptState
+
+
+def _at_server(
+    optimizer: optax.GradientTransformation, channel: Channel, place: Place
+) -> optax.GradientTransformationExtraArgs:
+    """Return :func:`communicate`, with an optimizer between the channel's two links."""
+    exchange, optimizer = communicate(channel, **place), _tolerant(optimizer)
+
+    def init(params) -> Any:
+        return _ServedState(exchange.init(params), optimizer.init(params))
+
+    def update(updates, state, params=None, *, mask=None, key=None, **extra) -> Any:
+        inner = state.optimizer
+
+        def serve(mean):
+            nonlocal inner
+            steps, inner = optimizer.update(mean, inner, params, **extra)
+            return steps
+
+        steps, memory = exchange.update(
+            updates, state.exchange, params, mask=mask, key=key, serve=serve
+        )
+        return steps, _ServedState(memory, inner)
+
+    tx = optax.GradientTransformationExtraArgs(init, update)
+    return with_sides(tx, lambda: sides_of(exchange)._replace(at_server=optimizer))
+
+
+def _tolerant(
+    optimizer: optax.GradientTransformation,
+) -> optax.GradientTransformationExtraArgs:
+    """Keep the state if no worker is present; return NaN if a moment overflows."""
+    optimizer = optax.with_extra_args_support(optimizer)
+
+    def update(mean, state, params=None, **extra) -> Any:
+        steps, new = optimizer.update(mean, state, params, **extra)
+        sound = _trees.stays_finite(state, new)
+        steps = jax.tree.map(lambda a: jnp.where(sound, a, jnp.nan), steps)
+        new = jax.tree.map(
+            functools.partial(jnp.where, _trees.finite(mean)), new, state
+        )
+        return optax.tree.cast_like(steps, mean), new
+
+    return optax.GradientTransformationExtraArgs(optimizer.init, update)
