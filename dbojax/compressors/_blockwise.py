@@ -11,15 +11,11 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.linalg
 
-from dbojax import _check, _hashing, _precision, _trees
-from dbojax.base import Compressor
+from dbojax import _check, _hashing, _precision, _trees, _vectors
+from dbojax.base import Compressor, Tree
 from dbojax.compressors._codes import pack, unpack
-from dbojax.compressors.sparse import (
-    cached,
-    from_vectors,
-    in_rows,
-    with_vector_roundtrip,
-)
+from dbojax.compressors.direct import with_roundtrip
+from dbojax.compressors.sparse import cached, from_vectors, in_rows
 
 # Levels, and the thresholds between them in units of the mean magnitude: those of
 # Lloyd and Max for Gaussian entries, rounded.
@@ -97,10 +93,15 @@ def blockwise(
     def decompress(payload, zeros):
         return _decompress(code, payload, zeros.size).astype(zeros.dtype)
 
+    def roundtrip(key, v, like):
+        if not _trees.size(v):
+            return jax.tree.map(jnp.zeros_like, like)
+        return _vectors.split(_roundtrip(code, key, jax.tree.leaves(v)), like)
+
     delta = None if unbiased else lambda d: 1 / code.width(d)
     made = from_vectors(functools.partial(_compress, code), decompress, delta)
     made.numbers = lambda payload, like: payload.scales
-    return with_vector_roundtrip(made, functools.partial(_roundtrip, code))
+    return with_roundtrip(made, roundtrip)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -144,25 +145,25 @@ def _decompress(code: _Code, payload: _Blocks, d: int) -> jax.Array:
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def _roundtrip(code: _Code, key: jax.Array, v: jax.Array) -> jax.Array:
-    return _restored(code, *_rounded(code, key, v))[: v.size]
+def _roundtrip(code: _Code, key: jax.Array, v: Tree) -> jax.Array:
+    return _restored(code, *_rounded(code, key, v))[: _trees.size(v)]
 
 
-def _rounded(code: _Code, key: jax.Array, v: jax.Array) -> tuple:
+def _rounded(code: _Code, key: jax.Array, v: Tree) -> tuple:
     """Return the levels (blocks, width), their scales (blocks,), and the seed."""
-    width, seed = code.width(v.size), ()
-    u = in_rows(v.astype(_trees.wide_dtype(v)), width)
+    d, seed = _trees.size(v), _hashing.seed_of(key)[0]
+    width = code.width(d)
+    u = _trees.widened(_padded(v, -d % width, seed)).reshape(-1, width)
     if code.rotate:
-        seed = _hashing.seed_of(key)[0]
         u = _mixed(u * _signs(seed, u))
     first = width * jnp.arange(len(u))[:, None]
-    entries = jnp.minimum(code.sent(v.size) - first, width)
+    entries = jnp.minimum(code.sent(d) - first, width)
     mean = jnp.sum(jnp.abs(u), axis=1, keepdims=True) / entries.astype(u.dtype)
     # In this unit no square leaves the range. The result does not depend on it.
     unit = jax.lax.stop_gradient(jnp.maximum(mean, jnp.finfo(u.dtype).tiny))
     u = u * (1 / unit)
     q = _levels(code, [u > t for t in _GRIDS[code.levels][1]], u.dtype)
-    if code.sent(v.size) < u.size:
+    if code.sent(d) < u.size:
         q = jnp.where(jnp.arange(width)[None] < entries, q, 0)
     along = jnp.sum(u * q, axis=1)
     if code.unbiased:
@@ -170,7 +171,20 @@ def _rounded(code: _Code, key: jax.Array, v: jax.Array) -> tuple:
     else:
         above, below = along, jnp.sum(q * q, axis=1)
     scales = unit[:, 0] * (above / jnp.where(below > 0, below, 1))
-    return q, jnp.where(jnp.isfinite(mean[:, 0]), scales, jnp.nan), seed
+    return q, jnp.where(jnp.isfinite(mean[:, 0]), scales, jnp.nan), seed if code.rotate else ()
+
+
+def _padded(v: Tree, count: int, word: jax.Array) -> jax.Array:
+    """Return the leaves and ``count`` zeros as a vector, given any traced integer."""
+    parts = [v, jnp.zeros(count, _vectors.vector_like(v).dtype)]
+
+    def never(parts):
+        return jnp.zeros_like(_vectors.join(parts))
+
+    def apart(parts):  # a branch is not fused, and so a CPU copies ten times as fast
+        return jax.lax.cond((word | 1) > 0, _vectors.join, never, parts)
+
+    return jax.lax.platform_dependent(parts, cpu=apart, default=_vectors.join)
 
 
 def _levels(code: _Code, above: list[jax.Array], dtype: Any) -> jax.Array:
@@ -191,7 +205,9 @@ def _signs(seed: jax.Array, rows: jax.Array) -> jax.Array:
     """Return a random sign for each column: (1, width)."""
     columns = jax.lax.iota(jnp.uint32, rows.shape[1])
     coins = _hashing.hashed(jnp.stack([seed, ~seed]), columns) >> 31
-    return (1 - 2 * coins.astype(rows.dtype))[None]
+    # 1 - 2 coins, as a product: a CPU would otherwise hash again for each use.
+    terms = jnp.stack([jnp.ones_like(coins), coins]).astype(rows.dtype)
+    return jnp.matmul(jnp.array([[1, -2]], rows.dtype), terms, precision="highest")
 
 
 def _slabs(width: int) -> int:
