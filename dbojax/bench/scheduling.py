@@ -68,6 +68,7 @@ class Scheduler(workers.Workers):
         self.computed = self.reused = 0
         self._lock = threading.Lock()
         self._early: list[Future] = []  # compilations while later rows are checked
+        self._failed = threading.Event()  # a row has; no further one begins
         self._claimed: dict[Any, Future] = {}  # runs whose curve no row has taken yet
 
     def expect(self, row: Row, run: Run) -> None:
@@ -83,7 +84,16 @@ class Scheduler(workers.Workers):
             self._early.pop().cancel()
         layout = row.trainer.layout
         rows = 1 if layout.runs == 1 else layout.threads + 1  # a lone run is timed
-        return self.pool("rows", rows).submit(outcome, self, row)
+        return self.pool("rows", rows).submit(self._in_turn, outcome, row)
+
+    def _in_turn(self, outcome: Callable[[Scheduler, Row], Any], row: Row) -> Any:
+        if self._failed.is_set():
+            return None  # `wait` raises the error
+        try:
+            return outcome(self, row)
+        except BaseException:
+            self._failed.set()
+            raise
 
     def wait(self, rows: Sequence[Future]) -> None:
         """Wait for rows, but raise the first error at once."""
