@@ -238,8 +238,8 @@ def compose(
             n = nodes.count(state.x)
             mask = {"mask": nodes.participation(key_mask, n, participants)}
         if shared is not None:
-            state = _agree(shared, key_shared, state, batch)
-        directions = _at_all_nodes(oracle, common)
+            state = _agree(shared, common, key_shared, state, batch)
+        directions = _at_all_nodes(oracle.directions, common)
         if len(phases) > 1 and isinstance(state.step, Tracer):
             directions = jax.jit(directions, inline=True)  # one trace for all phases
         for phase, key_phase in zip(phases, keys, strict=True):
@@ -291,11 +291,11 @@ def _metrics(problem, oracle, state, batch, hypergrad_norm, traffic, calls):
     )
 
 
-def _agree(shared, key, state, batch):
+def _agree(shared, common, key, state, batch):
     """Measure the shared number at all nodes, and start to use the next result."""
     batch = batch.outer if isinstance(batch, InnerBatches) else batch
-    inputs = nodes.keys(key, state.x), state.x, state.y, state.z, state.memory
-    numbers, memory = nodes.vmap(shared.local)(*inputs, batch)
+    inputs = nodes.keys(key, state.x), state.x, state.y, state.z, state.memory, batch
+    numbers, memory = _at_all_nodes(shared.local, common)(inputs, {})
     newest = shared.reduce(nodes.gather(numbers)).astype(state.shared.dtype)
     queue = jnp.append(state.shared[1:], newest)
     queue = jnp.where(state.step == 0, newest, queue)
@@ -313,8 +313,8 @@ def _one_number(traffic, n):
     return Traffic(size, size * links)
 
 
-def _at_all_nodes(oracle: Oracle, common: Sequence[str]) -> Callable:
-    """Return the directions as a function of stacked arguments and stacked keywords.
+def _at_all_nodes(local: Callable, common: Sequence[str]) -> Callable:
+    """Return a node's function, e.g. its directions, for stacked arguments and keywords.
 
     Variables that are ``common`` to all nodes enter once. So whatever depends on them
     alone is computed once, and the nodes' products with them are one product.
@@ -327,7 +327,7 @@ def _at_all_nodes(oracle: Oracle, common: Sequence[str]) -> Callable:
 
         def at_node(key, own, memory, batch, keywords):
             x, y, z = map((own | shared).get, _VARIABLES)
-            return oracle.directions(key, x, y, z, memory, batch, **keywords)
+            return local(key, x, y, z, memory, batch, **keywords)
 
         return _trees.by_row(at_node, keys, own, memory, batch, keywords)
 
