@@ -32,7 +32,7 @@ matplotlib.use("Agg")
 import matplotlib.pyplot as plt
 
 import dbojax as dbo
-from benchmarks.common import transformer as text
+from dbojax.tasks import _characters as text
 
 WORKERS, BATCH, STEPS, WARM, SEEDS = 8, 4, 400, 20, 2
 MODEL = {"layers": 2, "width": 64}

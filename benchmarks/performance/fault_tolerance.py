@@ -38,7 +38,7 @@ def train(steps, every, width):
     import optax
 
     import dbojax as dbo
-    from benchmarks.common import transformer as text
+    from dbojax.tasks import _characters as text
 
     def note(event, **more):
         line = json.dumps({"event": event, "time": time.time(), **more})

@@ -171,7 +171,11 @@ def _rounded(code: _Code, key: jax.Array, v: Tree) -> tuple:
     else:
         above, below = along, jnp.sum(q * q, axis=1)
     scales = unit[:, 0] * (above / jnp.where(below > 0, below, 1))
-    return q, jnp.where(jnp.isfinite(mean[:, 0]), scales, jnp.nan), seed if code.rotate else ()
+    return (
+        q,
+        jnp.where(jnp.isfinite(mean[:, 0]), scales, jnp.nan),
+        seed if code.rotate else (),
+    )
 
 
 def _padded(v: Tree, count: int, word: jax.Array) -> jax.Array:

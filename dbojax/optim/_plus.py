@@ -51,7 +51,7 @@ def cd_adam_plus(
         optimizer: an optax transform with its learning rate, e.g. ``optax.adamw(...)``.
             It gets the estimate of the mean gradient, the parameters, and the further
             keywords of ``update``.
-        compressor: C; by default ``dbo.compressors.blockwise(4, unbiased=True)``.
+        compressor: C; by default ``dbo.compressors.blockwise(4, 128, unbiased=True)``.
             ``dbo.compressors.identity()`` sends everything.
         downlink: C'; by default ``dbo.compressors.blockwise(2, unbiased=True)``.
         place: ``nodes``, ``mesh``, ``seed`` and ``axis_name`` of :func:`communicate`.
@@ -66,14 +66,14 @@ def cd_adam_plus(
         >>> updates, state = tx.update(gradients, tx.init(params), params)
         >>> sent = optax.tree.get(state, "traffic")
         >>> updates.shape, round(2 * params.nbytes / (sent.message + sent.down), 1)
-        ((256, 256), 19.3)
+        ((256, 256), 18.6)
 
     References:
         The uplink is DIANA, Mishchenko et al. (2019), arXiv:1901.09269. The downlink is
         EF21-P, Gruntkowska, Tyurin and Richtárik (2022), arXiv:2209.15218.
     """
     _check.kind(optimizer, optax.GradientTransformation, "optimizer", "optax.adam(0.1)")
-    up = blockwise(4, unbiased=True) if compressor is None else compressor
+    up = blockwise(4, 128, unbiased=True) if compressor is None else compressor
     down = blockwise(2, unbiased=True) if downlink is None else downlink
     for given, name in ((up, "compressor"), (down, "downlink")):
         _check.kind(given, Compressor, name, "dbo.compressors.blockwise(unbiased=True)")

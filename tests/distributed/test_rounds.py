@@ -118,6 +118,7 @@ def local(channel, **options):
 
 OPTIMIZERS = {
     "cd_adam": lambda: OPT.cd_adam(0.05, C.sign(), momentum=0.5, **THREE),
+    "cd_adam_plus": lambda: OPT.cd_adam_plus(optax.adamw(0.05), seed=3, **THREE),
     "diana": lambda: [
         dbo.communicate(CH.diana(C.random_k(0.5), C.random_k(0.5)), seed=2, **THREE),
         optax.sgd(0.01, momentum=0.5),

@@ -15,7 +15,7 @@ import optax
 from jax.experimental.multihost_utils import sync_global_devices
 from jax.sharding import NamedSharding, PartitionSpec
 
-from benchmarks.common import transformer as text
+from dbojax.tasks import _characters as text
 
 WORKERS, BATCH = 2, 128
 ch, co = dbo.channels, dbo.compressors

@@ -98,7 +98,9 @@ def _one_bit_adam(
 
 METHODS: dict[str, Method] = {
     "cd_adam": minimizing("CD-Adam", optim.cd_adam, "sign"),
-    "cd_adam_plus": minimizing("CD-Adam+", _cd_adam_plus, "blockwise:4:unbiased=true"),
+    "cd_adam_plus": minimizing(
+        "CD-Adam+", _cd_adam_plus, "blockwise:4:128:unbiased=true"
+    ),
     "amsgrad": minimizing("AMSGrad", amsgrad(channels.server), None),
     "ef_amsgrad": minimizing("EF-AMSGrad", amsgrad(channels.ef14), "sign"),
     "one_bit_adam": dataclasses.replace(
