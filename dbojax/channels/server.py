@@ -205,7 +205,7 @@ def diana(
         raise ValueError(
             "`diana` needs an unbiased uplink, which declares `omega`, e.g. "
             "`dbo.compressors.random_k(0.1)`. For others use "
-            "`dbo.channels.ef21(uplink)`."
+            "`dbo.channels.ef21(uplink)`, or pass a `rate`."
         )
     for value, name, most in ((rate, "rate", 1), (gain, "gain", np.inf)):
         _check.positive(1 if value is None else value, name, most)

@@ -122,5 +122,5 @@ def characters(n: int = 4, seed: int = 0) -> Task:
 
 def _score(x: Tree, y: Tree, batch: Tree, test: Tree) -> dict[str, jax.Array]:
     """Score on a sample of the training texts, since all would take too long."""
-    sample = batch[:, :64]
+    sample = batch[:, :64].reshape(-1, LENGTH + 1)
     return {"validation_loss": _loss(x, y, sample), "test_loss": _loss(x, y, test)}

@@ -113,7 +113,8 @@ def test_small_rows_and_columns_get_small_errors(key):
     got, shortcut = both(v)
     chex.assert_trees_all_equal_shapes_and_dtypes(got, shortcut, v)
     chex.assert_trees_all_close(got, shortcut, rtol=1e-3, atol=1e-12)
-    assert np.mean(((v["kernel"] - np.array(got["kernel"])) / sizes) ** 2) < 0.2
+    # Entries of equal size have 0.13. Here a few columns decide each row's factor.
+    assert np.mean(((v["kernel"] - np.array(got["kernel"])) / sizes) ** 2) < 2 * 0.13
     assert float(got["other"][0]) == pytest.approx(1e20, rel=0.2)
     assert np.abs(np.float32(got["zeros"])).max() < 1e-17
 

@@ -58,7 +58,7 @@ _PARTS = {
         seeds=10,
     ),
     "adam-mlp": _at(
-        0.01,
+        0.03,
         title="An MLP on MNIST with skewed labels",
         task="classification",
         data="mnist",
@@ -86,7 +86,7 @@ _PARTS = {
         **_TEXT,
     ),
 }
-_REMARK = "All rows have the learning rate of the first."
+_REMARK = "All rows have the learning rate that was chosen for the first."
 _SOURCE = "The text is Python's standard library, and so depends on its version."
 
 
