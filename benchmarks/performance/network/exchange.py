@@ -1,5 +1,6 @@
 """One process of a case: exchanges timed, and bytes read off the loopback."""
 
+import inspect
 import json
 import sys
 import time
@@ -12,13 +13,14 @@ import jax
 import jax.numpy as jnp
 from jax.experimental.multihost_utils import process_allgather, sync_global_devices
 
-from benchmarks.performance.network.exchanges import program
+from benchmarks.performance.network import exchanges, methods
 from benchmarks.performance.network.hosts import loopback
 from dbojax.testing import wire
 
 
 def main(case):
-    names = ("compressor", "graph", "nodes", "entries", "trips")
+    program = methods.program if "method" in case else exchanges.program
+    names = inspect.signature(program).parameters
     run, arguments, traffic, crossings = program(*(case[name] for name in names))
     jax.block_until_ready(run(*arguments))
     seconds, sent, busy = [], [], time.process_time()

@@ -1,6 +1,7 @@
 """Bytes of an exchange: the meter, the compiled program, the operating system.
 
     python -m benchmarks.performance.network.wire    # six minutes on one core
+    python -m benchmarks.performance.network.wire --steps    # of whole methods
 
 The meter counts a message per directed link. Of those, the compiled program sends what
 crosses between devices: each message once to each device that asks for it. Both are
@@ -10,6 +11,7 @@ of its own, with 4 processes of one device and an MTU of 1500; they hold headers
 acknowledgements as well. Linux, as a user who may make namespaces.
 """
 
+import argparse
 import itertools
 
 import jax
@@ -21,6 +23,7 @@ import numpy as np
 from benchmarks.common.report import TIMINGS, header, insert, table
 from benchmarks.performance.network.exchanges import COMPRESSORS, GRAPHS, program
 from benchmarks.performance.network.hosts import can_isolate, launched
+from benchmarks.performance.network.methods import METHODS
 from dbojax.testing import wire
 
 ENTRIES, TRIPS = 4000, 3
@@ -48,7 +51,30 @@ def in_kernel(compressor):
     }
 
 
-def main():
+def of_method(method):
+    case = {"method": method, "nodes": 4, "trips": 20, "repeats": 3}
+    found = launched(case, 4, namespace=True)
+    metered, sent = found["message"] * found["crossings"], np.median(found["sent"])
+    if found["compiled"] != metered:
+        raise SystemExit(f"{method}: {found['compiled']} bytes, not {metered}.")
+    return {
+        "step": method,
+        "`Traffic.message`": found["message"],
+        "bytes, program": found["compiled"],
+        "bytes, system": f"{sent:.0f}",
+        "more, %": f"{100 * (sent / metered - 1):.1f}",
+    }
+
+
+def steps():
+    if not can_isolate():
+        raise SystemExit("No network namespace for this user.")
+    lines = [f"{header()}.", "", *table([of_method(name) for name in METHODS])]
+    print(*lines, sep="\n")
+    insert(TIMINGS, "Timings", lines, part="bytes of steps")
+
+
+def exchanges():
     rows = []
     for graph in GRAPHS:
         crossing = {f"{n} nodes": in_program("dense", graph, n) for n in NODES}
@@ -75,4 +101,6 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--steps", action="store_true", help='of the "+" forms instead')
+    steps() if parser.parse_args().steps else exchanges()

@@ -4,6 +4,7 @@ import types
 
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flwr.app import Error, Message
 from flwr.supercore.task_identity import TaskIdentity
@@ -44,10 +45,10 @@ class Grid:
         return replies
 
 
-def run(grid, count):
+def run(grid, count, directory="run"):
     reports = []
     app = flower.server_app(
-        protocol, count, "run", timeout=3, callback=lambda _, r: reports.append(r)
+        protocol, count, directory, timeout=3, callback=lambda _, r: reports.append(r)
     )
     app(grid, None)
     return reports
@@ -72,3 +73,17 @@ for count, failures in ((3, 2), (100, 5)):
     assert rounds.Server(protocol, "run").round == 1
 assert [report.round for report in run(Grid(ones, configs[:2]), 3)] == [1, 2]
 assert run(Grid(missing, []), 3) == []
+
+# CD-Adam+ gives the model and the bytes of the simulation.
+tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=2)
+start, targets = jnp.zeros((16, 20)), np.random.default_rng(0).normal(size=(2, 16, 20))
+protocol = dbo.optim.protocol(tx, lambda w, b: jnp.sum((w - b) ** 2), start)
+reports = run(Grid(lambda client, t, _: targets[client], configs[:2]), 4, "plus")
+params, state = start, tx.init(start)
+for _ in range(4):
+    updates, state = tx.update(2 * (params - targets), state, params)
+    params += updates
+np.testing.assert_allclose(rounds.Server(protocol, "plus").model, params, atol=1e-6)
+traffic = optax.tree.get(state, "traffic")
+assert reports[-1].up == dict.fromkeys((0, 1), traffic.message)
+assert reports[-1].down == dict.fromkeys((0, 1), traffic.down)

@@ -14,7 +14,7 @@ from dbojax.bench.experiment import Experiment
 from dbojax.bench.methods import minimizing
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.results import Comparison
-from dbojax.bench.statistics import all_of, higher, reaches, within
+from dbojax.bench.statistics import all_of, reaches, within
 from dbojax.tasks._characters import characters
 
 __all__ = ["parts", "report"]
@@ -118,7 +118,9 @@ def _as_good(name: str, c: Comparison) -> Claim:
             statement, ours, "squared_gradient", target=1e-12, every_seed=True
         )
     if _PARTS[name].task is characters:
-        return higher(statement, ours, rival, "test_loss", factor=1 / 1.02, least=3.0)
+        statement = f"{c.title}: CD-Adam+ ends within 2 % of the uncompressed loss"
+        margin = round(0.02 * float(statistics.final(rival, "test_loss").mean()), 3)
+        return within(statement, ours, rival, "test_loss", margin=margin, least=3.0)
     margin, least = (0.015, 0.25) if name == "adam-resnet" else (0.01, 0.8)
     return within(statement, ours, rival, margin=margin, least=least)
 
