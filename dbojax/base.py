@@ -35,6 +35,7 @@ __all__ = [
     "Participation",
     "Payload",
     "Problem",
+    "Progress",
     "RoundProtocol",
     "State",
     "Strategy",
@@ -161,6 +162,17 @@ class Variables(NamedTuple):
     z: Any = None
 
 
+class Progress(NamedTuple):
+    """Signs of whether the rule for step sizes works; means over the nodes."""
+
+    pace: jax.Array  # factor of the steps of x; it falls from 1 while x circles
+    push: jax.Array  # how steadily x is pushed one way, from 0 to about 1
+    travel: jax.Array  # distance of an entry of x from its start, in units
+    # Relative change of y and of z in about the last tenth of the planned steps.
+    drift_y: jax.Array
+    drift_z: jax.Array
+
+
 class Metrics(NamedTuple):
     """Metrics of one step."""
 
@@ -180,6 +192,7 @@ class Metrics(NamedTuple):
     # Mean upper loss at the method's estimate of y*(x), which is z for some oracles.
     # Compare methods by this metric, not by `upper`.
     hyperobjective: jax.Array | None = None
+    progress: Progress | None = None  # of methods without step sizes
 
 
 class Oracle(NamedTuple):

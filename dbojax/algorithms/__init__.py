@@ -5,6 +5,7 @@ from dbojax.algorithms.c2dfb import c2dfb
 from dbojax.algorithms.compose import Phase, Shared, compose
 from dbojax.algorithms.dsbo import dsbo, gdsbo, ma_dsbo, mdbo
 from dbojax.algorithms.fg2u import fg2u, personal
+from dbojax.algorithms.plus import c2dfb_plus, ef_soba_plus
 from dbojax.algorithms.single_level import single_level
 from dbojax.algorithms.single_loop import d_soba, single_loop, sparkle
 from dbojax.algorithms.soba import c_soba, cm_soba, ef_soba, ma_soba, saba, soba
@@ -17,12 +18,14 @@ __all__ = [
     "Shared",
     "adaptive",
     "c2dfb",
+    "c2dfb_plus",
     "c_soba",
     "cm_soba",
     "compose",
     "d_soba",
     "dsbo",
     "ef_soba",
+    "ef_soba_plus",
     "fg2u",
     "gdsbo",
     "ma_dsbo",

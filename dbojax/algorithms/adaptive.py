@@ -1,29 +1,27 @@
-"""Step sizes that follow the lower level's smoothness, and a method built on them."""
+"""Methods whose step sizes follow the smoothness, but for a given one of x."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees, nodes, oracles
-from dbojax._derivatives import Curvature, measure, products, unmeasured
-from dbojax.algorithms.compose import Phase, Shared, clipped, compose, size_at
+from dbojax import _check, nodes, oracles
+from dbojax.algorithms._moves import floored_adam, warm_up
+from dbojax.algorithms._smoothness import normalized
+from dbojax.algorithms.compose import Phase, clipped, compose
 from dbojax.algorithms.settings import StepSize
 from dbojax.algorithms.step_rule import AdaptiveSteps
 from dbojax.base import (
     Algorithm,
-    Calls,
     Channel,
     Oracle,
     Problem,
-    State,
-    Tree,
-    by_level,
 )
 from dbojax.strategies import allreduce, exact_diffusion, gradient_tracking
 
@@ -43,37 +41,10 @@ def under_rule(
         "and schedule.",
     )
     _check.positive(upper_step, "upper_step")
-    adam = _floored_adam(upper_step, rule.steps, rule.decay)
-    warm_up = optax.scale_by_schedule(
-        lambda count: jnp.minimum(1, 10 * (count + 1) / rule.steps)
-    )
-    return optax.chain(adam, warm_up), _normalizing(channel, guarded=True)
-
-
-def _normalizing(channel: Channel, guarded: bool) -> Callable[..., Algorithm]:
-    """Return a ``compose`` that divides the directions of y and z by the smoothness."""
-    delay = 0 if channel.kind == "server" else None
-
-    def normalized(
-        problem: Problem, oracle: Oracle, *phases: Phase, participants: int | None
-    ) -> Algorithm:
-        _check.that(
-            participants is None,
-            "Adaptive step sizes need all nodes. Omit `participants`.",
-        )
-        shared = Shared(_smoothness(problem), jnp.max, delay)
-        return compose(problem, _scaled(oracle, guarded), *phases, shared=shared)
-
-    return normalized
-
-
-class _Scaled(NamedTuple):
-    """State of the oracle at one node."""
-
-    oracle: State  # of the unscaled directions
-    curvature: Curvature  # of the node's own lower loss
-    smoothness: jax.Array  # lambda, equal at all nodes
-    first: jax.Array  # lambda in the first step
+    adam = floored_adam(upper_step, rule.steps, rule.decay)
+    rising = optax.scale_by_schedule(lambda done: warm_up(done, rule.steps))
+    server = channel.kind == "server"
+    return optax.chain(adam, rising), partial(normalized, server=server, guarded=True)
 
 
 def adaptive(
@@ -154,109 +125,23 @@ def adaptive(
     upper_rule = allreduce if server else gradient_tracking
     # Compression errors would add up in the dual variable of exact diffusion.
     lower_rule = upper_rule if server or compressed else exact_diffusion
-    x = upper_rule(channel, _floored_adam(upper_step, steps, decay))
+    x = upper_rule(channel, floored_adam(upper_step, steps, decay))
     y = lower_rule(lower_channel, optax.sgd(lower_step, momentum))
     z = lower_rule(lower_channel, optax.sgd(linear_step, momentum))
-    method = _normalizing(channel, guarded=False)(
+    method = normalized(
         problem,
         oracles.soba(problem) if oracle is None else oracle,
         Phase(x=x, y=y, z=clipped(z, clip)),
         participants=participants,
+        server=server,
     )
 
     def step(key, state, batch):
         new, metrics = method.step(key, state, batch)
         # Shorten the steps of x while the smoothness is more than ten times its initial
         # value. Otherwise a loss such as exp(x) y^2 may overflow.
-        growth = new.memory.smoothness / new.memory.first
         moved = jax.tree.map(jnp.subtract, new.x, state.x)
-        moved = nodes.scale(jnp.minimum(1, (10 / growth) ** 2), moved)
+        moved = nodes.scale(jnp.minimum(1, (10 / new.memory.growth) ** 2), moved)
         return new._replace(x=jax.tree.map(jnp.add, state.x, moved)), metrics
 
     return Algorithm(method.init, step).with_solution(method.solution)
-
-
-def _smoothness(problem):
-    """Return a function that measures the largest eigenvalue of a lower Hessian."""
-
-    def local(key, x, y, z, memory, batch):
-        del key, z
-        _, lower_batch = by_level(batch)
-
-        def product(v):
-            _, (_, hessian) = products(problem.lower, x, y, lower_batch, v)
-            return hessian
-
-        curvature = measure(product, memory.curvature)
-        return curvature.largest, memory._replace(curvature=curvature)
-
-    return local
-
-
-def _scaled(oracle: Oracle, guarded: bool) -> Oracle:
-    """Divide the directions of y and z by the shared smoothness.
-
-    That value is several steps old, and the smoothness can grow tenfold meanwhile. If
-    ``guarded``, a node uses its own current value where that is larger.
-    """
-
-    def init(x, y):
-        z, memory = oracle.init(x, y)
-        return z, _Scaled(memory, unmeasured(y), jnp.zeros(()), jnp.zeros(()))
-
-    def directions(key, x, y, z, memory, batch, shared):
-        raw, state = oracle.directions(key, x, y, z, memory.oracle, batch)
-        smoothness = jnp.maximum(shared, 0.98 * memory.smoothness)
-        if guarded:
-            smoothness = jnp.maximum(smoothness, memory.curvature.largest)
-        first = jnp.where(memory.first > 0, memory.first, smoothness)
-        d_x, *others = raw
-        d_y, d_z = jax.tree.map(lambda d: _trees.times(1 / smoothness, d), others)
-        return (d_x, d_y, d_z), _Scaled(state, memory.curvature, smoothness, first)
-
-    calls_x, calls_y, calls_z = oracle.calls
-    calls_x += Calls(products=1)  # for the smoothness: once per step, as x moves
-    return Oracle(init, directions, (calls_x, calls_y, calls_z), oracle.solution)
-
-
-class _Adam(NamedTuple):
-    """State of Adam with a lower bound for its denominator."""
-
-    mean: Tree  # average of the directions
-    square: Tree  # average of their squares
-    largest: jax.Array  # largest root mean square of `mean` so far
-    step: jax.Array  # int32, number of updates so far
-
-
-def _floored_adam(step_size, steps, decay) -> optax.GradientTransformation:
-    """Return Adam with a lower bound for its denominator, and a decaying step size.
-
-    The step size is constant in the first half of the run, and decays linearly to zero
-    in the second. The lower bound is 1 % of the largest mean direction so far. Without
-    it, Adam would take full steps in entries whose derivative has vanished.
-    """
-
-    def init(params):
-        zeros = jax.tree.map(jnp.zeros_like, params)
-        return _Adam(zeros, zeros, jnp.zeros(()), jnp.zeros((), jnp.int32))
-
-    def update(updates, state, params=None):
-        del params
-        mean = _trees.averaged(0.1, state.mean, updates)
-        squares = jax.tree.map(jnp.square, updates)
-        square = _trees.averaged(1 - decay, state.square, squares)
-        size = _trees.norm(mean) / math.sqrt(max(1, _trees.size(mean)))
-        largest = jnp.maximum(state.largest, size)
-        done = state.step.astype(float)
-        rate = size_at(step_size, state.step)
-        rate = rate * jnp.clip(2 * (steps - done) / steps, 0, 1)
-
-        def move(m, s):
-            m = m / (1 - 0.9 ** (done + 1))
-            s = s / (1 - decay ** (done + 1))
-            return (-rate * m / (jnp.sqrt(s) + 0.01 * largest + 1e-30)).astype(m.dtype)
-
-        moves = jax.tree.map(move, mean, square)
-        return moves, _Adam(mean, square, largest, state.step + 1)
-
-    return optax.GradientTransformation(init, update)

@@ -21,7 +21,7 @@ from dbojax.strategies import gradient_tracking
 __all__ = ["c2dfb"]
 
 # Default consensus steps; stable on rings for top-k down to 30 %.
-_EXACT_GAMMA, _COMPRESSED_GAMMA = 0.6, 0.3
+EXACT_GAMMA, _COMPRESSED_GAMMA = 0.6, 0.3
 # Adam moves the nodes apart by its full step size, so they must mix faster.
 _ADAPTIVE_GAMMA = 1.0
 
@@ -117,7 +117,7 @@ def c2dfb(
     """
     if channel is None:
         _check.that(lower_channel is None, "`lower_channel` needs `channel`.")
-        upper_gamma = _EXACT_GAMMA if step_rule is None else _ADAPTIVE_GAMMA
+        upper_gamma = EXACT_GAMMA if step_rule is None else _ADAPTIVE_GAMMA
         channel, lower_channel = _channels(graph, compressor, gamma, upper_gamma)
     else:
         _check.that(
@@ -147,11 +147,16 @@ def _channels(
     upper_gamma: float,
 ) -> tuple[Channel, Channel]:
     """Return the paper's channels of the outer and of the inner rounds."""
-    if graph is None:
-        raise ValueError("`c2dfb` needs a `graph`, e.g. `dbo.topology.ring(10)`.")
-    mix = graph if isinstance(graph, Mix) else mixing.mixer(topology.metropolis(graph))
+    mix = mix_of(graph, "c2dfb")
     outer = channels.exact(mix, upper_gamma)
     if compressor is None:
-        return outer, channels.exact(mix, _EXACT_GAMMA if gamma is None else gamma)
+        return outer, channels.exact(mix, EXACT_GAMMA if gamma is None else gamma)
     gamma = _COMPRESSED_GAMMA if gamma is None else gamma
     return outer, channels.choco(mix, compressor, gamma)
+
+
+def mix_of(graph: np.ndarray | Mix | None, method: str) -> Mix:
+    """Return given mixing weights, or the Metropolis weights of a graph."""
+    if graph is None:
+        raise ValueError(f"`{method}` needs a `graph`, e.g. `dbo.topology.ring(10)`.")
+    return graph if isinstance(graph, Mix) else mixing.mixer(topology.metropolis(graph))

@@ -250,7 +250,7 @@ def compose(
             if norm is not None:
                 hypergrad_norm = norm
         if shared is not None:
-            traffic |= _one_number(traffic, nodes.count(state.x))
+            traffic |= one_number(traffic, nodes.count(state.x))
         state = state._replace(step=state.step + 1)
         metrics = _metrics(
             problem, oracle, state, batch, hypergrad_norm, traffic, calls
@@ -302,7 +302,7 @@ def _agree(shared, common, key, state, batch):
     return state._replace(memory=memory, shared=queue)
 
 
-def _one_number(traffic, n):
+def one_number(traffic: Traffic, n: int) -> Traffic:
     """Return the bytes of one more number in each packet of a step."""
     size = jnp.zeros(()).dtype.itemsize
     if traffic.down:  # from all nodes to a server, and back
@@ -314,7 +314,7 @@ def _one_number(traffic, n):
 
 
 def _at_all_nodes(local: Callable, common: Sequence[str]) -> Callable:
-    """Return a node's function, e.g. its directions, for stacked arguments and keywords.
+    """Map a node's function, e.g. its directions, over stacked arguments.
 
     Variables that are ``common`` to all nodes enter once. So whatever depends on them
     alone is computed once, and the nodes' products with them are one product.

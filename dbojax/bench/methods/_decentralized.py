@@ -14,7 +14,7 @@ from dbojax.base import (
     Algorithm,
 )
 from dbojax.bench.components import contraction
-from dbojax.bench.methods._setting import Method, Setting
+from dbojax.bench.methods._setting import Method, Setting, untuned
 
 
 def _c2dfb(s: Setting, **keywords: Any) -> Algorithm:
@@ -68,6 +68,7 @@ def _adaptive(label: str, oracle: Callable) -> Method:
 
 METHODS: dict[str, Method] = {
     "c2dfb": _C2DFB,
+    "c2dfb_plus": untuned("C²DFB+", algorithms.c2dfb_plus, "graph"),
     "c2dfb_adaptive": _with_rule(_C2DFB),
     "c2dfb_adaptive_x": _with_rule(
         _gossip("C²DFB with compressed x", algorithms.c2dfb), "ternary"

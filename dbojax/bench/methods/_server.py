@@ -15,7 +15,7 @@ from dbojax.base import (
     Algorithm,
     by_level,
 )
-from dbojax.bench.methods._setting import Method, Setting
+from dbojax.bench.methods._setting import Method, Setting, untuned
 
 
 def _uploading(
@@ -50,6 +50,7 @@ METHODS: dict[str, Method] = {
     "c_soba": _uploading("C-SOBA", algorithms.c_soba),
     "cm_soba": _uploading("CM-SOBA", algorithms.cm_soba),
     "ef_soba": _uploading("EF-SOBA", algorithms.ef_soba),
+    "ef_soba_plus": untuned("EF-SOBA+", algorithms.ef_soba_plus, "server"),
     "c_soba_msc": _uploading("C-SOBA-MSC", algorithms.c_soba, rounds=2),
     "cm_soba_msc": _uploading("CM-SOBA-MSC", algorithms.cm_soba, rounds=2),
     "ef_soba_msc": _uploading("EF-SOBA-MSC", algorithms.ef_soba, rounds=2),

@@ -14,6 +14,7 @@ import optax
 from dbojax import (
     _check,
     channels,
+    compressors,
     hypergradients,
 )
 from dbojax.base import (
@@ -113,3 +114,20 @@ class Method:
         if self.indexed:
             return samplers.indexed(task.batch, batch_size)
         return task.sampler(batch_size)
+
+
+def untuned(
+    label: str, factory: Callable[..., Algorithm], network: Literal["graph", "server"]
+) -> Method:
+    """Return a "+" form that needs only the number of steps."""
+
+    def build(s: Setting, **keywords: Any) -> Algorithm:
+        given: Any = s.compressor and contraction(s.compressor)
+        if s.compressor is compressors.blockwise():  # then that of x is not rotated
+            given = "blockwise"
+        place = {"graph": s.mix} if network == "graph" else {}
+        return factory(s.problem, s.steps, **{"compressor": given} | place | keywords)
+
+    return Method(
+        label, build, network, "blockwise", relative=True, tuned=(), factory=factory
+    )

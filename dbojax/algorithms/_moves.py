@@ -1,0 +1,196 @@
+"""The optax transforms of the rule for step sizes. No constant here has a unit."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _trees
+from dbojax.algorithms.compose import size_at
+from dbojax.algorithms.settings import StepSize
+from dbojax.base import Tree
+
+_SHORTEST = 300  # steps; shorter runs take the step size and the warm-up of this one
+_COURSE = 0.01  # weight of a move in the slow average of the moves of x
+# The brake takes at most this share of the pace in a step. A harder one stops x at the
+# far end of its first swing.
+_BRAKE = 0.01
+_GROWN, _FAR = 3.0, 4.0  # the guard's factor of the smoothness, and its distance
+
+
+class _Adam(NamedTuple):
+    """State of Adam with a lower bound for its denominator."""
+
+    mean: Tree  # average of the directions
+    square: Tree  # average of their squares
+    largest: jax.Array  # largest root mean square of `mean` so far
+    step: jax.Array  # int32, number of updates so far
+
+
+def _scale_by_adam(decay: float | jax.Array) -> optax.GradientTransformation:
+    """Return Adam's directions, with a lower bound for the denominator.
+
+    The bound is 1 % of the largest mean direction so far. Without it, Adam would take
+    full steps in entries whose derivative has vanished.
+    """
+
+    def init(params):
+        zeros = jax.tree.map(jnp.zeros_like, params)
+        return _Adam(zeros, zeros, jnp.zeros(()), jnp.zeros((), jnp.int32))
+
+    def update(updates, state, params=None):
+        del params
+        mean = _trees.averaged(0.1, state.mean, updates)
+        squares = jax.tree.map(jnp.square, updates)
+        square = _trees.averaged(1 - decay, state.square, squares)
+        largest, count = jnp.maximum(state.largest, _rms(mean)), state.step + 1
+
+        def direction(m, s):
+            m = m / (1 - 0.9 ** count.astype(float))
+            s = s / (1 - decay ** count.astype(float))
+            return m / (jnp.sqrt(s) + 0.01 * largest + 1e-30)
+
+        directions = optax.tree.cast_like(jax.tree.map(direction, mean, square), mean)
+        return directions, _Adam(mean, square, largest, count)
+
+    return optax.GradientTransformation(init, update)
+
+
+def warm_up(done: jax.Array, steps: Any) -> jax.Array:
+    """Return a factor that rises linearly to 1 in the first tenth of a run."""
+    return jnp.minimum(1, 10 * (done + 1) / steps)
+
+
+def _cool_down(done: jax.Array, steps: Any) -> jax.Array:
+    """Return a factor that falls linearly to 0 in the second half of a run."""
+    return jnp.clip(2 * (steps - done.astype(float)) / steps, 0, 1)
+
+
+def floored_adam(
+    step_size: StepSize, steps: Any, decay: float | jax.Array
+) -> optax.GradientTransformation:
+    """Return Adam with a given step size, which decays in the second half."""
+    adam = _scale_by_adam(decay)
+
+    def update(updates, state, params=None):
+        rate = size_at(step_size, state.step) * _cool_down(state.step, steps)
+        directions, state = adam.update(updates, state, params)
+        return _trees.scaled(-rate, directions), state
+
+    return optax.GradientTransformation(adam.init, update)
+
+
+class Upper(NamedTuple):
+    """State of :func:`upper_rule`."""
+
+    adam: Any
+    course: Tree  # slow average of Adam's directions
+    pace: jax.Array  # factor of the step size; it starts at 1 and never grows
+    start: Tree
+    growth: jax.Array  # of the smoothness; whoever measures that sets it
+
+    def push(self) -> jax.Array:
+        """Return how steadily the entries are pushed one way, from 0 to about 1."""
+        weight = 1 - (1 - _COURSE) ** jnp.maximum(1, self.adam.step).astype(float)
+        return _rms(self.course) / weight
+
+    def travel(self, x: Tree) -> jax.Array:
+        """Return the root mean square distance from the start, in units."""
+        moved = _trees.difference(x, self.start)
+        return _rms(jax.tree.map(jnp.divide, moved, _units(x, self.start)))
+
+
+def upper_rule(steps: Any, radius: Any) -> optax.GradientTransformation:
+    """Return Adam in units of each leaf's size, with a brake and a guard.
+
+    An entry moves by up to ``radius / sqrt(steps)`` units in a step. The brake lowers
+    the pace for good as far as entries move against their slow average: then x has
+    outrun y and z, and circles the solution. The guard stops entries that are far from
+    their start while the smoothness has grown, or ``exp(x) y²`` would run away.
+    """
+    adam, horizon = _scale_by_adam(0.99), jnp.maximum(steps, _SHORTEST)
+
+    def init(x):
+        start, one = _trees.wide(x), jnp.ones(())
+        return Upper(adam.init(start), optax.tree.zeros_like(start), one, start, one)
+
+    def update(updates, state, x):
+        done = state.adam.step
+        directions, moments = adam.update(_trees.widened(updates), state.adam)
+        against = jax.tree.map(
+            lambda d, c: jnp.maximum(0, -d * c).sum(), directions, state.course
+        )
+        against = sum(jax.tree.leaves(against)) / max(1, _trees.size(x))
+        pace = state.pace * jnp.exp(-jnp.minimum(against, _BRAKE))
+        rate = radius / jnp.sqrt(horizon) * warm_up(done, horizon)
+        rate = pace * rate * _cool_down(done, steps)
+
+        def move(direction, unit, moved):
+            is_outward = (jnp.abs(moved) > _FAR * unit) & (direction * moved < 0)
+            direction = jnp.where(is_outward & (state.growth > _GROWN), 0, direction)
+            return _trees.times(-rate * unit, direction)
+
+        moved = _trees.difference(x, state.start)
+        moves = jax.tree.map(move, directions, _units(x, state.start), moved)
+        course = _trees.averaged(_COURSE, state.course, directions)
+        return moves, state._replace(adam=moments, course=course, pace=pace)
+
+    return optax.GradientTransformation(init, update)
+
+
+def _units(x: Tree, start: Tree) -> Tree:
+    """Return each leaf's size, at most 1. A start at zero means logits, of unit 1."""
+    least = jnp.where((size := _rms(start)) > 0, 0.1 * size, 1)
+    return jax.tree.map(lambda a: jnp.minimum(jnp.maximum(_rms(a), least), 1), x)
+
+
+def _rms(tree: Tree) -> jax.Array:
+    return _trees.norm(tree) / math.sqrt(max(1, _trees.size(tree)))
+
+
+class Momentum(NamedTuple):
+    """The constants of :func:`lower_rule`."""
+
+    step: float  # in units of 1 / L
+    boost: float  # weight of the average direction, beside the newest one
+    newest: float  # weight of the newest direction in that average
+    cautious: bool  # multiply the boost by how well the directions agree
+
+
+class Lower(NamedTuple):
+    """State of :func:`lower_rule`."""
+
+    mean: Tree  # average of the directions
+    square: jax.Array  # average of their squared lengths
+    recent: Tree  # average of the variable itself, over a tenth of the run
+
+    def drift(self, v: Tree) -> jax.Array:
+        """Return how much the variable has changed of late, relative to its length."""
+        length = jnp.maximum(_trees.norm(v), _trees.norm(self.recent))
+        change = _trees.norm(_trees.difference(v, self.recent))
+        return change / jnp.where(length > 0, length, 1)
+
+
+def lower_rule(momentum: Momentum, rounds: Any) -> optax.GradientTransformation:
+    """Return quasi-hyperbolic momentum for a run of so many updates of y or z."""
+    step, boost, newest, cautious = momentum
+
+    def init(v):
+        recent = _trees.wide(v)
+        return Lower(optax.tree.zeros_like(recent), jnp.zeros(()), recent)
+
+    def update(updates, state, v):
+        mean = _trees.averaged(newest, state.mean, updates)
+        square, weight = state.square, boost
+        if cautious:  # the quotient is 0 for noise, and 1 for a steady drift
+            square = _trees.averaged(newest, square, _trees.norm(updates) ** 2)
+            weight *= _trees.norm(mean) ** 2 / jnp.where(square > 0, square, 1)
+        moves = optax.tree.add(updates, _trees.scaled(weight, mean))
+        recent = _trees.averaged(jnp.minimum(1, 10 / rounds), state.recent, v)
+        return _trees.scaled(-step, moves), Lower(mean, square, recent)
+
+    return optax.GradientTransformation(init, update)

@@ -1,0 +1,257 @@
+"""C²DFB+ and EF-SOBA+: our forms of both systems, which need no step sizes."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from dbojax import (
+    _check,
+    _trees,
+    channels,
+    compressors,
+    nodes,
+    oracles,
+)
+from dbojax.algorithms._moves import Momentum, lower_rule, upper_rule
+from dbojax.algorithms._smoothness import normalized
+from dbojax.algorithms.c2dfb import EXACT_GAMMA, mix_of
+from dbojax.algorithms.compose import BilevelState, Phase, one_number
+from dbojax.base import (
+    Algorithm,
+    Compressor,
+    Oracle,
+    Problem,
+    Progress,
+    by_level,
+)
+from dbojax.mixing import Mix
+from dbojax.strategies import allreduce, gradient_tracking
+
+__all__ = ["c2dfb_plus", "ef_soba_plus"]
+
+Messages = Compressor | Literal["blockwise"] | None
+
+# With a server, compression makes all directions look like noise, so the momentum is
+# plain. On a graph, that would amplify the noise of a batch in all ten rounds.
+_SERVER = Momentum(step=0.5, boost=9.0, newest=0.05, cautious=False)
+_GRAPH = Momentum(step=0.3, boost=30.0, newest=0.01, cautious=True)
+# On a graph, each node's Adam divides by more noise.
+_SERVER_RADIUS, _GRAPH_RADIUS = 3.5, 7.0
+_NOISE = 0.1  # in the power iteration
+
+
+def ef_soba_plus(
+    problem: Problem,
+    steps: int,
+    *,
+    compressor: Messages = "blockwise",
+    reach: float = 1.0,
+) -> Algorithm:
+    r"""EF-SOBA+: SOBA with a server, without step sizes, compressed in both directions.
+
+    This form is ours, not the paper's. The workers send the directions of
+    :func:`soba`, and the server sends back their means, both with the error feedback of
+    :func:`~dbojax.channels.ef14`. Then every worker takes the same step:
+
+    - x moves by Adam, in units of the size of each leaf, or of 1 if x starts at zero.
+      The step size warms up, and decays to zero in the second half of the run. It falls
+      for good while x circles. While the smoothness L of the lower level is above three
+      times its first value, entries that are four units from their start go no further.
+    - y and z move with momentum, in units of 1 / L. A power iteration measures L.
+    - z shrinks while :math:`z^\top \nabla^2_{yy} g\, z > z^\top \nabla_y f`. At the
+      solution both are equal; a z that is too long makes x exploit its error.
+
+    Multiplying an objective by a positive constant changes a run only by rounding.
+    ``history.problems()`` says if the rule did not work, and what to change.
+
+    Args:
+        problem: objectives of one worker; the lower one is strongly convex in y.
+        steps: number of steps of the run. x does not move after them.
+        compressor: a contraction for all messages, or None. By default they have three
+            levels in blocks of 256, see :func:`~dbojax.compressors.blockwise`. Those of
+            y and z are rotated; those of x are not, since Adam would amplify the noise
+            in small entries.
+        reach: factor of the steps of x, e.g. 100 if its entries must move by hundreds.
+
+    Returns:
+        An algorithm whose metrics have ``progress``. A step takes one Hessian-vector
+        product more than SOBA's, and three more numbers in each direction.
+
+    Examples:
+        >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
+        >>> method = ef_soba_plus(task.problem, steps=400)
+        >>> state = method.init(*dbo.replicate((task.x0, task.y0), 4))
+        >>> state, history = dbo.run(method, jax.random.key(0), state, task.batch, 400)
+        >>> loss = task.exact.value(state.x[0]) / task.exact.value(task.exact.x_star)
+        >>> bool(loss < 1.01), history.problems()
+        (True, [])
+    """
+    _check_options(problem, steps, reach)
+    upper, lower = (
+        channels.ef14(each, each) if each else channels.server()
+        for each in _compressors(compressor)
+    )
+    x = allreduce(upper, upper_rule(steps, reach * _SERVER_RADIUS))
+    y = allreduce(lower, lower_rule(_SERVER, steps))
+    oracle = _with_lengths(problem, oracles.soba(problem))
+    method = normalized(
+        problem,
+        oracle,
+        Phase(x=x, y=y, z=y),
+        server=True,
+        reduce=jnp.mean,
+        noise=_NOISE,
+    )
+    return _watched(_shrinking(method))
+
+
+def c2dfb_plus(
+    problem: Problem,
+    steps: int,
+    *,
+    graph: np.ndarray | Mix,
+    compressor: Messages = "blockwise",
+    reach: float = 1.0,
+    inner_steps: int = 10,
+) -> Algorithm:
+    """C²DFB+: C²DFB without step sizes, and with all messages compressed.
+
+    This form is ours, not the paper's. As in :func:`c2dfb`, a step moves x once and
+    then y and z in inner rounds, all by gradient tracking over
+    :func:`~dbojax.channels.choco`. The directions are the finite differences of
+    :func:`~dbojax.oracles.finite_difference`, because the weight of a penalty has a
+    unit. So y estimates the lower solution, and z solves the linear system.
+
+    The step sizes follow the rule of :func:`ef_soba_plus`, at each node. Here z does
+    not shrink, L is the largest of any node, and y and z get momentum only as far as
+    their directions agree over time.
+
+    Args:
+        problem: objectives of one node, with y in float32 or float64.
+        steps: number of steps of the run. x does not move after them.
+        graph: adjacency matrix of the nodes, e.g. ``dbo.topology.ring(10)``, which gets
+            Metropolis weights. For other weights pass ``dbo.mixing.mixer(w)``.
+        compressor: as in :func:`ef_soba_plus`. One of your own should lose less than
+            half of a message; the consensus steps are too long for others.
+        reach: factor of the steps of x, e.g. 100 if its entries must move by hundreds.
+        inner_steps: number of rounds of y and z per step.
+
+    Returns:
+        An algorithm whose metrics have ``progress``. Beside gradients it takes one
+        Hessian-vector product per step, for L.
+
+    Examples:
+        >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
+        >>> method = c2dfb_plus(task.problem, steps=300, graph=dbo.topology.ring(4))
+        >>> state = method.init(*dbo.replicate((task.x0, task.y0), 4))
+        >>> state, history = dbo.run(method, jax.random.key(0), state, task.batch, 300)
+        >>> loss = task.exact.value(state.x[0]) / task.exact.value(task.exact.x_star)
+        >>> bool(loss < 1.01), history.problems()
+        (True, [])
+    """
+    _check_options(problem, steps, reach)
+    _check.count(inner_steps, "inner_steps", "rounds")
+    mix = mix_of(graph, "c2dfb_plus")
+    upper, lower = (
+        channels.choco(mix, each, gamma) if each else channels.exact(mix, gamma)
+        for each, gamma in zip(
+            _compressors(compressor), (1.0, EXACT_GAMMA), strict=True
+        )
+    )
+    x = gradient_tracking(upper, upper_rule(steps, reach * _GRAPH_RADIUS))
+    y = gradient_tracking(lower, lower_rule(_GRAPH, steps * inner_steps))
+    phases = Phase(x=x), Phase(y=y, z=y, times=inner_steps)
+    oracle = _differences(problem)
+    return _watched(
+        normalized(problem, oracle, *phases, server=False, guarded=True, noise=_NOISE)
+    )
+
+
+def _check_options(problem: Problem, steps: int, reach: float) -> None:
+    _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    _check.count(steps, "steps", "steps")
+    _check.positive(reach, "reach")
+
+
+def _compressors(given: Messages) -> tuple[Compressor | None, Compressor | None]:
+    """Return the compressors of x, and of y and z."""
+    if not isinstance(given, str):
+        return given, given
+    _check.that(
+        given == "blockwise",
+        f"`compressor` must be 'blockwise', None, or a `dbo.Compressor`; got {given!r}.",
+    )
+    return compressors.blockwise(rotate=False), compressors.blockwise()
+
+
+def _differences(problem: Problem) -> Oracle:
+    """Return finite differences that shift y by a hundredth of its length."""
+
+    def at(radius: Any) -> Oracle:
+        return oracles.finite_difference(problem, radius, reuse=True)
+
+    def directions(key, x, y, z, memory, batch):
+        radius = jnp.maximum(0.01 * _trees.norm(y), 1e-3)
+        return at(radius).directions(key, x, y, z, memory, batch)
+
+    return at(1.0)._replace(directions=directions)
+
+
+def _with_lengths(problem: Problem, oracle: Oracle) -> Oracle:
+    """Make z·Hz and z·∇f of the node the state of an oracle without one."""
+
+    def init(x, y):
+        return oracle.init(x, y)[0], jnp.zeros(2)
+
+    def directions(key, x, y, z, memory, batch):
+        (d_x, d_y, d_z), _ = oracle.directions(key, x, y, z, (), batch)
+        # The oracle has this gradient too; the compiler computes it once.
+        slope = jax.grad(problem.upper, 1)(x, y, by_level(batch)[0])
+        wanted, excess = (
+            optax.tree.vdot(*_trees.widened((z, v))) for v in (slope, d_z)
+        )
+        lengths = jnp.array([wanted + excess, wanted], memory.dtype)
+        return (d_x, d_y, d_z), lengths
+
+    return oracle._replace(init=init, directions=directions)
+
+
+def _shrinking(method: Algorithm) -> Algorithm:
+    """Shorten the z from which a step began to its best length, if it was too long."""
+
+    def step(key, state, batch):
+        new, metrics = method.step(key, state, batch)
+        has, wanted = nodes.node_mean(new.memory.oracle)
+        excess = jnp.where(has > 0, jnp.clip(1 - wanted / has, 0, 1), 0)
+        z = optax.tree.sub(new.z, _trees.scaled(excess, state.z))
+        numbers = one_number(metrics.traffic, nodes.count(z)) * 2
+        return new._replace(z=z), metrics._replace(traffic=metrics.traffic | numbers)
+
+    return method._replace(step=step)
+
+
+def _watched(method: Algorithm) -> Algorithm:
+    """Tell the guard of x how the smoothness has grown, and report the progress."""
+
+    def step(key, state, batch):
+        state, metrics = method.step(key, state, batch)
+        x = state.strategies["x"]
+        x = x._replace(optimizer=x.optimizer._replace(growth=state.memory.growth))
+        state = state._replace(strategies=state.strategies | {"x": x})
+        return state, metrics._replace(progress=_progress(state))
+
+    return method._replace(step=step)
+
+
+def _progress(state: BilevelState) -> Progress:
+    def at_node(rules, x, y, z):
+        upper, drifts = rules["x"], (rules["y"].drift(y), rules["z"].drift(z))
+        return Progress(upper.pace, upper.push(), upper.travel(x), *drifts)
+
+    rules = {name: each.optimizer for name, each in state.strategies.items()}
+    return nodes.node_mean(nodes.vmap(at_node)(rules, state.x, state.y, state.z))
