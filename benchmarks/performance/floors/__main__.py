@@ -40,6 +40,7 @@ ROWS = {
     "CD-Adam, sign": Row("cd_adam", K.sign(), "sign", 1.5),
     "CD-Adam+": Row("cd_adam_plus", None, None, 2.5),
     "EF-SOBA, rand-k 10 %": Row("ef_soba", K.random_k(0.1), None, 1.5),
+    "EF-SOBA+": Row("ef_soba_plus", None, None, 2.5),
 }
 GROWING = "C²DFB, top 20 %", "CD-Adam, top 20 %", "EF-SOBA, rand-k 10 %"
 

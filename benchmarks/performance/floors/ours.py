@@ -41,6 +41,10 @@ def ef_soba(work: Work, compressor: dbo.Compressor) -> Program:
     )
 
 
+def ef_soba_plus(work: Work, compressor: None) -> Program:
+    return _stepping(dbo.algorithms.ef_soba_plus(PROBLEM, steps=1000), work)
+
+
 def _gradients(y, batch):
     return jax.vmap(jax.grad(w.upper, 1), (None, None, 0))(None, y, batch.lower)
 
@@ -125,3 +129,26 @@ def ef_soba_floor(work: Work) -> tuple:
 
     v = work.x, work.y, work.y
     return step, (v, dbo.replicate(v, work.nodes))
+
+
+def ef_soba_plus_floor(work: Work) -> tuple:
+    """EF-SOBA's, with a step of the power iteration at each worker.
+
+    The server has a residual and a momentum for each variable.
+    """
+    soba_step, start = ef_soba_floor(work)
+
+    def step(key, state, batch):
+        soba, probes, server = state
+        x, y, _ = soba[0]
+
+        def product(probe, samples):
+            def gradient(y):
+                return jax.grad(w.lower, 1)(x, y, samples)
+
+            return _moved(probe, jax.jvp(gradient, (y,), (probe,))[1])
+
+        probes = jax.vmap(product)(probes, batch.lower)
+        return soba_step(key, soba, batch), probes, _touched(server)
+
+    return step, (start, dbo.replicate(work.y, work.nodes), [start[0]] * 2)

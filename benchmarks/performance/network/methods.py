@@ -16,7 +16,10 @@ def _cd_adam_plus(n, mesh):
     return dbo.algorithms.single_level(w.PROBLEM, tx)
 
 
-METHODS = {"CD-Adam+": _cd_adam_plus}
+METHODS = {
+    "CD-Adam+": _cd_adam_plus,
+    "EF-SOBA+": lambda n, mesh: dbo.algorithms.ef_soba_plus(w.PROBLEM, steps=1000),
+}
 
 
 def program(method, n, trips):
