@@ -11,22 +11,22 @@ import dbojax as dbo
 from benchmarks.performance.floors import work as w
 
 
-def _cd_adam_plus(n, mesh):
-    tx = dbo.optim.cd_adam_plus(optax.adam(w.RATE), nodes=n, mesh=mesh)
+def _cd_adam_plus(nodes, mesh):
+    tx = dbo.optim.cd_adam_plus(optax.adam(w.RATE), nodes=nodes, mesh=mesh)
     return dbo.algorithms.single_level(w.PROBLEM, tx)
 
 
 METHODS = {
     "CD-Adam+": _cd_adam_plus,
-    "EF-SOBA+": lambda n, mesh: dbo.algorithms.ef_soba_plus(w.PROBLEM, steps=1000),
+    "EF-SOBA+": lambda nodes, mesh: dbo.algorithms.ef_soba_plus(w.PROBLEM, steps=1000),
 }
 
 
-def program(method, n, trips):
+def program(method, nodes, trips):
     """A compiled loop of steps, its arguments, a step's traffic and its crossings."""
-    mesh, work = dbo.mesh(n), w.work(128, n)
-    algorithm = METHODS[method](n, mesh)
-    start, batch = dbo.place((dbo.replicate((work.x, work.y), n), work.batch), mesh)
+    mesh, work = dbo.mesh(nodes), w.work(128, nodes)
+    algorithm = METHODS[method](nodes, mesh)
+    start, batch = dbo.place((dbo.replicate((work.x, work.y), nodes), work.batch), mesh)
 
     def run(state, batch, key):
         def body(state, key):
@@ -38,4 +38,4 @@ def program(method, n, trips):
 
     arguments = jax.jit(algorithm.init)(*start), batch, jax.random.key(0)
     compiled = jax.jit(run).lower(*arguments).compile()
-    return compiled, arguments, jax.eval_shape(run, *arguments)[1], n * (n - 1)
+    return compiled, arguments, jax.eval_shape(run, *arguments)[1], nodes * (nodes - 1)
