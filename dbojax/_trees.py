@@ -167,12 +167,12 @@ def nan_unless_finite(tree: Tree) -> Tree:
 def stays_finite(before: Tree, after: Tree) -> jax.Array:
     """Return whether ``after`` is finite, but for the infinities of ``before``."""
     pairs = zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
-    kept = [
-        (jnp.isfinite(new) | (new == old)).all()
+    changed = [
+        jnp.where(new == old, 0, new)
         for old, new in pairs
         if jnp.issubdtype(new.dtype, jnp.inexact)
     ]
-    return jnp.array(kept, bool).all()
+    return finite(changed)
 
 
 def size(tree: Tree) -> int:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import scipy.linalg
 
 from dbojax import _check, _hashing, _precision, _trees, _vectors
@@ -96,7 +98,7 @@ def blockwise(
     def roundtrip(key, v, like):
         if not _trees.size(v):
             return jax.tree.map(jnp.zeros_like, like)
-        return _vectors.split(_roundtrip(code, key, jax.tree.leaves(v)), like)
+        return _trees.shaped(_roundtrip(code, key, jax.tree.leaves(v)), like)
 
     delta = None if unbiased else lambda d: 1 / code.width(d)
     made = from_vectors(functools.partial(_compress, code), decompress, delta)
@@ -141,19 +143,23 @@ def _decompress(code: _Code, payload: _Blocks, d: int) -> jax.Array:
     rows = in_rows(codes, code.width(d))
     above = [rows > k for k in range(code.levels - 1)]
     q = _levels(code, above, payload.scales.dtype)
-    return _restored(code, q, payload.scales, payload.seed)[:d]
+    return _restored(code, q, payload.scales, payload.seed).ravel()[:d]
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def _roundtrip(code: _Code, key: jax.Array, v: Tree) -> jax.Array:
-    return _restored(code, *_rounded(code, key, v))[: _trees.size(v)]
+def _roundtrip(code: _Code, key: jax.Array, v: Tree) -> Tree:
+    def leaves(rows):
+        return _vectors.split(rows.ravel()[: _trees.size(v)], _trees.wide_shapes(v))
+
+    return _apart(leaves, _restored(code, *_rounded(code, key, v)), key)
 
 
 def _rounded(code: _Code, key: jax.Array, v: Tree) -> tuple:
     """Return the levels (blocks, width), their scales (blocks,), and the seed."""
     d, seed = _trees.size(v), _hashing.seed_of(key)[0]
     width = code.width(d)
-    u = _trees.widened(_padded(v, -d % width, seed)).reshape(-1, width)
+    padding = jnp.zeros(-d % width, _vectors.vector_like(v).dtype)
+    u = _trees.widened(_apart(_vectors.join, [v, padding], key)).reshape(-1, width)
     if code.rotate:
         u = _mixed(u * _signs(seed, u))
     first = width * jnp.arange(len(u))[:, None]
@@ -178,17 +184,18 @@ def _rounded(code: _Code, key: jax.Array, v: Tree) -> tuple:
     )
 
 
-def _padded(v: Tree, count: int, word: jax.Array) -> jax.Array:
-    """Return the leaves and ``count`` zeros as a vector, given any traced integer."""
-    parts = [v, jnp.zeros(count, _vectors.vector_like(v).dtype)]
+def _apart(f: Callable[[Tree], Tree], v: Tree, key: jax.Array) -> Tree:
+    """Return ``f(v)``, which a CPU does not fuse with its neighbors; any key serves.
 
-    def never(parts):
-        return jnp.zeros_like(_vectors.join(parts))
+    A fusion of rows with leaves of other shapes is not vectorized, and takes ten times
+    as long as a copy. The compiler keeps a branch apart, even if it is always taken.
+    """
 
-    def apart(parts):  # a branch is not fused, and so a CPU copies ten times as fast
-        return jax.lax.cond((word | 1) > 0, _vectors.join, never, parts)
+    def branch(v):
+        always = (jax.random.key_data(key)[0] | 1) > 0
+        return jax.lax.cond(always, f, lambda v: optax.tree.zeros_like(f(v)), v)
 
-    return jax.lax.platform_dependent(parts, cpu=apart, default=_vectors.join)
+    return jax.lax.platform_dependent(v, cpu=branch, default=f)
 
 
 def _levels(code: _Code, above: list[jax.Array], dtype: Any) -> jax.Array:
@@ -200,9 +207,9 @@ def _levels(code: _Code, above: list[jax.Array], dtype: Any) -> jax.Array:
 
 
 def _restored(code: _Code, q: jax.Array, scales: jax.Array, seed: Any) -> jax.Array:
-    """Return the vector that levels stand for, with its padding."""
+    """Return the blocks that levels stand for."""
     rows = _mixed(q) * _signs(seed, q) if code.rotate else q
-    return jnp.ravel(rows * scales[:, None])
+    return rows * scales[:, None]
 
 
 def _signs(seed: jax.Array, rows: jax.Array) -> jax.Array:

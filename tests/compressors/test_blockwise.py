@@ -103,8 +103,7 @@ def test_channels_find_the_mean_on_one_device_and_on_eight(name):
         start = v, channel.init(jax.tree.map(lambda a: 0 * a, v))
         return jax.lax.scan(step, start, jax.random.split(jax.random.key(0), 200))
 
-    rows = jax.NamedSharding(dbo.mesh(8), jax.P("nodes"))
-    (_, one), ((_, state), eight) = run(v), run(jax.device_put(v, rows))
+    (_, one), ((_, state), eight) = run(v), run(dbo.place(v, dbo.mesh(8)))
     np.testing.assert_allclose(one[:10], eight[:10], atol=1e-10)
     found = np.asarray(eight[-1])
     if name == "ef14":  # what has not arrived is in the residuals

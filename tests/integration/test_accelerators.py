@@ -22,6 +22,7 @@ COMPRESSORS = {
     "qsgd": C.qsgd(7),
     "ternary": C.ternary(),
     "codebook": C.codebook(4),
+    "blockwise": C.blockwise(),
     "natural": C.natural(),
     "top_k": C.top_k(0.1),
     "block_top_k": C.block_top_k(0.03),

@@ -38,8 +38,10 @@ ROWS = {
     "C²DFB, sign": Row("c2dfb", K.sign(), "sign", 1.5),
     "CD-Adam, top 20 %": Row("cd_adam", K.top_k(0.2), "top_k", 2.5),
     "CD-Adam, sign": Row("cd_adam", K.sign(), "sign", 1.5),
-    "CD-Adam+": Row("cd_adam_plus", None, None, 2.5),
     "EF-SOBA, rand-k 10 %": Row("ef_soba", K.random_k(0.1), None, 1.5),
+}
+PLUS = {
+    "CD-Adam+": Row("cd_adam_plus", None, None, 2.5),
     "EF-SOBA+": Row("ef_soba_plus", None, None, 2.5),
 }
 GROWING = "C²DFB, top 20 %", "CD-Adam, top 20 %", "EF-SOBA, rand-k 10 %"
@@ -74,7 +76,7 @@ def check(label, work, program, others):
 
 def step_row(label, work, turns):
     """Return the row of the table of steps, and that of the profile."""
-    method, compressor, in_torch, target = ROWS[label]
+    method, compressor, in_torch, target = (ROWS | PLUS)[label]
     on_cpu = jax.default_backend() == "cpu"
     program, others = getattr(ours, method)(work, compressor), {}
     if hasattr(plain, method):
@@ -143,7 +145,8 @@ def tables(options):
     """Yield the lines of each table."""
     work = w.work(options.hidden)
     if "steps" in options.only:
-        rows = [step_row(label, work, options.turns) for label in options.rows]
+        labels = PLUS if options.plus else ROWS
+        rows = [step_row(label, work, options.turns) for label in labels]
         yield from map(table, zip(*rows, strict=True))
     if "others" in options.only:
         yield table(list(other_rows(work, options.turns)), left=2)
@@ -158,18 +161,18 @@ def main():
     parts = ["steps", "others", "growth"]
     parser.add_argument("--hidden", type=int, default=128, help="units of the MLP")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
-    parser.add_argument(
-        "--rows", nargs="+", choices=ROWS, default=ROWS, help="of steps"
-    )
+    parser.add_argument("--plus", action="store_true", help='steps of the "+" forms')
     parser.add_argument("--turns", type=int, default=7)
     parser.add_argument("--save", action="store_true", help="write the page")
     options, lines = parser.parse_args(), []
+    options.only = ["steps"] if options.plus else options.only
     prepare()
     for part in tables(options):
         print(*part, "", sep="\n", flush=True)
         lines += [*part, ""]
     if options.save:
-        insert(TIMINGS, "Timings", lines[:-1], f"{options.hidden} units")
+        part = f"{options.hidden} units" + ", plus" * options.plus
+        insert(TIMINGS, "Timings", lines[:-1], part)
 
 
 if __name__ == "__main__":

@@ -38,6 +38,7 @@ def main(case):
         "message": traffic.message,
         "crossings": crossings,
         "compiled": sum(compiled.values()) // case["trips"],
+        "reduced": compiled.get("all-reduce", 0) // case["trips"],
         "kinds": sorted(compiled),
         "seconds": seconds,
         "sent": sent,

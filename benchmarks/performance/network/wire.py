@@ -52,14 +52,15 @@ def in_kernel(compressor):
 
 
 def of_method(method):
-    case = {"method": method, "nodes": 4, "trips": 20, "repeats": 3}
+    case = {"method": method, "nodes": 4, "trips": 10, "repeats": 2}
     found = launched(case, 4, namespace=True)
     metered, sent = found["message"] * found["crossings"], np.median(found["sent"])
-    if found["compiled"] != metered:
+    # A number that is summed around a ring crosses 6 links instead of 12.
+    if found["compiled"] + found["reduced"] != metered:
         raise SystemExit(f"{method}: {found['compiled']} bytes, not {metered}.")
     return {
         "step": method,
-        "`Traffic.message`": found["message"],
+        "12 × `Traffic.message`": metered,
         "bytes, program": found["compiled"],
         "bytes, system": f"{sent:.0f}",
         "more, %": f"{100 * (sent / metered - 1):.1f}",
