@@ -167,10 +167,10 @@ class Progress(NamedTuple):
 
     pace: jax.Array  # factor of the steps of x; it falls from 1 while x circles
     push: jax.Array  # how steadily x is pushed one way, from 0 to about 1
+    slope: jax.Array  # that steady part of its direction, divided by the largest so far
+    held: jax.Array  # the slope of the entries that the guard holds, which both omit
     travel: jax.Array  # distance of an entry of x from its start, in units
-    # Relative change of y and of z in about the last tenth of the planned steps.
-    drift_y: jax.Array
-    drift_z: jax.Array
+    drift: jax.Array  # relative change of y, in about a tenth of the planned steps
 
 
 class Metrics(NamedTuple):

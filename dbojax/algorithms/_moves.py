@@ -15,7 +15,7 @@ from dbojax.algorithms.settings import StepSize
 from dbojax.base import Tree
 
 _SHORTEST = 300  # steps; shorter runs take the step size and the warm-up of this one
-_COURSE = 0.01  # weight of a move in the slow average of the moves of x
+_COURSE = 0.01  # weight of the newest value in the slow averages of x
 # The brake takes at most this share of the pace in a step. A harder one stops x at the
 # far end of its first swing.
 _BRAKE = 0.01
@@ -52,7 +52,9 @@ def _scale_by_adam(decay: float | jax.Array) -> optax.GradientTransformation:
         def direction(m, s):
             m = m / (1 - 0.9 ** count.astype(float))
             s = s / (1 - decay ** count.astype(float))
-            return m / (jnp.sqrt(s) + 0.01 * largest + 1e-30)
+            # Below this the squares underflow, and the quotient would be huge.
+            least = 1e3 * float(jnp.finfo(_trees.wide_dtype(m)).tiny) ** 0.5
+            return m / (jnp.sqrt(s) + 0.01 * largest + least)
 
         directions = optax.tree.cast_like(jax.tree.map(direction, mean, square), mean)
         return directions, _Adam(mean, square, largest, count)
@@ -84,39 +86,68 @@ def floored_adam(
     return optax.GradientTransformation(adam.init, update)
 
 
+class Speeds(NamedTuple):
+    """The constants of :func:`upper_rule`, in units of x."""
+
+    radius: float  # the step size, times the root of the number of steps
+    steady: float  # per step; x may always move this fast in a steady direction
+    easy: float  # or this fast, times `ease`
+
+
 class Upper(NamedTuple):
-    """State of :func:`upper_rule`."""
+    """State of :func:`upper_rule`. Whoever measures g sets its last two fields."""
 
     adam: Any
     course: Tree  # slow average of Adam's directions
     pace: jax.Array  # factor of the step size; it starts at 1 and never grows
     start: Tree
-    growth: jax.Array  # of the smoothness; whoever measures that sets it
+    growth: jax.Array  # the smoothness L, divided by its first value
+    ease: jax.Array  # the curvature along z, divided by L; y lags if it is small
 
-    def push(self) -> jax.Array:
-        """Return how steadily the entries are pushed one way, from 0 to about 1."""
-        weight = 1 - (1 - _COURSE) ** jnp.maximum(1, self.adam.step).astype(float)
-        return _rms(self.course) / weight
+    @property
+    def weight(self) -> jax.Array:
+        """The sum of the weights in the slow averages."""
+        return 1 - (1 - _COURSE) ** jnp.maximum(1, self.adam.step).astype(float)
 
-    def travel(self, x: Tree) -> jax.Array:
-        """Return the root mean square distance from the start, in units."""
+    def held(self, x: Tree, directions: Tree, reach: Any) -> Tree:
+        """Return for each entry whether the guard stops it."""
+
+        def is_held(direction, unit, moved):
+            is_far = jnp.abs(moved) > _FAR * reach * unit
+            return is_far & (direction * moved < 0) & (self.growth > _GROWN)
+
         moved = _trees.difference(x, self.start)
-        return _rms(jax.tree.map(jnp.divide, moved, _units(x, self.start)))
+        return jax.tree.map(is_held, directions, _units(x, self.start), moved)
+
+    def signs(self, x: Tree, reach: Any) -> tuple[jax.Array, ...]:
+        """Return ``push``, ``slope``, ``held`` and ``travel`` of a `Progress`."""
+        _, square, largest, _ = self.adam
+        free = _without(self.held(x, self.course, reach), self.course)
+
+        def slope(course):
+            steady = jax.tree.map(lambda c, s: c * jnp.sqrt(s), course, square)
+            return _rms(steady) / self.weight**1.5 / jnp.where(largest > 0, largest, 1)
+
+        moved = _trees.difference(x, self.start)
+        travel = _rms(jax.tree.map(jnp.divide, moved, _units(x, self.start)))
+        held = slope(optax.tree.sub(self.course, free))
+        return _rms(free) / self.weight, slope(free), held, travel
 
 
-def upper_rule(steps: Any, radius: Any) -> optax.GradientTransformation:
-    """Return Adam in units of each leaf's size, with a brake and a guard.
+def upper_rule(speeds: Speeds, steps: Any, reach: Any) -> optax.GradientTransformation:
+    """Return Adam in units of each leaf's size, which ``reach`` multiplies.
 
-    An entry moves by up to ``radius / sqrt(steps)`` units in a step. The brake lowers
-    the pace for good as far as entries move against their slow average: then x has
-    outrun y and z, and circles the solution. The guard stops entries that are far from
-    their start while the smoothness has grown, or ``exp(x) y²`` would run away.
+    If x outruns y and z, it overshoots and circles the solution. So steady moves have a
+    speed limit, and a brake lowers the pace for good as far as entries move against
+    their slow average. A guard stops entries that are far from their start while the
+    smoothness has grown; otherwise ``exp(x) y²`` would run away.
     """
-    adam, horizon = _scale_by_adam(0.99), jnp.maximum(steps, _SHORTEST)
+    adam, horizon = _scale_by_adam(1 - _COURSE), jnp.maximum(steps, _SHORTEST)
 
     def init(x):
         start, one = _trees.wide(x), jnp.ones(())
-        return Upper(adam.init(start), optax.tree.zeros_like(start), one, start, one)
+        course = optax.tree.zeros_like(start)
+        return Upper(adam.init(start), course, one, start, one, jnp.zeros(()))
 
     def update(updates, state, x):
         done = state.adam.step
@@ -125,21 +156,24 @@ def upper_rule(steps: Any, radius: Any) -> optax.GradientTransformation:
             lambda d, c: jnp.maximum(0, -d * c).sum(), directions, state.course
         )
         against = sum(jax.tree.leaves(against)) / max(1, _trees.size(x))
-        pace = state.pace * jnp.exp(-jnp.minimum(against, _BRAKE))
-        rate = radius / jnp.sqrt(horizon) * warm_up(done, horizon)
-        rate = pace * rate * _cool_down(done, steps)
-
-        def move(direction, unit, moved):
-            is_outward = (jnp.abs(moved) > _FAR * unit) & (direction * moved < 0)
-            direction = jnp.where(is_outward & (state.growth > _GROWN), 0, direction)
-            return _trees.times(-rate * unit, direction)
-
-        moved = _trees.difference(x, state.start)
-        moves = jax.tree.map(move, directions, _units(x, state.start), moved)
-        course = _trees.averaged(_COURSE, state.course, directions)
-        return moves, state._replace(adam=moments, course=course, pace=pace)
+        state = state._replace(
+            adam=moments,
+            course=_trees.averaged(_COURSE, state.course, directions),
+            pace=state.pace * jnp.exp(-jnp.minimum(against, _BRAKE)),
+        )
+        rate = state.pace * speeds.radius / jnp.sqrt(horizon)
+        rate *= warm_up(done, horizon) * _cool_down(done, steps)
+        limit = jnp.maximum(speeds.steady, speeds.easy * state.ease)
+        rate = jnp.minimum(rate, limit / (_rms(state.course) / state.weight) ** 2)
+        free = _without(state.held(x, directions, reach), directions)
+        sizes = _trees.scaled(-reach * rate, _units(x, state.start))
+        return jax.tree.map(_trees.times, sizes, free), state
 
     return optax.GradientTransformation(init, update)
+
+
+def _without(masks: Tree, tree: Tree) -> Tree:
+    return jax.tree.map(lambda mask, leaf: jnp.where(mask, 0, leaf), masks, tree)
 
 
 def _units(x: Tree, start: Tree) -> Tree:

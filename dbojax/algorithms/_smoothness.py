@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +13,9 @@ import optax
 from dbojax import _check, _trees
 from dbojax._derivatives import Curvature, measure, products, unmeasured
 from dbojax.algorithms.compose import Phase, Shared, compose
-from dbojax.base import Algorithm, Calls, Oracle, Problem, State, by_level
+from dbojax.base import Algorithm, Calls, Oracle, Problem, State, Tree, by_level
+
+_NOISE = 0.1  # its length, beside the unit vector of the power iteration
 
 
 class Scaled(NamedTuple):
@@ -23,6 +25,7 @@ class Scaled(NamedTuple):
     curvature: Curvature  # of the node's own lower loss
     smoothness: jax.Array  # L, equal at all nodes unless `guarded`
     first: jax.Array  # L in the first step
+    along_z: Any = ()  # z·Hz of the node at the start of the step, if `watchful`
 
     @property
     def growth(self) -> jax.Array:
@@ -38,7 +41,7 @@ def normalized(
     server: bool,
     guarded: bool = False,
     reduce: Callable[[jax.Array], jax.Array] = jnp.max,
-    noise: float = 0.0,
+    watchful: bool = False,
 ) -> Algorithm:
     """Compose a method whose directions of y and z are divided by the smoothness L.
 
@@ -51,22 +54,21 @@ def normalized(
         guarded: a node uses its own current value where that is larger. The shared one
             is several steps old, and the smoothness can grow tenfold meanwhile.
         reduce: combines the largest eigenvalues of the nodes' Hessians.
-        noise: length of a random vector that joins the power iteration in each step.
-            Without it, the iteration is blind to an eigenvalue that grows later.
+        watchful: also measure z·Hz, and stir noise into the power iteration. Without
+            that, it is blind to an eigenvalue that grows later.
     """
     _check.that(
         participants is None,
         "Adaptive step sizes need all nodes. Omit `participants`.",
     )
-    shared = Shared(_largest(problem, noise), reduce, 0 if server else None)
-    return compose(problem, _scaled(oracle, guarded), *phases, shared=shared)
+    shared = Shared(_largest(problem, watchful), reduce, 0 if server else None)
+    return compose(problem, _scaled(oracle, guarded, watchful), *phases, shared=shared)
 
 
-def _largest(problem: Problem, noise: float) -> Callable:
+def _largest(problem: Problem, watchful: bool) -> Callable:
     """Return a function that measures the largest eigenvalue of a lower Hessian."""
 
     def local(key, x, y, z, memory, batch):
-        del z
         _, lower_batch = by_level(batch)
 
         def product(v):
@@ -74,21 +76,28 @@ def _largest(problem: Problem, noise: float) -> Callable:
             return hessian
 
         vector, largest = memory.curvature
-        if noise:
+        if watchful:
             flat = _trees.ravel(vector)
             stir = jax.random.uniform(key, flat.shape, flat.dtype, -1)
-            stir = _trees.unravel(noise * math.sqrt(3 / flat.size) * stir, vector)
+            stir = _trees.unravel(_NOISE * math.sqrt(3 / flat.size) * stir, vector)
             vector = optax.tree.add(vector, stir)
+            memory = memory._replace(along_z=inner(z, product(z)))
         curvature = measure(product, Curvature(vector, largest))
         return curvature.largest, memory._replace(curvature=curvature)
 
     return local
 
 
-def _scaled(oracle: Oracle, guarded: bool) -> Oracle:
+def inner(a: Tree, b: Tree) -> jax.Array:
+    """Return the inner product of two trees, in the default dtype."""
+    return optax.tree.vdot(*_trees.widened((a, b))).astype(float)
+
+
+def _scaled(oracle: Oracle, guarded: bool, watchful: bool) -> Oracle:
     def init(x, y):
         z, memory = oracle.init(x, y)
-        return z, Scaled(memory, unmeasured(y), jnp.zeros(()), jnp.zeros(()))
+        zero = jnp.zeros(())
+        return z, Scaled(memory, unmeasured(y), zero, zero, zero if watchful else ())
 
     def directions(key, x, y, z, memory, batch, shared):
         raw, state = oracle.directions(key, x, y, z, memory.oracle, batch)
@@ -98,8 +107,9 @@ def _scaled(oracle: Oracle, guarded: bool) -> Oracle:
         first = jnp.where(memory.first > 0, memory.first, smoothness)
         d_x, *others = raw
         d_y, d_z = jax.tree.map(lambda d: _trees.times(1 / smoothness, d), others)
-        return (d_x, d_y, d_z), Scaled(state, memory.curvature, smoothness, first)
+        memory = memory._replace(oracle=state, smoothness=smoothness, first=first)
+        return (d_x, d_y, d_z), memory
 
     calls_x, calls_y, calls_z = oracle.calls
-    calls_x += Calls(products=1)  # for the smoothness: once per step, as x moves
+    calls_x += Calls(products=1 + watchful)  # once per step, as x moves
     return Oracle(init, directions, (calls_x, calls_y, calls_z), oracle.solution)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -17,17 +16,17 @@ from dbojax import (
     nodes,
     oracles,
 )
-from dbojax.algorithms._moves import Momentum, lower_rule, upper_rule
-from dbojax.algorithms._smoothness import normalized
+from dbojax.algorithms._moves import Momentum, Speeds, lower_rule, upper_rule
+from dbojax.algorithms._smoothness import inner, normalized
 from dbojax.algorithms.c2dfb import EXACT_GAMMA, mix_of
-from dbojax.algorithms.compose import BilevelState, Phase, one_number
+from dbojax.algorithms.compose import Phase, one_number
 from dbojax.base import (
     Algorithm,
+    Channel,
     Compressor,
     Oracle,
     Problem,
     Progress,
-    by_level,
 )
 from dbojax.mixing import Mix
 from dbojax.strategies import allreduce, gradient_tracking
@@ -37,12 +36,10 @@ __all__ = ["c2dfb_plus", "ef_soba_plus"]
 Messages = Compressor | Literal["blockwise"] | None
 
 # With a server, compression makes all directions look like noise, so the momentum is
-# plain. On a graph, that would amplify the noise of a batch in all ten rounds.
-_SERVER = Momentum(step=0.5, boost=9.0, newest=0.05, cautious=False)
-_GRAPH = Momentum(step=0.3, boost=30.0, newest=0.01, cautious=True)
-# On a graph, each node's Adam divides by more noise.
-_SERVER_RADIUS, _GRAPH_RADIUS = 3.5, 7.0
-_NOISE = 0.1  # in the power iteration
+# plain. On a graph, that would amplify the noise of a batch in all ten rounds. There x
+# takes longer steps, since each node's Adam divides by more noise.
+_SERVER = Speeds(3.5, 0.012, 0.8), Momentum(0.5, 9.0, 0.05, cautious=False)
+_GRAPH = Speeds(7.0, 0.018, 3.2), Momentum(0.3, 30.0, 0.01, cautious=True)
 
 
 def ef_soba_plus(
@@ -59,10 +56,12 @@ def ef_soba_plus(
     :func:`~dbojax.channels.ef14`. Then every worker takes the same step:
 
     - x moves by Adam, in units of the size of each leaf, or of 1 if x starts at zero.
-      The step size warms up, and decays to zero in the second half of the run. It falls
-      for good while x circles. While the smoothness L of the lower level is above three
-      times its first value, entries that are four units from their start go no further.
-    - y and z move with momentum, in units of 1 / L. A power iteration measures L.
+      The step size warms up, and decays to zero in the second half of the run. Steady
+      moves are slowed if the lower level is ill-conditioned, and all moves for good
+      while x circles.
+    - y and z move with momentum, in units of 1 / L. A power iteration measures L, the
+      smoothness of g. While L is above three times its first value, entries of x that
+      are four units from their start go no further.
     - z shrinks while :math:`z^\top \nabla^2_{yy} g\, z > z^\top \nabla_y f`. At the
       solution both are equal; a z that is too long makes x exploit its error.
 
@@ -76,11 +75,11 @@ def ef_soba_plus(
             levels in blocks of 256, see :func:`~dbojax.compressors.blockwise`. Those of
             y and z are rotated; those of x are not, since Adam would amplify the noise
             in small entries.
-        reach: factor of the steps of x, e.g. 100 if its entries must move by hundreds.
+        reach: factor of the units of x, e.g. 100 if its entries must move by hundreds.
 
     Returns:
-        An algorithm whose metrics have ``progress``. A step takes one Hessian-vector
-        product more than SOBA's, and three more numbers in each direction.
+        An algorithm whose metrics have ``progress``. A step takes two Hessian-vector
+        products more than SOBA's, and three more numbers in each direction.
 
     Examples:
         >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
@@ -96,18 +95,14 @@ def ef_soba_plus(
         channels.ef14(each, each) if each else channels.server()
         for each in _compressors(compressor)
     )
-    x = allreduce(upper, upper_rule(steps, reach * _SERVER_RADIUS))
-    y = allreduce(lower, lower_rule(_SERVER, steps))
-    oracle = _with_lengths(problem, oracles.soba(problem))
+    speeds, momentum = _SERVER
+    x = allreduce(upper, upper_rule(speeds, steps, reach))
+    y = allreduce(lower, lower_rule(momentum, steps))
+    oracle, phase = _with_excess(oracles.soba(problem)), Phase(x=x, y=y, z=y)
     method = normalized(
-        problem,
-        oracle,
-        Phase(x=x, y=y, z=y),
-        server=True,
-        reduce=jnp.mean,
-        noise=_NOISE,
+        problem, oracle, phase, server=True, reduce=jnp.mean, watchful=True
     )
-    return _watched(_shrinking(method))
+    return _watched(_shrinking(method), reach)
 
 
 def c2dfb_plus(
@@ -138,12 +133,12 @@ def c2dfb_plus(
             Metropolis weights. For other weights pass ``dbo.mixing.mixer(w)``.
         compressor: as in :func:`ef_soba_plus`. One of your own should lose less than
             half of a message; the consensus steps are too long for others.
-        reach: factor of the steps of x, e.g. 100 if its entries must move by hundreds.
+        reach: factor of the units of x, e.g. 100 if its entries must move by hundreds.
         inner_steps: number of rounds of y and z per step.
 
     Returns:
-        An algorithm whose metrics have ``progress``. Beside gradients it takes one
-        Hessian-vector product per step, for L.
+        An algorithm whose metrics have ``progress``. Beside gradients it takes two
+        Hessian-vector products per step, for its step sizes.
 
     Examples:
         >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
@@ -157,19 +152,27 @@ def c2dfb_plus(
     _check_options(problem, steps, reach)
     _check.count(inner_steps, "inner_steps", "rounds")
     mix = mix_of(graph, "c2dfb_plus")
-    upper, lower = (
-        channels.choco(mix, each, gamma) if each else channels.exact(mix, gamma)
-        for each, gamma in zip(
-            _compressors(compressor), (1.0, EXACT_GAMMA), strict=True
-        )
-    )
-    x = gradient_tracking(upper, upper_rule(steps, reach * _GRAPH_RADIUS))
-    y = gradient_tracking(lower, lower_rule(_GRAPH, steps * inner_steps))
+
+    def gossip(compressor: Compressor | None, gamma: float) -> Channel:
+        if compressor is None:
+            return channels.exact(mix, gamma)
+        return channels.choco(mix, compressor, gamma)
+
+    # Adam moves the nodes apart, so x mixes fully. The rounds would be unstable then.
+    upper, lower = map(gossip, _compressors(compressor), (1.0, EXACT_GAMMA))
+    speeds, momentum = _GRAPH
+    x = gradient_tracking(upper, upper_rule(speeds, steps, reach))
+    y = gradient_tracking(lower, lower_rule(momentum, steps * inner_steps))
     phases = Phase(x=x), Phase(y=y, z=y, times=inner_steps)
-    oracle = _differences(problem)
-    return _watched(
-        normalized(problem, oracle, *phases, server=False, guarded=True, noise=_NOISE)
+    method = normalized(
+        problem,
+        _differences(problem),
+        *phases,
+        server=False,
+        guarded=True,
+        watchful=True,
     )
+    return _watched(method, reach)
 
 
 def _check_options(problem: Problem, steps: int, reach: float) -> None:
@@ -184,7 +187,7 @@ def _compressors(given: Messages) -> tuple[Compressor | None, Compressor | None]
         return given, given
     _check.that(
         given == "blockwise",
-        f"`compressor` must be 'blockwise', None, or a `dbo.Compressor`; got {given!r}.",
+        f"`compressor` must be 'blockwise', None or a Compressor, got {given!r}.",
     )
     return compressors.blockwise(rotate=False), compressors.blockwise()
 
@@ -202,56 +205,52 @@ def _differences(problem: Problem) -> Oracle:
     return at(1.0)._replace(directions=directions)
 
 
-def _with_lengths(problem: Problem, oracle: Oracle) -> Oracle:
-    """Make z·Hz and z·∇f of the node the state of an oracle without one."""
+def _with_excess(oracle: Oracle) -> Oracle:
+    """Make z·d_z, which is z·Hz - z·∇f, the state of an oracle that has none."""
 
     def init(x, y):
-        return oracle.init(x, y)[0], jnp.zeros(2)
+        return oracle.init(x, y)[0], jnp.zeros(())
 
     def directions(key, x, y, z, memory, batch):
         (d_x, d_y, d_z), _ = oracle.directions(key, x, y, z, (), batch)
-        # The oracle has this gradient too; the compiler computes it once.
-        slope = jax.grad(problem.upper, 1)(x, y, by_level(batch)[0])
-        wanted, excess = (
-            optax.tree.vdot(*_trees.widened((z, v))) for v in (slope, d_z)
-        )
-        lengths = jnp.array([wanted + excess, wanted], memory.dtype)
-        return (d_x, d_y, d_z), lengths
+        return (d_x, d_y, d_z), inner(z, d_z)
 
     return oracle._replace(init=init, directions=directions)
 
 
 def _shrinking(method: Algorithm) -> Algorithm:
-    """Shorten the z from which a step began to its best length, if it was too long."""
+    """Average z·Hz and z·d_z, and take from z what it was too long before the step."""
 
     def step(key, state, batch):
         new, metrics = method.step(key, state, batch)
-        has, wanted = nodes.node_mean(new.memory.oracle)
-        excess = jnp.where(has > 0, jnp.clip(1 - wanted / has, 0, 1), 0)
-        z = optax.tree.sub(new.z, _trees.scaled(excess, state.z))
-        numbers = one_number(metrics.traffic, nodes.count(z)) * 2
-        return new._replace(z=z), metrics._replace(traffic=metrics.traffic | numbers)
+        along, excess = nodes.node_mean((new.memory.along_z, new.memory.oracle))
+        share = jnp.clip(excess / jnp.where(along > 0, along, jnp.inf), 0, 1)
+        z = optax.tree.sub(new.z, _trees.scaled(share, state.z))
+        memory = new.memory._replace(along_z=0 * new.memory.along_z + along)
+        traffic = metrics.traffic | one_number(metrics.traffic, nodes.count(z)) * 2
+        return new._replace(z=z, memory=memory), metrics._replace(traffic=traffic)
 
     return method._replace(step=step)
 
 
-def _watched(method: Algorithm) -> Algorithm:
-    """Tell the guard of x how the smoothness has grown, and report the progress."""
+def _watched(method: Algorithm, reach: float) -> Algorithm:
+    """Tell the rule of x what a step has measured of g, and report the progress."""
+
+    def informed(upper, memory, z):
+        bound = memory.smoothness * inner(z, z)
+        ease = memory.along_z / jnp.where(bound > 0, bound, 1)
+        return upper._replace(growth=memory.growth, ease=ease)
+
+    def progress(upper, lower, x, y):
+        return Progress(upper.pace, *upper.signs(x, reach), lower.drift(y))
 
     def step(key, state, batch):
-        state, metrics = method.step(key, state, batch)
-        x = state.strategies["x"]
-        x = x._replace(optimizer=x.optimizer._replace(growth=state.memory.growth))
-        state = state._replace(strategies=state.strategies | {"x": x})
-        return state, metrics._replace(progress=_progress(state))
+        new, metrics = method.step(key, state, batch)
+        x, y = new.strategies["x"], new.strategies["y"]
+        upper = nodes.vmap(informed)(x.optimizer, new.memory, state.z)
+        signs = nodes.vmap(progress)(upper, y.optimizer, new.x, new.y)
+        strategies = new.strategies | {"x": x._replace(optimizer=upper)}
+        metrics = metrics._replace(progress=nodes.node_mean(signs))
+        return new._replace(strategies=strategies), metrics
 
     return method._replace(step=step)
-
-
-def _progress(state: BilevelState) -> Progress:
-    def at_node(rules, x, y, z):
-        upper, drifts = rules["x"], (rules["y"].drift(y), rules["z"].drift(z))
-        return Progress(upper.pace, upper.push(), upper.travel(x), *drifts)
-
-    rules = {name: each.optimizer for name, each in state.strategies.items()}
-    return nodes.node_mean(nodes.vmap(at_node)(rules, state.x, state.y, state.z))

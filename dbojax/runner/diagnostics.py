@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import numpy as np
+
+from dbojax.base import Progress
 
 Columns = Mapping[str, np.ndarray]
 
@@ -16,6 +18,7 @@ def problems_of(history: Columns, runs: int | None) -> list[str]:
         _standing(history),
         _untrusted(history),
         _far(history),
+        *_of_rule(history),
     )
     return [problem for problem in problems if problem]
 
@@ -67,3 +70,40 @@ def _far(history: Columns) -> str:
         f"At the end y was {last:.2g} times its length away from the solution of the "
         "lower level. Take more inner steps, or longer ones."
     )
+
+
+def _of_rule(history: Columns) -> Iterator[str]:
+    """Yield what the last `Progress` says against a run, or against any of several."""
+    names = [f"progress_{name}" for name in Progress._fields]
+    if not all(name in history for name in names):
+        return
+    rows = np.stack([history[name] for name in names], 1)
+    measured = rows[np.isfinite(rows).any(tuple(range(1, rows.ndim)))]
+    if not len(measured):
+        return
+    pace, push, slope, held, travel, drift = measured[-1]
+    if np.any((pace < 0.2) & (push > 0.08) & (slope > 0.03)):
+        yield (
+            "x circled the solution, and had not settled at the end. It outran y and "
+            "z, as it does if the lower level is ill-conditioned. Raise `steps`."
+        )
+    if np.any((pace >= 0.2) & (push > 0.6) & (slope > 0.3)):
+        yield (
+            "x had not arrived: at the end it was still pushed one way. Raise `reach`, "
+            "e.g. tenfold; if x holds logarithms, raise `steps`."
+        )
+    if np.any(held > 0.4):
+        yield (
+            "x was held on its way, since the smoothness of the lower level had "
+            "tripled. Start x nearer to where it went, or standardize the inputs."
+        )
+    if np.any(travel < 0.01) and not _standing(history):
+        yield (
+            "x has hardly moved. Unless it started at the solution, raise `reach`; or "
+            "the run ended long before the method's `steps`."
+        )
+    if np.any(drift > 0.3):
+        yield (
+            f"The lower level lags: near the end y still changed by "
+            f"{np.max(drift):.0%} of its length. Raise `steps`."
+        )
