@@ -101,6 +101,7 @@ class Upper(NamedTuple):
     course: Tree  # slow average of Adam's directions
     pace: jax.Array  # factor of the step size; it starts at 1 and never grows
     start: Tree
+    bounds: jax.Array  # (2,), the farthest moves down and up before L had grown
     growth: jax.Array  # the smoothness L, divided by its first value
     ease: jax.Array  # the curvature along z, divided by L; y lags if it is small
 
@@ -109,29 +110,33 @@ class Upper(NamedTuple):
         """The sum of the weights in the slow averages."""
         return 1 - (1 - _COURSE) ** jnp.maximum(1, self.adam.step).astype(float)
 
-    def held(self, x: Tree, directions: Tree, reach: Any) -> Tree:
+    def moved(self, x: Tree) -> Tree:
+        """Return each entry's change since the start, in units."""
+        change = _trees.difference(x, self.start)
+        return jax.tree.map(jnp.divide, change, _units(x, self.start))
+
+    def held(self, x: Tree, directions: Tree) -> Tree:
         """Return for each entry whether the guard stops it."""
 
-        def is_held(direction, unit, moved):
-            is_far = jnp.abs(moved) > _FAR * reach * unit
-            return is_far & (direction * moved < 0) & (self.growth > _GROWN)
+        def is_held(direction, moved):
+            is_far = jnp.where(
+                direction > 0, moved <= self.bounds[0], moved >= self.bounds[1]
+            )
+            return is_far & (self.growth > _GROWN)
 
-        moved = _trees.difference(x, self.start)
-        return jax.tree.map(is_held, directions, _units(x, self.start), moved)
+        return jax.tree.map(is_held, directions, self.moved(x))
 
-    def signs(self, x: Tree, reach: Any) -> tuple[jax.Array, ...]:
+    def signs(self, x: Tree) -> tuple[jax.Array, ...]:
         """Return ``push``, ``slope``, ``held`` and ``travel`` of a `Progress`."""
         _, square, largest, _ = self.adam
-        free = _without(self.held(x, self.course, reach), self.course)
+        free = _without(self.held(x, self.course), self.course)
 
         def slope(course):
             steady = jax.tree.map(lambda c, s: c * jnp.sqrt(s), course, square)
             return _rms(steady) / self.weight**1.5 / jnp.where(largest > 0, largest, 1)
 
-        moved = _trees.difference(x, self.start)
-        travel = _rms(jax.tree.map(jnp.divide, moved, _units(x, self.start)))
         held = slope(optax.tree.sub(self.course, free))
-        return _rms(free) / self.weight, slope(free), held, travel
+        return _rms(free) / self.weight, slope(free), held, _rms(self.moved(x))
 
 
 def upper_rule(speeds: Speeds, steps: Any, reach: Any) -> optax.GradientTransformation:
@@ -147,7 +152,8 @@ def upper_rule(speeds: Speeds, steps: Any, reach: Any) -> optax.GradientTransfor
     def init(x):
         start, one = _trees.wide(x), jnp.ones(())
         course = optax.tree.zeros_like(start)
-        return Upper(adam.init(start), course, one, start, one, jnp.zeros(()))
+        bounds = _FAR * reach * jnp.array([-1.0, 1.0])
+        return Upper(adam.init(start), course, one, start, bounds, one, jnp.zeros(()))
 
     def update(updates, state, x):
         done = state.adam.step
@@ -156,7 +162,13 @@ def upper_rule(speeds: Speeds, steps: Any, reach: Any) -> optax.GradientTransfor
             lambda d, c: jnp.maximum(0, -d * c).sum(), directions, state.course
         )
         against = sum(jax.tree.leaves(against)) / max(1, _trees.size(x))
+        ends = [state.bounds]
+        for leaf in jax.tree.leaves(state.moved(x)):
+            ends += [jnp.array([leaf.min(initial=0), leaf.max(initial=0)], float)]
+        ends = jnp.concatenate(ends)
+        widest = jnp.array([ends.min(), ends.max()])
         state = state._replace(
+            bounds=jnp.where(state.growth > _GROWN, state.bounds, widest),
             adam=moments,
             course=_trees.averaged(_COURSE, state.course, directions),
             pace=state.pace * jnp.exp(-jnp.minimum(against, _BRAKE)),
@@ -165,7 +177,7 @@ def upper_rule(speeds: Speeds, steps: Any, reach: Any) -> optax.GradientTransfor
         rate *= warm_up(done, horizon) * _cool_down(done, steps)
         limit = jnp.maximum(speeds.steady, speeds.easy * state.ease)
         rate = jnp.minimum(rate, limit / (_rms(state.course) / state.weight) ** 2)
-        free = _without(state.held(x, directions, reach), directions)
+        free = _without(state.held(x, directions), directions)
         sizes = _trees.scaled(-reach * rate, _units(x, state.start))
         return jax.tree.map(_trees.times, sizes, free), state
 

@@ -102,7 +102,7 @@ def ef_soba_plus(
     method = normalized(
         problem, oracle, phase, server=True, reduce=jnp.mean, watchful=True
     )
-    return _watched(_shrinking(method), reach)
+    return _watched(_shrinking(method))
 
 
 def c2dfb_plus(
@@ -172,7 +172,7 @@ def c2dfb_plus(
         guarded=True,
         watchful=True,
     )
-    return _watched(method, reach)
+    return _watched(method)
 
 
 def _check_options(problem: Problem, steps: int, reach: float) -> None:
@@ -233,7 +233,7 @@ def _shrinking(method: Algorithm) -> Algorithm:
     return method._replace(step=step)
 
 
-def _watched(method: Algorithm, reach: float) -> Algorithm:
+def _watched(method: Algorithm) -> Algorithm:
     """Tell the rule of x what a step has measured of g, and report the progress."""
 
     def informed(upper, memory, z):
@@ -242,7 +242,7 @@ def _watched(method: Algorithm, reach: float) -> Algorithm:
         return upper._replace(growth=memory.growth, ease=ease)
 
     def progress(upper, lower, x, y):
-        return Progress(upper.pace, *upper.signs(x, reach), lower.drift(y))
+        return Progress(upper.pace, *upper.signs(x), lower.drift(y))
 
     def step(key, state, batch):
         new, metrics = method.step(key, state, batch)
