@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 
 from dbojax import _trees
+
+
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32", "float64", "complex64"])
 def test_long_leaves_are_finite_unless_one_entry_is_not(dtype):
     """They are checked by a product with zeros."""
