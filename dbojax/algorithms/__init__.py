@@ -4,7 +4,7 @@ from dbojax.algorithms.adaptive import adaptive
 from dbojax.algorithms.c2dfb import c2dfb
 from dbojax.algorithms.compose import Phase, Shared, compose
 from dbojax.algorithms.dsbo import dsbo, gdsbo, ma_dsbo, mdbo
-from dbojax.algorithms.fg2u import fg2u, personal
+from dbojax.algorithms.fg2u import fg2u, fg2u_plus, personal
 from dbojax.algorithms.single_level import single_level
 from dbojax.algorithms.single_loop import d_soba, single_loop, sparkle
 from dbojax.algorithms.soba import c_soba, cm_soba, ef_soba, ma_soba, saba, soba
@@ -24,6 +24,7 @@ __all__ = [
     "dsbo",
     "ef_soba",
     "fg2u",
+    "fg2u_plus",
     "gdsbo",
     "ma_dsbo",
     "ma_soba",

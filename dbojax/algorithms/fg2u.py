@@ -2,7 +2,7 @@
 
 `fg2u` sends only scalars, the derivatives along random directions (arXiv:2406.14095).
 Receivers recompute these directions from the random key. `personal` sends x, and works
-with any estimator of a node's own hypergradient.
+with any estimator of a node's own hypergradient; `fg2u_plus` uses guessed directions.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ from dbojax.base import (
     by_level,
 )
 from dbojax.hypergradients.forward_gradient import ForwardGradient, forward_scalars
-from dbojax.hypergradients.inner import descent
+from dbojax.hypergradients.inner import Inner, descent
+from dbojax.hypergradients.subspace import subspace
 from dbojax.mixing import Mix
 
-__all__ = ["ScalarState", "fg2u", "personal"]
+__all__ = ["ScalarState", "fg2u", "fg2u_plus", "personal"]
 
 
 class ScalarState(NamedTuple):
@@ -217,6 +218,80 @@ def _along_own(mix, hyper, key, key_slopes, slopes, state):
     public = mixing.publish(mix, slopes, gradient, keys)
     grads = jax.tree.map(jnp.add, public.own, mixing.pull(mix, public, public.own))
     return grads, (), mix.traffic(slopes)
+
+
+def fg2u_plus(
+    problem: Problem,
+    *,
+    upper_step: Step,
+    lower_step: Step | None = None,
+    inner_steps: int = 10,
+    windows: int = 4,
+    depth: int = 2,
+    inner: Inner | None = None,
+    channel: Channel | None = None,
+) -> Algorithm:
+    r"""(FG)²U+: forward gradients along guessed directions, in constant memory.
+
+    This form is ours, not the paper's. Node k projects the gradient of its own
+    objective :math:`h_k` on the directions of :func:`~dbojax.hypergradients.subspace`,
+    and a server averages the results:
+
+    .. math:: \hat g = \frac1n \sum_k P_k \nabla h_k
+
+    Unlike that of :func:`fg2u`, the estimate is biased and has no variance from random
+    directions. Each node's term is a descent direction of its own objective; the mean
+    need not be one of the mean objective. The directions depend on a node's data, so a
+    message has the size of x.
+
+    Args:
+        problem: objectives of one node.
+        upper_step: step size of x, a schedule, or an optax transform.
+        lower_step: the same for the inner solver, which starts its schedule in each
+            step.
+        inner_steps: T, the number of unrolled steps. Memory does not grow with it.
+        windows: number of windows into which the T steps are divided.
+        depth: number of directions for each window.
+        inner: instead of ``lower_step`` and ``inner_steps``, any inner solver whose
+            steps support forward and reverse mode.
+        channel: sends the estimates through a server, and may compress them; by default
+            ``dbo.channels.server()``. On a graph, use :func:`personal`.
+
+    Returns:
+        An algorithm. The inner solver starts from its last y (warm start). A batch of
+        type ``dbo.InnerBatches`` has separate samples for each inner step.
+
+    Examples:
+        >>> p = dbo.Problem(lambda x, y, b: jnp.sum((y - b) ** 2),
+        ...                 lambda x, y, b: jnp.sum((y - x) ** 2))
+        >>> method = fg2u_plus(p, upper_step=0.2, lower_step=0.4)
+        >>> x, batch = jnp.zeros((2, 1000)), jnp.array([1.0, 5.0])
+        >>> state, _ = dbo.run(method, jax.random.key(0), method.init(x, x), batch, 30)
+        >>> bool(jnp.allclose(state.x, 3.0, atol=1e-3))
+        True
+
+    References:
+        Our variant of Shen et al. (2024), arXiv:2406.14095.
+    """
+    _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    if inner is None:
+        if lower_step is None:
+            message = "`fg2u_plus` needs `lower_step`, the inner solver's step size."
+            raise ValueError(message)
+        inner = descent(problem, as_optimizer(lower_step), inner_steps)
+    else:
+        message = "`inner` replaces `lower_step`. Pass one or the other."
+        _check.that(lower_step is None, message)
+    channel = channels.server() if channel is None else channel
+    _check.kind(channel, Channel, "channel", "dbo.channels.server()")
+    _check.server(channel, "fg2u_plus")
+    return personal(
+        problem,
+        channel=channel,
+        upper_step=upper_step,
+        hyper=subspace(problem, inner, windows, depth),
+        upper_rule=strategies.allreduce,
+    )
 
 
 def personal(

@@ -3,6 +3,7 @@
 from dbojax.federated._protocol import protocol
 from dbojax.federated.baselines import fedbio, fednest, shrofbo, simfbo
 from dbojax.federated.coverage import mask
+from dbojax.federated.plus import rafbo_plus
 from dbojax.federated.rabo import rabo, rafbo
 from dbojax.federated.rounds import federated
 from dbojax.federated.rules import magnitude, random_units, staggered, static
@@ -21,6 +22,7 @@ __all__ = [
     "protocol",
     "rabo",
     "rafbo",
+    "rafbo_plus",
     "random_units",
     "shrofbo",
     "simfbo",

@@ -22,6 +22,7 @@ from dbojax.base import Algorithm, Calls, Compressor, Oracle, Problem, Tree, by_
 from dbojax.federated import submodels
 from dbojax.federated._local_steps import WithLowerStep
 from dbojax.federated.rounds import federated
+from dbojax.federated.rules import Rule
 from dbojax.federated.settings import Rabo, Rafbo
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.oracles import finite_difference, penalty
@@ -36,6 +37,7 @@ def rafbo(
     labels: tuple[Tree, Tree] | None = None,
     participants: int | Mapping[float, int] | None = None,
     compressor: Compressor | None = None,
+    rule: Rule | None = None,
     upper_step: StepSize,
     lower_step: StepSize,
     channel: FederatedChannel | None = None,
@@ -78,9 +80,10 @@ def rafbo(
             at full width.
         participants: number of clients in a round; by default all.
         compressor: of the clients' messages; by default nothing is compressed.
+        rule: selects the units of a client; by default ``dbo.federated.staggered()``.
         upper_step: local step size of x, or a schedule of the round number.
         lower_step: the same for y.
-        channel: instead of the first four keyword arguments, any fleet of clients:
+        channel: instead of the first five keyword arguments, any fleet of clients:
             ``dbo.federated.channel(dbo.federated.fleet(layout, capacities, rule))``.
         oracle: function that makes local directions from the objectives, instead of
             ``estimator``, e.g. ``dbo.oracles.soba`` for exact products.
@@ -116,12 +119,11 @@ def rafbo(
         federated, problem, upper_step=upper_step, lower_step=lower_step, oracle=oracle
     )
     if channel is not None:
+        replaced = capacities, labels, participants, compressor, rule
         _check.that(
-            all(
-                each is None for each in (capacities, labels, participants, compressor)
-            ),
-            "`channel` replaces `capacities`, `labels`, `participants` and "
-            "`compressor`. Pass one or the other.",
+            all(each is None for each in replaced),
+            "`channel` replaces `capacities`, `labels`, `participants`, `compressor` "
+            "and `rule`. Pass one or the other.",
         )
         return method(channel=channel, **settings)
     if capacities is None:
@@ -129,7 +131,7 @@ def rafbo(
     settings.setdefault("extracted", labels is not None)
 
     def for_shapes(x: Tree, y: Tree) -> Algorithm:
-        fleet = submodels.fleet(_layout(x, y, labels), capacities, None, participants)
+        fleet = submodels.fleet(_layout(x, y, labels), capacities, rule, participants)
         return method(channel=submodels.channel(fleet, compressor), **settings)
 
     def step(key, state, batch, **mask):

@@ -7,6 +7,7 @@ import jax
 
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Compressor, Oracle, Problem, Tree
+from dbojax.federated.rules import Rule
 from dbojax.federated.submodels import FederatedChannel
 
 __all__ = [
@@ -15,6 +16,7 @@ __all__ = [
     "Normalised",
     "Rabo",
     "Rafbo",
+    "RafboPlus",
     "Rounds",
     "Sample",
     "Shared",
@@ -77,14 +79,20 @@ class Rafbo(_Options, total=False):
     personal: bool
 
 
-class Rabo(_Options, total=False):
-    """Arguments that `rabo` passes on to `rafbo`."""
+class RafboPlus(_Options, total=False):
+    """Arguments that `rafbo_plus` passes on to `rafbo`."""
 
     participants: int | Mapping[float, int] | None
     compressor: Compressor | None
-    channel: FederatedChannel | None
+    rule: Rule | None
     oracle: Directions | None
     estimator: str
     perturbation: float | jax.Array
     local_steps: int | Sequence[int]
     normalise: bool
+
+
+class Rabo(RafboPlus, total=False):
+    """Arguments that `rabo` passes on to `rafbo`."""
+
+    channel: FederatedChannel | None

@@ -6,6 +6,7 @@ gradients, first-order penalty methods and zeroth-order methods. All return a
 """
 
 from dbojax.hypergradients import directions
+from dbojax.hypergradients.binomial import binomial
 from dbojax.hypergradients.first_order import darts, penalty
 from dbojax.hypergradients.forward_gradient import forward_gradient, forward_scalars
 from dbojax.hypergradients.implicit import cg, dense, hessian_free, implicit, neumann
@@ -13,6 +14,7 @@ from dbojax.hypergradients.implicit_diff import fixed_point, implicit_diff, prox
 from dbojax.hypergradients.inner import Inner, descent
 from dbojax.hypergradients.linear import auto
 from dbojax.hypergradients.online import online_forward_gradient
+from dbojax.hypergradients.subspace import subspace
 from dbojax.hypergradients.two_phase import two_phase
 from dbojax.hypergradients.unrolled import (
     checkpointed,
@@ -27,6 +29,7 @@ from dbojax.hypergradients.zeroth_order import zeroth_order
 __all__ = [
     "Inner",
     "auto",
+    "binomial",
     "cg",
     "checkpointed",
     "darts",
@@ -46,6 +49,7 @@ __all__ = [
     "penalty",
     "prox_l1",
     "reverse",
+    "subspace",
     "truncated",
     "two_phase",
     "windowed",

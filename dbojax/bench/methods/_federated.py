@@ -40,19 +40,20 @@ def _federated(
     def build(s: Setting, **keywords: Any) -> Algorithm:
         x, y = optax.tree.zeros_like(s.shapes[:2])
         labels = s.labels or (_rows_as_units("x", x), _rows_as_units("y", y))
-        layout = federated.layout(x, y, labels)
         capacities = np.ones(s.nodes) if small == "full size" else s.capacities
         capable = {1.0: int(np.sum(capacities == 1))} if small == "left out" else None
-        fleet = federated.fleet(layout, capacities, participants=capable)
         defaults = {
             "local_steps": _LOCAL_STEPS,
             "clip": s.clip,
             "extracted": s.labels is not None,  # otherwise masked, at full width
         }
-        channel = federated.channel(fleet)
-        return factory(
-            s.problem, channel=channel, **s.step_sizes, **defaults | keywords
-        )
+        clients: dict[str, Any] = {"capacities": capacities, "participants": capable}
+        if factory is federated.rafbo_plus:  # which chooses its own sub-models
+            clients |= {"labels": labels}
+        else:
+            fleet = federated.fleet(federated.layout(x, y, labels), **clients)
+            clients = {"channel": federated.channel(fleet)}
+        return factory(s.problem, **s.step_sizes, **clients | defaults | keywords)
 
     return Method(
         label,
@@ -72,6 +73,10 @@ METHODS: dict[str, Method] = {
     "rafbo_full": _federated("RAFBO, full size", federated.rafbo),
     "rabo_capable": _federated("RABO, no small clients", federated.rabo, "left out"),
     "rafbo_capable": _federated("RAFBO, no small clients", federated.rafbo, "left out"),
+    "rafbo_plus": _federated("RAFBO+", federated.rafbo_plus, "sub-models"),
+    "rafbo_plus_capable": _federated(
+        "RAFBO+, no small clients", federated.rafbo_plus, "left out"
+    ),
     "simfbo": _federated("SimFBO", federated.simfbo),
     "shrofbo": _federated("ShroFBO", federated.shrofbo),
     "fedbio": _federated("FedBiO", federated.fedbio),

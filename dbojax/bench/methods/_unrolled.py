@@ -49,6 +49,24 @@ def _fg2u(
     return algorithms.fg2u(s.problem, upper_step=_adam(s, lowest, highest), hyper=hyper)
 
 
+def _fg2u_plus(
+    s: Setting,
+    inner_steps: int = 10,
+    lowest: float = -math.inf,
+    highest: float = math.inf,
+    windows: int = 4,
+    depth: int = 2,
+) -> Algorithm:
+    return algorithms.fg2u_plus(
+        s.problem,
+        upper_step=_adam(s, lowest, highest),
+        windows=windows,
+        depth=depth,
+        inner=s.solver(inner_steps),
+        channel=channels.server(s.compressor),
+    )
+
+
 def _personal(label: str, estimator: Callable[..., Hypergradient]) -> Method:
     """Return Adam on the mean of the nodes' estimates, the baselines of (FG)²U."""
 
@@ -80,9 +98,13 @@ METHODS: dict[str, Method] = {
     "fg2u": Method(
         "(FG)²U", _fg2u, "server", None, compresses=False, adam=True, personal=True
     ),
+    "fg2u_plus": Method(
+        "(FG)²U+", _fg2u_plus, "server", None, adam=True, personal=True
+    ),
     "fg2u_zo": _personal("(FG)²U-ZO", hypergradients.zeroth_order),
     "unrolled": _personal("exact unrolled gradient", hypergradients.reverse),
     "nested": _personal("exact, nested checkpoints", hypergradients.nested),
+    "binomial": _personal("exact, binomial checkpoints", hypergradients.binomial),
     "truncated": _personal("truncated", _truncated),
     "hessian_free": _personal("Hessian-free", hypergradients.hessian_free),
 }
