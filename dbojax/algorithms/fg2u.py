@@ -227,7 +227,7 @@ def fg2u_plus(
     lower_step: Step | None = None,
     inner_steps: int = 10,
     windows: int = 4,
-    depth: int = 2,
+    depth: int = 4,
     inner: Inner | None = None,
     channel: Channel | None = None,
 ) -> Algorithm:

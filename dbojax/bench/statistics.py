@@ -216,6 +216,7 @@ def higher(
     by: float = 0.0,
     factor: float = 1.0,
     every_seed: bool = False,
+    wins: int | None = None,
     at_best: bool = False,
     least: float | None = None,
     last: int = 1,
@@ -230,6 +231,7 @@ def higher(
         by: the difference of the means must exceed this.
         factor: for a loss: the rival's must be more than this many times as large.
         every_seed: compare seed by seed instead of the means.
+        wins: the same, but so many seeds suffice; the evidence counts them.
         at_best: take the rival at its best evaluation instead of its last.
         least: a score that one of the two must reach; otherwise neither has learned.
         last: the number of evaluations that are averaged.
@@ -241,15 +243,23 @@ def higher(
     with np.errstate(invalid="ignore"):
         lead = direction * (factor * own - theirs)
     required = "better on every seed" if every_seed else "the better mean"
+    counted = ""
+    if wins is not None:
+        required = f"better on {wins} of {len(own)} seeds"
+        counted = f"; ahead on {(lead > by).sum()}"
     if by:
         points = f"{100 * abs(by):g} points" if is_percent(score) else f"{abs(by):g}"
         required = f"{'ahead by' if by > 0 else 'within'} {points}"
+        required += f" on {wins} of {len(own)} seeds" * (wins is not None)
     required += f", by a factor of {factor:g}" * (factor != 1)
     evidence = (
         f"{ours.title}: {shown(own, score)}; {rival.title}"
-        f"{' at its best' * at_best}: {shown(theirs, score)}. Required: {required}."
+        f"{' at its best' * at_best}: {shown(theirs, score)}{counted}. "
+        f"Required: {required}."
     )
     held = bool((lead > by).all() if every_seed else lead.mean() > by)
+    if wins is not None:
+        held = bool((lead > by).sum() >= wins)
     best = direction * max(direction * own.mean(), direction * theirs.mean())
     if least is not None and direction * (best - least) < 0:
         evidence += f" Neither reaches {shown(least, score)}."

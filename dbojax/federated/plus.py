@@ -29,7 +29,49 @@ def rafbo_plus(
     lower_step: StepSize,
     **settings: Unpack[RafboPlus],
 ) -> Algorithm:
-    """RAFBO+."""
+    r"""RAFBO+: :func:`rafbo` with a smaller step of z and static sub-models of y.
+
+    This form is ours, not the paper's. It is for problems where y is the network, and
+    changes two defaults:
+
+    - z takes 0.3 times the step of y. It is clipped only at the server, so with the
+      full step it overshoots within a round, and x jumps.
+    - In groups of units that occur only in y, a client holds the first units in every
+      round. Groups that occur in x keep their rolling windows, as do vectors without
+      ``labels``.
+
+    Args:
+        problem: objectives of one client.
+        capacities: for each client, the fraction in (0, 1] of each layer's units that
+            it holds. At least one client needs capacity 1.
+        labels: the groups of units in x and in y, as for :func:`rafbo`.
+        upper_step: local step size of x, or a schedule of the round number.
+        lower_step: the same for y.
+        settings: further arguments of :func:`rafbo`. ``linear_step`` and ``rule``
+            replace the two defaults. ``participants={1.0: k}`` leaves out all but k
+            clients of full capacity.
+
+    Returns:
+        An algorithm with the messages of :func:`rafbo`.
+
+    Examples:
+        x is the regularization strength of a network:
+
+        >>> model = dbo.models.from_flax(dbo.models.MLP((8,), 1), jnp.ones((1, 4)))
+        >>> fit = lambda x, y, inputs: jnp.mean((model.apply(y, inputs) - 1) ** 2)
+        >>> train = lambda x, y, b: fit(x, y, b) + jnp.exp(x) * optax.tree.vdot(y, y)
+        >>> method = rafbo_plus(dbo.Problem(fit, train), capacities=[1.0, 0.5, 0.5],
+        ...                     labels=(None, model.labels()), upper_step=1.0,
+        ...                     lower_step=0.05)
+        >>> state = method.init(*dbo.replicate((jnp.array(-1.0), model.params), 1))
+        >>> state, _ = dbo.run(method, jax.random.key(0), state, jnp.ones((3, 5, 4)), 50)
+        >>> bool(state.x[0] < -1)
+        True
+
+    References:
+        Our variant of arXiv:2512.24667. Static sub-models: Diao, Ding and Tarokh
+        (2021), arXiv:2010.01264.
+    """
     if settings.get("linear_step") is None:
         settings["linear_step"] = _scaled(_LINEAR, lower_step)
     if settings.get("rule") is None and labels is not None:
@@ -49,7 +91,7 @@ def _scaled(factor: float, size: StepSize) -> StepSize:
 
 
 def _static_outside(labels: Tree) -> rules.Rule:
-    """Return rolling windows for the groups in ``labels``, and static ones elsewhere."""
+    """Return a rule that rolls the groups in ``labels``, and no others."""
     rolling = {axis.group for axis in parse(" ".join(jax.tree.leaves(labels)))}
 
     def order(q, client, group, scores):

@@ -19,7 +19,7 @@ __all__ = ["subspace"]
 
 
 def subspace(
-    problem: Problem, inner: Inner, windows: int = 4, depth: int = 2, chunk: int = 16
+    problem: Problem, inner: Inner, windows: int = 4, depth: int = 4, chunk: int = 16
 ) -> Hypergradient:
     r"""Project the unrolled gradient on guessed directions, (FG)²U+; biased.
 

@@ -51,6 +51,7 @@ CASES = {
     "dsbo": (GOSSIP | THREE, "y"),
     "ef_soba": (THREE | {"compressor": dbo.compressors.random_k(2)}, "y"),
     "fg2u": (TWO | {"inner_steps": 2, "directions": 2}, "y"),
+    "fg2u_plus": (TWO | {"inner_steps": 2}, "y"),
     "gdsbo": (GOSSIP | THREE, "y"),
     "ma_dsbo": (GOSSIP | THREE, "y"),
     "ma_soba": (SERVER | THREE, "y"),
@@ -70,6 +71,7 @@ CASES = {
     "rafbo": (CAPACITIES | THREE, "y"),
     "rafbo, one step": (CAPACITIES | THREE | {"estimator": "one_step"}, "y"),
     "rafbo, perturbed": (CAPACITIES | THREE | {"estimator": "perturbed"}, "y"),
+    "rafbo_plus": (CAPACITIES | TWO, "y"),
     "shrofbo": (CLIENTS | THREE, "y"),
     "simfbo": (CLIENTS | THREE, "y"),
 }

@@ -44,6 +44,11 @@ SAME = {
         {"inner_steps": 3, "directions": 4},
         {"channel": C.server(), "hyper": SCALARS, "lower_step": None},
     ),
+    "fg2u_plus": (
+        A.fg2u_plus,
+        {"inner_steps": 3},
+        {"channel": C.server(), "inner": INNER, "lower_step": None},
+    ),
     "rabo": (
         F.rabo,
         {"capacities": CAPACITIES, "participants": 4, "compressor": TOP},
@@ -74,6 +79,10 @@ def test_short_and_long_arguments_give_the_same_program(method, short, long):
         (A.cm_soba, {"rounds": 2}, "needs a `compressor`"),
         (A.fg2u, {"hyper": SCALARS}, "one or the other"),
         (A.fg2u, {"lower_step": None}, "needs `lower_step`"),
+        (A.fg2u_plus, {"inner": INNER}, "one or the other"),
+        (A.fg2u_plus, {"lower_step": None}, "needs `lower_step`"),
+        (A.fg2u_plus, {"channel": C.exact(MIX)}, "`fg2u_plus` needs a channel with a"),
+        (F.rafbo, {"rule": F.static(), "channel": F.channel(FLEET)}, "or the other"),
         (F.rabo, {}, "need `capacities`"),
         (F.rabo, {"capacities": [1], "channel": F.channel(FLEET)}, "one or the other"),
     ],

@@ -90,6 +90,20 @@ def test_verdicts_follow_their_criteria():
     assert [claim.held for claim, _ in claims] == [held for _, held in claims]
 
 
+def test_wins_count_seeds_and_ignore_the_mean():
+    ours = toys.outcome("ours", [0.81], [0.81], [0.5], [0.8])
+    rival = toys.outcome("rival", *[[0.8]] * 4)
+    two, three = (s.higher("", ours, rival, wins=k) for k in (2, 3))
+    assert (s.higher("", ours, rival).held, two.held, three.held) == (
+        False,
+        True,
+        False,
+    )
+    assert "ahead on 2. Required: better on 3 of 4 seeds." in three.evidence
+    assert s.higher("", ours, rival, wins=3, by=-0.01).held
+    assert s.higher("", SHAKY, SLOW, wins=1).held is False
+
+
 def test_broken_seeds_refute_our_claim_and_void_the_rivals():
     assert s.higher("", GOOD, SHAKY).verdict == "inconclusive"
     assert s.higher("", SHAKY, SLOW, by=-1).verdict == "not reproduced"

@@ -240,3 +240,30 @@ def test_separate_groups_of_x_and_y_have_the_documented_bias():
     np.testing.assert_allclose(biased.x.mean(), 1 / share, atol=0.005)
     for options in ({"keep": True}, {"labels": ("unit", "unit"), "extracted": False}):
         np.testing.assert_allclose(end(**options).x, 1, atol=1e-4)
+
+
+@pytest.mark.slow
+def test_rafbo_plus_is_rafbo_with_a_smaller_step_of_z_and_static_groups_of_y():
+    def lower(x, y, batch):
+        fit = jnp.sum((y["shared"] - x) ** 2) + jnp.sum((y["own"] - x.mean()) ** 2)
+        return fit + y["own"].sum() * y["shared"].sum() / 20
+
+    problem = dbo.Problem(lambda x, y, b: lower(b, y, None), lower)
+    labels = "a", {"shared": "a", "own": "b"}
+    x, y = jnp.arange(4.0), {"shared": jnp.ones(4), "own": jnp.arange(6.0)}
+    given = {"capacities": [1.0, 0.5, 0.5], "labels": labels, "extracted": False}
+    given |= {"upper_step": 0.1, "lower_step": lambda q: 0.2 / (1 + q)}
+
+    def by_hand(q, client, group, scores):
+        rule = {"a": F.staggered(), "b": F.static()}[group.name]
+        return rule(q, client, group, scores)
+
+    def end(method):
+        state, batch = method.init(*dbo.replicate((x, y), 1)), jnp.ones((3, 4))
+        state, _ = dbo.run(method, jax.random.key(0), state, batch, 4)
+        return np.concatenate(jax.tree.leaves((state.x, state.y, state.z)), 1)
+
+    given_z = given | {"linear_step": lambda q: 0.06 / (1 + q)}
+    ours = end(F.rafbo_plus(problem, **given))
+    np.testing.assert_allclose(ours, end(F.rafbo(problem, rule=by_hand, **given_z)))
+    assert not np.allclose(ours, end(F.rafbo_plus(problem, rule=F.static(), **given)))

@@ -18,6 +18,8 @@ ALL = {
     "reverse": h.reverse,
     "checkpointed": h.checkpointed,
     "nested": h.nested,
+    "binomial": lambda p, i: h.binomial(p, i, 2),
+    "subspace": lambda p, i: h.subspace(p, i, 2, 1),
     "truncated": lambda p, i: h.truncated(p, i, 2),
     "forward": h.forward,
     "forward_gradient": lambda p, i: h.forward_gradient(
@@ -89,7 +91,8 @@ def test_diverging_solvers_are_flagged_and_a_zero_gradient_is_fine():
     @jax.vmap
     def run(step, factor):
         found = {}
-        for name in ("reverse", "forward_gradient", "online", "zeroth_order", "cg"):
+        names = "reverse", "forward_gradient", "online", "zeroth_order", "cg"
+        for name in (*names, "binomial", "subspace"):
             hyper = ALL[name](problem, descent(problem, step))
             args = X, Y, hyper.init(X, Y), factor
             found[name] = hyper.estimate(jax.random.key(0), *args)

@@ -36,6 +36,8 @@ ESTIMATORS = {
     "reverse": H.reverse(PROBLEM, INNER),
     "checkpointed": H.checkpointed(PROBLEM, INNER),
     "nested": H.nested(PROBLEM, INNER),
+    "binomial": H.binomial(PROBLEM, INNER, 3),
+    "subspace": H.subspace(PROBLEM, INNER),
     "truncated": H.truncated(PROBLEM, INNER, 2),
     "windowed": H.windowed(PROBLEM, INNER),
     "forward": H.forward(PROBLEM, INNER),

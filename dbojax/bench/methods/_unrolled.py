@@ -55,7 +55,7 @@ def _fg2u_plus(
     lowest: float = -math.inf,
     highest: float = math.inf,
     windows: int = 4,
-    depth: int = 2,
+    depth: int = 4,
 ) -> Algorithm:
     return algorithms.fg2u_plus(
         s.problem,

@@ -145,25 +145,27 @@ def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     )
     yield Table.of(
         few_shot,
-        f"{_fleet(few_shot)} A client draws one episode per round from its own "
+        f"{fleet_in_words(few_shot)} A client draws one episode per round from its own "
         "characters; the batch size is the number of its classes. The score is the "
         "5-way 1-shot accuracy on unseen characters.",
     )
     yield _costs_table(results["client_costs"])
     yield Table.of(
         loss_tuning,
-        f"{_fleet(loss_tuning)} The last digit is 100 times rarer than the first in "
+        f"{fleet_in_words(loss_tuning)} The last digit is 100 times rarer than the first in "
         "the training and validation data, and the test set is balanced. With x "
         "frozen, the loss is the plain cross-entropy. RABO's clients each train their "
         "own network, on their own data alone.",
     )
 
 
-def _fleet(comparison: Comparison) -> str:
+def fleet_in_words(comparison: Comparison) -> str:
+    """Count the clients of each capacity, for a caption."""
     e = comparison.experiment
     widths, counts = np.unique(np.resize(e.capacities, e.nodes), return_counts=True)
     fleet = ", ".join(f"{n} of {w:g}" for w, n in zip(widths, counts, strict=True))
-    return f"Clients by capacity: {fleet}; C²DFB has full models, on a ring."
+    ring = "; C²DFB has full models, on a ring" * ("c2dfb" in e.methods)
+    return f"Clients by capacity: {fleet}{ring}."
 
 
 def _small_clients(comparison: Comparison, name: str) -> Claim:
