@@ -64,7 +64,8 @@ def rafbo_plus(
         ...                     labels=(None, model.labels()), upper_step=1.0,
         ...                     lower_step=0.05)
         >>> state = method.init(*dbo.replicate((jnp.array(-1.0), model.params), 1))
-        >>> state, _ = dbo.run(method, jax.random.key(0), state, jnp.ones((3, 5, 4)), 50)
+        >>> batch = jnp.ones((3, 5, 4))
+        >>> state, _ = dbo.run(method, jax.random.key(0), state, batch, 50)
         >>> bool(state.x[0] < -1)
         True
 

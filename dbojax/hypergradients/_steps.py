@@ -54,7 +54,7 @@ class Unroll(NamedTuple):
         return self.problem.upper(x, self.inner.read(state), levels(self.batch)[0])
 
     def loss_and_gradients(self, state: State, x: Tree) -> tuple[Tree, Adjoint, Tree]:
-        """Return the upper objective, and its partial derivatives in the state and x."""
+        """Return the upper objective, and its gradients in the state and x."""
         value, pull = _vjp(self.loss, state, x)
         return value, *pull([jnp.ones_like(value)])
 

@@ -91,8 +91,8 @@ def test_verdicts_follow_their_criteria():
 
 
 def test_wins_count_seeds_and_ignore_the_mean():
-    ours = toys.outcome("ours", [0.81], [0.81], [0.5], [0.8])
-    rival = toys.outcome("rival", *[[0.8]] * 4)
+    ours = outcome("ours", [0.81], [0.81], [0.5], [0.8])
+    rival = outcome("rival", *[[0.8]] * 4)
     two, three = (s.higher("", ours, rival, wins=k) for k in (2, 3))
     assert (s.higher("", ours, rival).held, two.held, three.held) == (
         False,

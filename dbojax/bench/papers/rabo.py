@@ -152,10 +152,10 @@ def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     yield _costs_table(results["client_costs"])
     yield Table.of(
         loss_tuning,
-        f"{fleet_in_words(loss_tuning)} The last digit is 100 times rarer than the first in "
-        "the training and validation data, and the test set is balanced. With x "
-        "frozen, the loss is the plain cross-entropy. RABO's clients each train their "
-        "own network, on their own data alone.",
+        f"{fleet_in_words(loss_tuning)} The last digit is 100 times rarer than the "
+        "first in the training and validation data, and the test set is balanced. With "
+        "x frozen, the loss is the plain cross-entropy. RABO's clients each train "
+        "their own network, on their own data alone.",
     )
 
 

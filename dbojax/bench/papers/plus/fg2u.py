@@ -22,10 +22,15 @@ __all__ = ["parts", "report"]
 
 _METHODS = "fg2u_plus", "truncated", "hessian_free", "binomial"
 _OURS, _EXACT, _REVERSE = "(FG)²U+", "binomial checkpoints", "reverse mode"
-_STEP_SIZES = {"fg2u-condensation": {}, "fg2u-cleaning": {}}
+_STEP_SIZES = {
+    "fg2u-condensation": dict.fromkeys(_METHODS, (0.0316, 0.2)),
+    "fg2u-cleaning": dict.fromkeys(_METHODS, (1.0, 3.16))
+    | {"hessian_free": (1.0, 1.0)},
+}
 _REMARKS = {
-    "fg2u-condensation": "x is one image for each class. Each step trains a new network "
-    "on them, and the score is that of 5 new networks that train 10 times as long.",
+    "fg2u-condensation": "x is one image for each class. Each step trains a new "
+    "network on them, and the score is that of 5 new networks that train 10 times as "
+    "long.",
     "fg2u-cleaning": "Half of the training labels are random. Each step continues with "
     "the last classifier.",
 }
@@ -151,8 +156,8 @@ def _memory(used: Mapping[str, Any]) -> Iterator[Claim | Table]:
         # A compiler that reports no growth for reverse mode reports nothing.
         held if reverse[-1] > reverse[0] > 0 else None,
         f"{ours[0]:.2f} MiB at T = {first} and {ours[-1]:.2f} at T = {last}, where the "
-        f"estimate is finite on {finite} of {len(cosines)} seeds. Required: within 1 %, "
-        "and finite on every seed.",
+        f"estimate is finite on {finite} of {len(cosines)} seeds. Required: within "
+        "1 %, and finite on every seed.",
     )
     agreement = (
         "not finite" if None in each else statistics.spread(each)
