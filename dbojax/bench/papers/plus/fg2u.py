@@ -15,7 +15,7 @@ from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import fg2u
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.problems import Problems
-from dbojax.bench.results import Comparison
+from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, higher
 
 __all__ = ["parts", "report"]
@@ -135,15 +135,18 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
 
 
 def _ahead(comparison: Comparison) -> Claim:
+    def claim(outcome: Outcome) -> Claim:
+        return all_of(
+            f"{comparison.title}: (FG)²U+ beats the truncated and the Hessian-free "
+            "estimator",
+            (higher("", outcome, r, wins=seeds, least=0.5) for r in (truncated, free)),
+        )
+
     ours, truncated, free, *exact = comparison.outcomes
-    seeds, score = comparison.experiment.seeds, "test_accuracy"
-    reached = (statistics.shown(statistics.final(e, score), score) for e in exact)
-    return all_of(
-        f"{comparison.title}: (FG)²U+ beats the truncated and the Hessian-free "
-        "estimator",
-        (higher("", ours, rival, wins=seeds, least=0.5) for rival in (truncated, free)),
-        "".join(f"Exact gradients reach {each}." for each in reached),
-    )
+    seeds = comparison.experiment.seeds
+    too_close = any(claim(each).held is False for each in exact)
+    cause = "Exact gradients do not win on every seed either." * too_close
+    return claim(ours)._replace(cause=cause)
 
 
 def _memory(used: Mapping[str, Any]) -> Iterator[Claim | Table]:
