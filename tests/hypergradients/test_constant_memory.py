@@ -12,6 +12,7 @@ import pytest
 from jax.flatten_util import ravel_pytree
 
 import dbojax as dbo
+from tests.helpers import toys
 from tests.hypergradients.test_unrolled import FEW, KEY, estimate, network
 
 h = dbo.hypergradients
@@ -157,3 +158,31 @@ def test_refusals():
     for name in "windows", "depth", "chunk":
         with pytest.raises(ValueError, match=f"`{name}` must be a positive"):
             h.subspace(problem, inner, **{name: 0})
+
+
+@pytest.mark.slow
+def test_nodes_on_a_mesh_move_as_on_one_device():
+    task = toys.task()
+    inner = h.descent(task.problem, optax.sgd(0.1), 5)
+    exact = dbo.algorithms.personal(
+        task.problem,
+        channel=dbo.channels.server(),
+        upper_step=0.1,
+        hyper=h.binomial(task.problem, inner, 2),
+        upper_rule=dbo.strategies.allreduce,
+    )
+    ours = dbo.algorithms.fg2u_plus(task.problem, upper_step=0.1, inner=inner)
+    given = dbo.replicate((task.x0, task.y0), toys.N), task.batch
+    rows = jax.tree.map(np.asarray, given)
+    spread = dbo.load(
+        lambda i: jax.tree.map(lambda a: a[i], rows), toys.N, dbo.mesh(toys.N)
+    )
+
+    def end(method, start, batch):
+        return np.asarray(dbo.run(method, KEY, method.init(*start), batch, 3)[0].x)
+
+    # x has fewer entries than (FG)²U+ has directions.
+    wanted = end(exact, *given)
+    assert not np.allclose(wanted, given[0][0])
+    for method in exact, ours:
+        np.testing.assert_allclose(end(method, *spread), wanted, rtol=1e-9)
