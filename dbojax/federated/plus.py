@@ -8,6 +8,7 @@ from typing import Unpack
 import jax
 import numpy as np
 
+from dbojax import _check
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Algorithm, Problem, Tree
 from dbojax.federated import rules
@@ -73,9 +74,12 @@ def rafbo_plus(
         Our variant of arXiv:2512.24667. Static sub-models: Diao, Ding and Tarokh
         (2021), arXiv:2010.01264.
     """
+    _check.positive(lower_step, "lower_step")
     if settings.get("linear_step") is None:
         settings["linear_step"] = _scaled(_LINEAR, lower_step)
     if settings.get("rule") is None and labels is not None:
+        is_pair = isinstance(labels, tuple | list) and len(labels) == 2
+        _check.that(is_pair, "`labels` must be a pair: those of x, and those of y.")
         settings["rule"] = _static_outside(labels[0])
     return rafbo(
         problem,

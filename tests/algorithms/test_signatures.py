@@ -83,6 +83,8 @@ def test_short_and_long_arguments_give_the_same_program(method, short, long):
         (A.fg2u_plus, {"lower_step": None}, "needs `lower_step`"),
         (A.fg2u_plus, {"channel": C.exact(MIX)}, "`fg2u_plus` needs a channel with a"),
         (F.rafbo, {"rule": F.static(), "channel": F.channel(FLEET)}, "or the other"),
+        (F.rafbo_plus, {"capacities": [1], "labels": "unit"}, "must be a pair"),
+        (F.rafbo_plus, {"capacities": [1], "lower_step": -1}, "`lower_step` must be"),
         (F.rabo, {}, "need `capacities`"),
         (F.rabo, {"capacities": [1], "channel": F.channel(FLEET)}, "one or the other"),
     ],
