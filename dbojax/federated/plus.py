@@ -1,0 +1,106 @@
+"""RAFBO+, our recommended form of RAFBO."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Unpack
+
+import jax
+import numpy as np
+
+from dbojax import _check
+from dbojax.algorithms.settings import StepSize
+from dbojax.base import Algorithm, Problem, Tree
+from dbojax.federated import rules
+from dbojax.federated.labels import parse
+from dbojax.federated.rabo import rafbo
+from dbojax.federated.settings import RafboPlus
+
+__all__ = ["rafbo_plus"]
+
+_LINEAR = 0.3  # step size of z, in units of that of y
+
+
+def rafbo_plus(
+    problem: Problem,
+    *,
+    capacities: Sequence[float] | np.ndarray,
+    labels: tuple[Tree, Tree] | None = None,
+    upper_step: StepSize,
+    lower_step: StepSize,
+    **settings: Unpack[RafboPlus],
+) -> Algorithm:
+    r"""RAFBO+: :func:`rafbo` with a smaller step of z and static sub-models of y.
+
+    This form is ours, not the paper's. It is for problems where y is the network, and
+    changes two defaults:
+
+    - z takes 0.3 times the step of y. It is clipped only at the server, so with the
+      full step it overshoots within a round, and x jumps.
+    - In groups of units that occur only in y, a client holds the first units in every
+      round. Groups that occur in x keep their rolling windows, as do vectors without
+      ``labels``.
+
+    Args:
+        problem: objectives of one client.
+        capacities: for each client, the fraction in (0, 1] of each layer's units that
+            it holds. At least one client needs capacity 1.
+        labels: the groups of units in x and in y, as for :func:`rafbo`.
+        upper_step: local step size of x, or a schedule of the round number.
+        lower_step: the same for y.
+        settings: further arguments of :func:`rafbo`. ``linear_step`` and ``rule``
+            replace the two defaults. ``participants={1.0: k}`` leaves out all but k
+            clients of full capacity.
+
+    Returns:
+        An algorithm with the messages of :func:`rafbo`.
+
+    Examples:
+        x is the regularization strength of a network:
+
+        >>> model = dbo.models.from_flax(dbo.models.MLP((8,), 1), jnp.ones((1, 4)))
+        >>> fit = lambda x, y, inputs: jnp.mean((model.apply(y, inputs) - 1) ** 2)
+        >>> train = lambda x, y, b: fit(x, y, b) + jnp.exp(x) * optax.tree.vdot(y, y)
+        >>> method = rafbo_plus(dbo.Problem(fit, train), capacities=[1.0, 0.5, 0.5],
+        ...                     labels=(None, model.labels()), upper_step=1.0,
+        ...                     lower_step=0.05)
+        >>> state = method.init(*dbo.replicate((jnp.array(-1.0), model.params), 1))
+        >>> batch = jnp.ones((3, 5, 4))
+        >>> state, _ = dbo.run(method, jax.random.key(0), state, batch, 50)
+        >>> bool(state.x[0] < -1)
+        True
+
+    References:
+        Our variant of arXiv:2512.24667. Static sub-models: Diao, Ding and Tarokh
+        (2021), arXiv:2010.01264.
+    """
+    _check.positive(lower_step, "lower_step")
+    if settings.get("linear_step") is None:
+        settings["linear_step"] = _scaled(_LINEAR, lower_step)
+    if settings.get("rule") is None and labels is not None:
+        is_pair = isinstance(labels, tuple | list) and len(labels) == 2
+        _check.that(is_pair, "`labels` must be a pair: those of x, and those of y.")
+        settings["rule"] = _static_outside(labels[0])
+    return rafbo(
+        problem,
+        capacities=capacities,
+        labels=labels,
+        upper_step=upper_step,
+        lower_step=lower_step,
+        **settings,
+    )
+
+
+def _scaled(factor: float, size: StepSize) -> StepSize:
+    return (lambda count: factor * size(count)) if callable(size) else factor * size
+
+
+def _static_outside(labels: Tree) -> rules.Rule:
+    """Return a rule that rolls the groups in ``labels``, and no others."""
+    rolling = {axis.group for axis in parse(" ".join(jax.tree.leaves(labels)))}
+
+    def order(q, client, group, scores):
+        rule = rules.staggered() if group.name in rolling else rules.static()
+        return rule(q, client, group, scores)
+
+    return order
