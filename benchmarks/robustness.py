@@ -9,11 +9,20 @@ from __future__ import annotations
 import argparse
 import dataclasses
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 
 import numpy as np
 
 from dbojax import Algorithm, Problem
-from dbojax.bench import METHODS, Experiment, Method, Setting, command, statistics
+from dbojax.bench import (
+    METHODS,
+    Experiment,
+    Method,
+    Setting,
+    command,
+    statistics,
+    workers,
+)
 from dbojax.bench.entries import Entry
 from dbojax.bench.papers.plus import settings
 from dbojax.bench.programs import Run
@@ -58,23 +67,30 @@ def outcome_of(trainer: Trainer, entry: Entry, runs: Sequence[Run]) -> Outcome:
     return Outcome(entry.name, entry.label, False, (0, 0), [], curves, untrained)
 
 
+def broken(seed: int, name: str, e: Experiment) -> list[bool]:
+    """Print a line for a setting; return for each form whether it broke."""
+    command.cache_compilations()
+    trainer, cells, failures = trainer_of(e, FORMS), [], []
+    score = trainer.problems.scorer(seed).main_score()
+    for entry in trainer.entries:
+        outcome = outcome_of(trainer, entry, [Run(seed, {})])
+        failures.append(statistics.failures(outcome, score))
+        end = statistics.shown(statistics.final(outcome, score), score)
+        cells.append(f"{entry.name} {end} {failures[-1]}".strip())
+    start = statistics.shown(trainer.untrained(seed)[score], score)
+    setting = f"{e.nodes} nodes, {e.graph}, {e.steps} steps, batch {e.batch_size}"
+    print(seed, name, setting, f"start {start}", *cells, sep=" | ", flush=True)
+    return [bool(each) for each in failures]
+
+
 def collapses(names: Sequence[str]) -> None:
-    """Print a line for each setting, whose number is its seed; then count."""
-    counts = dict.fromkeys(FORMS, 0)
+    """Run the settings of these tasks, each with its number as the seed, and count."""
     chosen = [(n, name, e) for n, (name, e) in enumerate(drawn()) if name in names]
-    for seed, name, e in chosen:
-        trainer, cells = trainer_of(e, FORMS), []
-        for entry in trainer.entries:
-            outcome = outcome_of(trainer, entry, [Run(seed, {})])
-            score = trainer.problems.scorer(seed).main_score()
-            failures = statistics.failures(outcome, score)
-            counts[entry.name] += bool(failures)
-            end = statistics.shown(statistics.final(outcome, score), score)
-            cells.append(f"{entry.name} {end} {failures}".strip())
-        start = statistics.shown(statistics.untrained(outcome, score), score)
-        setting = f"{e.nodes} nodes, {e.graph}, {e.steps} steps, batch {e.batch_size}"
-        print(seed, name, setting, f"start {start}", *cells, sep=" | ", flush=True)
-    print(f"Broken runs of {len(chosen)}: {counts}")
+    # Hundreds of executables in one process would exhaust its memory mappings.
+    with ProcessPoolExecutor(workers.cores(), max_tasks_per_child=10) as pool:
+        counts = np.sum(list(pool.map(broken, *zip(*chosen, strict=True))), 0)
+    for form, count in zip(FORMS, counts, strict=True):
+        print(f"{form}: {count} of {len(chosen)} runs diverged or collapsed")
 
 
 def scaled(name: str) -> Method:
@@ -100,13 +116,8 @@ def scales() -> None:
             for f, g in SCALES:
                 runs = [Run(s, {"upper_step": f, "lower_step": g}) for s in range(8)]
                 ends = statistics.final(outcome_of(trainer, entry, runs), score)
-                cells = (
-                    name,
-                    entry.label,
-                    f"{f} f, {g} g",
-                    statistics.shown(ends, score),
-                )
-                print(*cells, sep=" | ", flush=True)
+                cells = entry.label, f"{f} f, {g} g", statistics.shown(ends, score)
+                print(name, *cells, sep=" | ", flush=True)
 
 
 def main() -> None:

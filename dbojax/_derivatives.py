@@ -108,9 +108,10 @@ def measure(product: Callable, memory: Curvature) -> Curvature:
     ``product`` multiplies a tree by the matrix.
     """
     new = memory.largest == 0
-    flat = _trees.ravel(memory.vector)
+    flat = jax.eval_shape(_trees.ravel, memory.vector)
     start = jax.random.normal(jax.random.key(0), flat.shape, flat.dtype)
-    vector = _trees.unravel(jnp.where(new, start, flat), memory.vector)
+    start = _trees.unravel(start, memory.vector)
+    vector = jax.tree.map(lambda a, b: jnp.where(new, a, b), start, memory.vector)
 
     def turn(_, memory):
         image = product(memory.vector)
@@ -118,4 +119,5 @@ def measure(product: Callable, memory: Curvature) -> Curvature:
         return Curvature(_trees.scaled(1 / jnp.maximum(length, 1e-30), image), length)
 
     start = Curvature(_trees.scaled(1 / _trees.norm(vector), vector), memory.largest)
-    return jax.lax.fori_loop(0, jnp.where(new, 30, 1), turn, start)
+    # Outside the loop, the last round shares its forward pass with the caller's.
+    return turn(29, jax.lax.fori_loop(0, jnp.where(new, 29, 0), turn, start))

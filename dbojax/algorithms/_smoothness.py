@@ -14,6 +14,7 @@ from dbojax import _check, _trees
 from dbojax._derivatives import Curvature, measure, products, unmeasured
 from dbojax.algorithms.compose import Phase, Shared, compose
 from dbojax.base import Algorithm, Calls, Oracle, Problem, State, Tree, by_level
+from dbojax.compressors._kernels import uniform
 
 _NOISE = 0.1  # its length, beside the unit vector of the power iteration
 
@@ -77,10 +78,12 @@ def _largest(problem: Problem, watchful: bool) -> Callable:
 
         vector, largest = memory.curvature
         if watchful:
-            flat = _trees.ravel(vector)
-            stir = jax.random.uniform(key, flat.shape, flat.dtype, -1)
-            stir = _trees.unravel(_NOISE * math.sqrt(3 / flat.size) * stir, vector)
-            vector = optax.tree.add(vector, stir)
+            width = _NOISE * math.sqrt(3 / _trees.size(vector))
+            vector = jax.tree.map(
+                lambda a, own: a + width * (2 * uniform(own, a.shape, a.dtype) - 1),
+                vector,
+                optax.tree.split_key_like(key, vector),
+            )
             memory = memory._replace(along_z=inner(z, product(z)))
         curvature = measure(product, Curvature(vector, largest))
         return curvature.largest, memory._replace(curvature=curvature)

@@ -44,12 +44,14 @@ CASES = {
     "adaptive, penalty": (GOSSIP | THREE | {"steps": 9, "oracle": PENALTY}, "z"),
     "c2dfb": (GOSSIP | THREE, "z"),
     "c2dfb, step rule": (GOSSIP | THREE | RULE, "z"),
+    "c2dfb_plus": ({"steps": 9, "graph": RING}, "y"),
     "c_soba": (THREE, "y"),
     "cm_soba": (THREE, "y"),
     "compose": ({"oracle": dbo.oracles.moreau(PROBLEM, 10.0, 1.0)}, "z"),
     "d_soba": (GOSSIP | THREE, "y"),
     "dsbo": (GOSSIP | THREE, "y"),
     "ef_soba": (THREE | {"compressor": dbo.compressors.random_k(2)}, "y"),
+    "ef_soba_plus": ({"steps": 9}, "y"),
     "fg2u": (TWO | {"inner_steps": 2, "directions": 2}, "y"),
     "fg2u_plus": (TWO | {"inner_steps": 2}, "y"),
     "gdsbo": (GOSSIP | THREE, "y"),
@@ -133,8 +135,8 @@ def test_contract(name):
     np.testing.assert_array_equal(x, states.x)
     np.testing.assert_array_equal(y, getattr(states, CASES[name][1]))
     assert not np.array_equal(states.y, getattr(states, "z", None))
-    if "step rule" in name:  # has its own schedule of x
-        return
+    if "step rule" in name or name in ("c2dfb_plus", "ef_soba_plus"):
+        return  # these have their own schedule of x
     # Gossip may still average the nodes' values, but not move their mean.
     means = [start[0].mean(0), *x.mean(1)]
     moved = np.abs(np.diff(means, axis=0)).max(1) > 1e-12
