@@ -62,7 +62,7 @@ def _scale_by_adam(decay: float | jax.Array) -> optax.GradientTransformation:
     return optax.GradientTransformation(init, update)
 
 
-def warm_up(done: jax.Array, steps: Any) -> jax.Array:
+def warm_up(done: Any, steps: Any) -> jax.Array:
     """Return a factor that rises linearly to 1 in the first tenth of a run."""
     return jnp.minimum(1, 10 * (done + 1) / steps)
 
@@ -126,7 +126,7 @@ class Upper(NamedTuple):
 
         return jax.tree.map(is_held, directions, self.moved(x))
 
-    def signs(self, x: Tree) -> tuple[jax.Array, ...]:
+    def signs(self, x: Tree) -> tuple[jax.Array, jax.Array, jax.Array, jax.Array]:
         """Return ``push``, ``slope``, ``held`` and ``travel`` of a `Progress`."""
         _, square, largest, _ = self.adam
         free = _without(self.held(x, self.course), self.course)
@@ -149,14 +149,14 @@ def upper_rule(speeds: Speeds, steps: Any, reach: Any) -> optax.GradientTransfor
     """
     adam, horizon = _scale_by_adam(1 - _COURSE), jnp.maximum(steps, _SHORTEST)
 
-    def init(x):
-        start, one = _trees.wide(x), jnp.ones(())
+    def init(params) -> Any:
+        start, one = _trees.wide(params), jnp.ones(())
         course = optax.tree.zeros_like(start)
         bounds = _FAR * reach * jnp.array([-1.0, 1.0])
         return Upper(adam.init(start), course, one, start, bounds, one, jnp.zeros(()))
 
-    def update(updates, state, x):
-        done = state.adam.step
+    def update(updates, state, params=None) -> Any:
+        x, done = params, state.adam.step
         directions, moments = adam.update(_trees.widened(updates), state.adam)
         against = jax.tree.map(
             lambda d, c: jnp.maximum(0, -d * c).sum(), directions, state.course
@@ -225,18 +225,18 @@ def lower_rule(momentum: Momentum, rounds: Any) -> optax.GradientTransformation:
     """Return quasi-hyperbolic momentum for a run of so many updates of y or z."""
     step, boost, newest, cautious = momentum
 
-    def init(v):
-        recent = _trees.wide(v)
+    def init(params) -> Any:
+        recent = _trees.wide(params)
         return Lower(optax.tree.zeros_like(recent), jnp.zeros(()), recent)
 
-    def update(updates, state, v):
+    def update(updates, state, params=None) -> Any:
         mean = _trees.averaged(newest, state.mean, updates)
         square, weight = state.square, boost
         if cautious:  # the quotient is 0 for noise, and 1 for a steady drift
             square = _trees.averaged(newest, square, _trees.norm(updates) ** 2)
             weight *= _trees.norm(mean) ** 2 / jnp.where(square > 0, square, 1)
         moves = optax.tree.add(updates, _trees.scaled(weight, mean))
-        recent = _trees.averaged(jnp.minimum(1, 10 / rounds), state.recent, v)
+        recent = _trees.averaged(jnp.minimum(1, 10 / rounds), state.recent, params)
         return _trees.scaled(-step, moves), Lower(mean, square, recent)
 
     return optax.GradientTransformation(init, update)

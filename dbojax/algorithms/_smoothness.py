@@ -93,7 +93,7 @@ def _largest(problem: Problem, watchful: bool) -> Callable:
 
 def inner(a: Tree, b: Tree) -> jax.Array:
     """Return the inner product of two trees, in the default dtype."""
-    return optax.tree.vdot(*_trees.widened((a, b))).astype(float)
+    return jnp.asarray(optax.tree.vdot(*_trees.widened((a, b))), float)
 
 
 def _scaled(oracle: Oracle, guarded: bool, watchful: bool) -> Oracle:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -41,7 +41,7 @@ def under_rule(
         "and schedule.",
     )
     _check.positive(upper_step, "upper_step")
-    adam = floored_adam(upper_step, rule.steps, rule.decay)
+    adam = floored_adam(cast(StepSize, upper_step), rule.steps, rule.decay)
     rising = optax.scale_by_schedule(lambda done: warm_up(done, rule.steps))
     server = channel.kind == "server"
     return optax.chain(adam, rising), partial(normalized, server=server, guarded=True)

@@ -242,7 +242,7 @@ def _watched(method: Algorithm) -> Algorithm:
         return upper._replace(growth=memory.growth, ease=ease)
 
     def progress(upper, lower, x, y):
-        return Progress(upper.pace, *upper.signs(x), lower.drift(y))
+        return Progress(upper.pace, *upper.signs(x), drift=lower.drift(y))
 
     def step(key, state, batch):
         new, metrics = method.step(key, state, batch)

@@ -121,13 +121,13 @@ def _tolerant(
     """Keep the state if no worker is present; return NaN if a moment overflows."""
     optimizer = optax.with_extra_args_support(optimizer)
 
-    def update(mean, state, params=None, **extra) -> Any:
-        steps, new = optimizer.update(mean, state, params, **extra)
+    def update(updates, state, params=None, **extra) -> Any:
+        steps, new = optimizer.update(updates, state, params, **extra)
         sound = _trees.stays_finite(state, new)
         steps = jax.tree.map(lambda a: jnp.where(sound, a, jnp.nan), steps)
         new = jax.tree.map(
-            functools.partial(jnp.where, _trees.finite(mean)), new, state
+            functools.partial(jnp.where, _trees.finite(updates)), new, state
         )
-        return optax.tree.cast_like(steps, mean), new
+        return optax.tree.cast_like(steps, updates), new
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update)

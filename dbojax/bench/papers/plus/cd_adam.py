@@ -30,7 +30,7 @@ def _adamw(rate: Any, _: None, weight_decay: float = 0.0, **place: Any) -> Any:
 def _at(rate: float, rival: Any = "amsgrad", **options: Any) -> Experiment:
     """Give the rival's learning rate to all forms."""
     names = getattr(rival, "label", rival), *_FORMS
-    rates = dict.fromkeys(names, (0.0, rate))
+    rates: dict[str, Any] = dict.fromkeys(names, (0.0, rate))
     return Experiment(methods=(rival, *_FORMS), step_sizes=rates, **options)
 
 
