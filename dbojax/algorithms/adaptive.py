@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _check, nodes, oracles
+from dbojax.algorithms import _moves, _smoothness
 from dbojax.algorithms._moves import floored_adam, warm_up
 from dbojax.algorithms._smoothness import normalized
 from dbojax.algorithms.compose import Phase, clipped, compose
@@ -26,6 +27,9 @@ from dbojax.base import (
 from dbojax.strategies import allreduce, exact_diffusion, gradient_tracking
 
 __all__ = ["adaptive"]
+
+# Pickled states of 0.1.0 to 0.3.0 look for their classes here.
+_Adam, _Scaled = _moves._Adam, _smoothness.Scaled
 
 
 def under_rule(
