@@ -141,21 +141,7 @@ def eps(tree: Tree) -> float:
 def finite(tree: Tree) -> jax.Array:
     """Return whether all floating-point entries are finite."""
     floats = [a for a in jax.tree.leaves(tree) if jnp.issubdtype(a.dtype, jnp.inexact)]
-    checks = [_long_is_finite(a) if a.size > 4096 else _is_finite(a) for a in floats]
-    return jnp.array(checks).all()
-
-
-def _is_finite(a: jax.Array) -> jax.Array:
-    return jnp.isfinite(a).all()
-
-
-@jax.jit(inline=True)  # traced once for each shape
-def _long_is_finite(a: jax.Array) -> jax.Array:
-    def by_product(a):  # zero times an infinity is NaN; five times as fast on CPU
-        zeros = jnp.zeros(a.shape[-1], a.dtype)
-        return _is_finite(jnp.dot(a, zeros, precision="highest"))
-
-    return jax.lax.platform_dependent(a, cpu=by_product, default=_is_finite)
+    return jnp.array([jnp.isfinite(leaf).all() for leaf in floats]).all()
 
 
 def nan_unless_finite(tree: Tree) -> Tree:
@@ -167,12 +153,12 @@ def nan_unless_finite(tree: Tree) -> Tree:
 def stays_finite(before: Tree, after: Tree) -> jax.Array:
     """Return whether ``after`` is finite, but for the infinities of ``before``."""
     pairs = zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
-    changed = [
-        jnp.where(new == old, 0, new)
+    kept = [
+        (jnp.isfinite(new) | (new == old)).all()
         for old, new in pairs
         if jnp.issubdtype(new.dtype, jnp.inexact)
     ]
-    return finite(changed)
+    return jnp.array(kept, bool).all()
 
 
 def size(tree: Tree) -> int:
