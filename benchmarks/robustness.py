@@ -1,7 +1,7 @@
 """Look for collapses of C²DFB+ and EF-SOBA+, and scale their objectives.
 
-python -m benchmarks.robustness runs [TASK ...]    # 100 random settings, an hour
-python -m benchmarks.robustness scales             # a few minutes
+python -m benchmarks.robustness runs [TASK ...]    # 100 random settings
+python -m benchmarks.robustness scales
 """
 
 from __future__ import annotations

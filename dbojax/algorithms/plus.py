@@ -65,7 +65,7 @@ def ef_soba_plus(
     - z shrinks while :math:`z^\top \nabla^2_{yy} g\, z > z^\top \nabla_y f`. At the
       solution both are equal; a z that is too long makes x exploit its error.
 
-    Multiplying an objective by a positive constant changes a run only by rounding.
+    Multiplying an objective by a positive constant does not change the rule.
     ``history.problems()`` says if the rule did not work, and what to change.
 
     Args:
@@ -131,8 +131,8 @@ def c2dfb_plus(
         steps: number of steps of the run. x does not move after them.
         graph: adjacency matrix of the nodes, e.g. ``dbo.topology.ring(10)``, which gets
             Metropolis weights. For other weights pass ``dbo.mixing.mixer(w)``.
-        compressor: as in :func:`ef_soba_plus`. One of your own should lose less than
-            half of a message; the consensus steps are too long for others.
+        compressor: as in :func:`ef_soba_plus`. The consensus steps are fixed, and were
+            chosen for the default.
         reach: factor of the units of x, e.g. 100 if its entries must move by hundreds.
         inner_steps: number of rounds of y and z per step.
 

@@ -70,6 +70,7 @@ def start(key: jax.Array, layers: int, width: int) -> Tree:
 
 
 def normed(h: jax.Array, scale: jax.Array) -> jax.Array:
+    """Divide by the root mean square of the last axis, and scale."""
     scale = jnp.broadcast_to(scale, h.shape)
     return h * jax.lax.rsqrt(jnp.mean(h**2, -1, keepdims=True) + 1e-6) * scale
 
