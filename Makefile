@@ -9,11 +9,7 @@ RUN = .venv/bin/python -m
 ENVIRONMENT = .venv/installed
 endif
 
-RESULTS = applications.diloco applications.influence applications.mixture_search applications.mixture_federated \
-	applications.source_weights reproduce.c2dfb_complexity reproduce.rabo_rate performance.metagradient_memory \
-	performance.kernels performance.network.wire performance.network.relay tuning
-
-.PHONY: demo test lint notebooks docs bench lowcomm results
+.PHONY: demo test lint notebooks docs bench results
 
 demo:
 	$(PYTHON) benchmarks/demo.py
@@ -43,17 +39,17 @@ bench: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors
 	$(RUN) benchmarks.performance.speed
 
-lowcomm: $(ENVIRONMENT)
-	$(RUN) benchmarks.applications.diloco
-
-# Every table that needs nothing but this checkout. benchmarks/README.md has the durations.
+# The pages in benchmarks/results.
 results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
 	$(RUN) benchmarks.performance.floors --save --hidden 1280 --only steps --turns 3
+	$(RUN) benchmarks.performance.floors --save --plus
+	$(RUN) benchmarks.performance.floors --save --plus --hidden 1280 --turns 3
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.commands --save
 	$(RUN) benchmarks.demo --save
-	for name in $(RESULTS); do $(RUN) benchmarks.$$name || exit 1; done
+	$(RUN) benchmarks.performance.network.wire
+	$(RUN) benchmarks.performance.network.wire --steps
+	$(RUN) benchmarks.tuning
 	for paper in c2dfb csoba rabo fg2u cdadam; do $(RUN) dbojax reproduce $$paper || exit 1; \
 		cp results/$$paper/*.md results/$$paper/*.png benchmarks/results/; done
-	-$(RUN) benchmarks.performance.network.bandwidth  # needs network namespaces

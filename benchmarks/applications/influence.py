@@ -6,10 +6,8 @@ Fashion-MNIST comes from the Debian package `dataset-fashion-mnist`. The network
 the data are those of `dbojax influence`.
 """
 
-import argparse
 import functools
 import itertools
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +15,7 @@ import numpy as np
 import optax
 
 import dbojax as dbo
-from benchmarks.common.report import header, insert, table
+from benchmarks.common.report import header, table
 from dbojax.demos import images as demo
 
 MOMENTUM, RUNS = 0.9, 30
@@ -167,10 +165,7 @@ def show(rows):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    default = Path(__file__).parents[1] / "results" / "influence.md"
-    parser.add_argument("--out", type=Path, default=default)
-    out, images = parser.parse_args().out, demo.clothes()
+    images = demo.clothes()
     lines = [
         f"{header()}. Float32.",
         "",
@@ -192,7 +187,6 @@ def main():
         "",
         f"Training on the clean images alone gives {clean_alone(images):.3f}.",
     ]
-    insert(out, "Influence scores", lines)
     print("\n".join(lines))
 
 

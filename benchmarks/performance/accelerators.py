@@ -4,6 +4,12 @@ XLA compiles ahead of time for devices that are not there. For each program, thi
 the memory of one device, the bytes that it sends beside those that dbojax reports, the
 time that the compiler predicts (TPU only), and the time of the compilation.
 
+"Further memory" is that of results and temporary arrays. ``--limits`` fails if an
+exchange adds more to it than one state and the messages; a TPU can need more if one
+matrix is most of the model, or for a quantizer without error feedback on a few chips.
+Predicted times leave out the links, underestimate sorts and gathers, and count a loop
+of unknown length, such as the search of ``top_k``, as one round.
+
     python3 -m venv /tmp/tpu && /tmp/tpu/bin/pip install "jax[tpu]" -e .     # 1.3 GB
     /tmp/tpu/bin/python -m benchmarks.performance.accelerators v5e:4x4 v5e:16x16
 
@@ -46,16 +52,14 @@ from typing import NamedTuple
 os.environ.setdefault("TPU_MIN_LOG_LEVEL", "3")
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 
-import jax
 
 import dbojax as dbo
-from benchmarks.common.report import insert, table
+from benchmarks.common.report import table
 from benchmarks.performance import accelerator_bench
 from benchmarks.performance import accelerator_targets as targets
 from benchmarks.performance.accelerator_cases import PROGRAMS, Program, shapes
 from dbojax._tracing import collectives as wire
 
-RESULTS = Path(__file__).parents[1] / "results" / "accelerators.md"
 SIZE = 84e6  # parameters
 DENSE = "communicate, dense"
 UNKNOWN = "UNEXPLAINED"
@@ -193,15 +197,15 @@ def main():
     parser.add_argument("--own", type=Path, help="file with a function `program(mesh)`")
     parser.add_argument("--text", type=Path, help="folder for the compiled programs")
     parser.add_argument("--worst", type=int, default=0, help="slowest instructions")
-    parser.add_argument("--save", action="store_true", help=f"write {RESULTS.name}")
+    parser.add_argument("--limits", action="store_true", help="of memory and time")
     parser.add_argument("--check", action="store_true", help="small programs")
     parser.add_argument("--bench", action="store_true", help="steps of `dbojax bench`")
     options = parser.parse_args()
     if options.check:
         options.size = 2.6e5
     whole = options.size == SIZE and not (options.own or options.only or options.bench)
-    if options.save and (not whole or targets.HERE in options.targets):
-        parser.error("the page has all programs at the default size, and no `here`")
+    if options.limits and (not whole or targets.HERE in options.targets):
+        parser.error("the limits are for all programs at the default size, not `here`")
     if targets.HERE not in options.targets:
         targets.without_devices(options.targets)
     elif len(options.targets) > 1:
@@ -222,10 +226,7 @@ def main():
             report(text, f"{target} {name}", options)
         lines = table([cells(*each) for each in rows.items()])
         print("", *lines, sep="\n", flush=True)
-        wrong += [f"{target}, {fault}" for fault in faults(rows, options.save)]
-        if options.save:
-            page = [f"jax {jax.__version__}.", "", *lines]
-            insert(RESULTS, "Will it fit on GPUs and TPUs?", page, target)
+        wrong += [f"{target}, {fault}" for fault in faults(rows, options.limits)]
     if wrong:
         raise SystemExit("\n".join(wrong))
 

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
+from benchmarks.common.report import header, quartiles, table
 from benchmarks.common.timing import called, in_turns, prepare
 from dbojax import _trees, mixing
 from dbojax.compressors import _bits, _kernels
@@ -96,7 +96,6 @@ def main():
         )
     lines = [*table(rows), "", f"{header()}."]
     print(*lines, sep="\n")
-    insert(TIMINGS, "Timings", lines, "kernels")
 
 
 if __name__ == "__main__":

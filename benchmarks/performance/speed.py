@@ -4,7 +4,7 @@
     python -m benchmarks.performance.speed
     # compares with another baseline
     python -m benchmarks.performance.speed --against FILE
-    # writes the baseline and the page
+    # writes the baseline
     python -m benchmarks.performance.speed --save
 
 The programs of a row take turns, and ratios are taken within a turn. Something got
@@ -23,7 +23,7 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
+from benchmarks.common.report import header, quartiles, table
 from benchmarks.common.timing import in_turns, is_slower, now, prepare
 from benchmarks.performance.speed_cases import CASES, LENGTH, NODES
 
@@ -69,7 +69,7 @@ def rows(timings, before):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--against", type=Path, help="by default that of this device")
-    parser.add_argument("--save", action="store_true", help="the baseline and the page")
+    parser.add_argument("--save", action="store_true", help="write the baseline")
     options = parser.parse_args()
     prepare()
 
@@ -86,21 +86,15 @@ def main():
         timings |= new
     lines = rows(timings, before)
     minutes = (now() - begin) / 60
-    print(*table(lines, left=2), "", f"{minutes:.1f} minutes.", sep="\n")
+    print(*table(lines, left=2), "", sep="\n")
+    print(f"Steps are those of {NODES} nodes with {LENGTH} parameters, on one core.")
+    print(f"{header()}; {minutes:.1f} minutes.")
     if options.save:
         kept = {
             name: measured(*values).round(4).tolist()
             for name, values in timings.items()
         }
         own.write_text(json.dumps(kept, indent=1, ensure_ascii=False) + "\n", "utf-8")
-        made = (
-            f"On one core. Steps are those of {NODES} nodes with {LENGTH} parameters. "
-            f"{header()}."
-        )
-        for row in lines:
-            del row["baseline"], row["slower"]  # they compare with an older version
-        text = [*table(lines, left=2), "", made]
-        insert(TIMINGS, "Timings", text)
         return 0
     return int(any(row["slower"] == "YES" for row in lines))
 

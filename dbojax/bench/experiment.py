@@ -47,6 +47,15 @@ class Experiment:
     component is written ``name``, ``name:argument``, ``name:keyword=value`` or
     ``file.py:function``. In Python it may also be the object itself.
 
+    A task's function gets those of ``seed``, ``n`` or ``nodes``, ``model`` and
+    ``backbone`` that it has as arguments. Any other first argument gets the shards of
+    ``data``, unless its default is a number or a text, and the others are keywords. A
+    :class:`~dbojax.tasks.Task` in its place gives all seeds the same data, so the
+    tuning sees the validation data of the table.
+
+    In ``file.py:function``, a compressor or a partition takes no argument, a graph the
+    number of nodes, and a model the shape of one example.
+
     Examples:
         >>> experiment = Experiment(methods=("c2dfb:penalty=100", "ma_dsbo"),
         ...                         sweep={"graph": ["ring", "complete"]})

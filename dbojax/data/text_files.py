@@ -107,6 +107,22 @@ def load(
 ) -> Corpus:
     """Read the texts of a file, and report how it was read.
 
+    The names of the columns decide what a record is, in this order:
+
+    - A chat has ``messages`` or ``conversations``. Each turn becomes a line ``Role:
+      content``, without the model's chat template. The loss is on the assistant's
+      turns, unless their ``weight`` is 0.
+    - A pair has ``instruction``, ``prompt``, ``question``, ``query`` or ``input``, and
+      ``output``, ``completion``, ``response`` or ``answer``. ``system``, ``history``
+      and ``context`` join the prompt, and the loss is on the answer.
+    - A text is in ``text``, ``sentence``, ``document``, ``content`` or ``body``, or in
+      the one long column. It is split at a pipe between two spaces, if that is the only
+      such pipe, or the first one and follows a question mark.
+
+    Records without a text or an answer are skipped and counted, and texts are not
+    normalized. Pairs and chats are strings with the attribute ``answers``, which any
+    operation on the string drops; pass them to ``encode`` unchanged.
+
     Args:
         path: JSON, JSON Lines, CSV, TSV, Parquet, or plain text with one text per line.
             Records are chat ``messages``, ShareGPT ``conversations``, ``prompt`` and

@@ -47,11 +47,16 @@ def server_app(
     another method, or if its answer would break the model or its own state. The run
     fails if its last round, or five rounds in a row, have no usable answer.
 
+    Afterward, ``rounds.Server(protocol, checkpoint).model`` is the trained model, and
+    :func:`~dbojax.distributed.rounds.client_state` reads a client's personal variables
+    from its subdirectory ``dbojax-client-*``. To repeat the run in the simulation, pass
+    the clients that were counted as ``mask=`` to the method's step.
+
     Args:
         protocol: from ``dbo.federated.protocol`` or ``dbo.optim.protocol``.
         rounds: number of rounds, including those before a checkpoint.
         checkpoint: directory on the server, written after each round. A later run
-            resumes from it, and ``rounds.Server(protocol, checkpoint).model`` reads it.
+            resumes from it.
         key: random key, as for ``dbo.run``; by default ``jax.random.key(0)``.
         timeout: seconds that the server waits for replies.
         min_clients: number of clients that must be connected before a round begins.

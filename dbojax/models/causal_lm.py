@@ -235,6 +235,12 @@ def layer(config: Config, x: jax.Array, p: Mapping, adapters: Mapping) -> jax.Ar
 def load(name: str | os.PathLike = DEFAULT, dtype: Any = jnp.float32) -> Model:
     """Load a model by its name on Hugging Face, or from a directory.
 
+    Its ``model_type`` must be ``gpt2`` or ``llama``, with unquantized weights. Scaled
+    rotary positions (Llama 3.1 and later), PEFT adapters and models with their own code
+    are rejected. Dropout is off, and padding or truncation stored in the tokenizer is
+    ignored. A text's tokens stand between one BOS and one EOS; the EOS counts in the
+    loss of a whole text, but not after an answer.
+
     Args:
         name: e.g. ``"HuggingFaceTB/SmolLM2-135M"``; or a directory with
             ``config.json``, ``tokenizer.json`` and weights as ``.safetensors``.

@@ -58,7 +58,7 @@ def test_the_command_on_a_tiny_model(tmp_path, capsys, monkeypatch):
 @pytest.mark.slow
 @BROADCASTING
 def test_the_lines_of_the_page(tmp_path, capsys, monkeypatch):
-    page = Path(__file__).parents[2] / "docs" / "howto" / "texts.rst"
+    page = Path(__file__).parents[2] / "docs" / "tutorials" / "data_attribution.rst"
     block = re.search(r"code-block:: python\n\n((?:   .*\n|\n)+)", page.read_text())[1]
     folder, load = gpt2(tmp_path / "model"), texts.language_model.load
     monkeypatch.setattr(texts.language_model, "load", lambda name: load(folder))

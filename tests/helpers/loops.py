@@ -1,4 +1,4 @@
-"""Loops of the page "How do I train over a slow network?", for several processes.
+"""Training loops with local updates, for several processes.
 
 As a script: ``loops.py STEPS FOLDER RESULT``. STEPS has several numbers, as "6,9", to
 start anew after each; "{}" in FOLDER is the process.

@@ -24,11 +24,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.browser]
 ROOT = Path(__file__).parents[2]
 PATIENCE = 300  # seconds; every wait ends as soon as its condition holds
 SEARCHES = {
-    "decentralized": "tutorials/decentralized_bilevel",
+    "decentralized": "explanation/c2dfb",
     "federated learning": "explanation/rabo",
     "hyperparameter optimization": "tutorials/hyperparameter_optimization",
     "meta-learning": "explanation/bilevel_optimization",
-    "gradient compression": "howto/compressor",
+    "gradient compression": "howto/method",
     "error feedback": "explanation/compressed_soba",
     "checkpoint": "howto/resume",
     "DiLoCo": "tutorials/diloco",
@@ -146,10 +146,16 @@ OUTCOME = """before => {
     const figure = document.querySelector(".widget-interact img")?.src;
     return error?.textContent ?? (figure !== before && figure);
 }"""
-COMPILED_RUNS = f"""async () => {{
-    const request = {{code: "", user_expressions: {{runs: "train._cache_size()"}}}};
+# Count the compilations of the kernel from now on.
+LISTEN = """
+compiled = []
+jax.monitoring.register_event_duration_secs_listener(
+    lambda event, *_, **__: compiled.append(event.endswith("backend_compile_duration")))
+"""
+COMPILATIONS = f"""async code => {{
+    const request = {{code, user_expressions: {{count: "sum(compiled)"}}}};
     const reply = await {SESSION}.session.kernel.requestExecute(request).done;
-    return Number(reply.content.user_expressions.runs.data["text/plain"]);
+    return Number(reply.content.user_expressions.count.data["text/plain"]);
 }}"""
 
 
@@ -166,12 +172,13 @@ def test_sliders_redraw_the_figure(page, lab, name):
     page.wait_for_function(f"{SESSION}?.isReady && {SESSION}.session?.kernel != null")
     page.evaluate(f"{SESSION}.session.kernel.info")  # resolves once the kernel answers
     page.evaluate("void jupyterapp.commands.execute('notebook:run-all-cells')")
-    figure, runs = next_figure(page), page.evaluate(COMPILED_RUNS)
-    # The first slider is traced, and the third one is static.
-    for slider, compilations in ((0, 0), (2, 1)):
+    figure, sliders = next_figure(page), page.locator(".widget-interact .noUi-handle")
+    assert page.evaluate(COMPILATIONS, LISTEN) == 0
+    assert sliders.count() == 2
+    for number, slider in enumerate(sliders.all()):
         start = time.perf_counter()
-        page.locator(".widget-interact .noUi-handle").nth(slider).press("ArrowRight")
+        slider.press("ArrowRight")
         figure = next_figure(page, figure)
-        print(f"{name}, slider {slider}: {time.perf_counter() - start:.1f} s")
-        assert page.evaluate(COMPILED_RUNS) == runs + compilations
+        print(f"{name}, slider {number}: {time.perf_counter() - start:.1f} s")
+        assert page.evaluate(COMPILATIONS, "") == 0  # so it answers within seconds
     page.evaluate(f"{SESSION}.shutdown()")

@@ -74,7 +74,7 @@ def test_the_nodes_of_the_readme_learn_all_classes():
 @pytest.mark.slow
 def test_the_script_for_several_hosts_resumes(tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
-    page = (DOCS / "tutorials" / "diloco.rst").read_text("utf-8")
+    page = (DOCS / "howto" / "cluster.rst").read_text("utf-8")
     block = re.findall(r"code-block:: python\n\n(.*?)\n\n\S", page, re.DOTALL)[0]
     for steps, shown in ((20, ["10", "20"]), (40, ["30", "40"])):
         script = textwrap.dedent(block).replace("1001", f"{steps + 1}")
@@ -82,7 +82,7 @@ def test_the_script_for_several_hosts_resumes(tmp_path, monkeypatch, capfd):
         assert dbojax.processes.launch(["train.py"], n=2, devices=2) == 0
         printed, errors = capfd.readouterr()
         # Gloo prints, too: "Rank 0 is connected to ..."
-        found = re.findall(r"^(\d+) [\d.]+$", printed, re.MULTILINE)
+        found = re.findall(r"^saved (\d+)$", printed, re.MULTILINE)
         assert found == shown, printed + errors
 
 

@@ -3,8 +3,8 @@
     python -m benchmarks.performance.network.bandwidth
 
 At the end, two workers train a network that predicts characters, with dense gradients
-in every step, and with short messages every second one. The table has the time to the
-same test loss.
+in every step, and with compressed changes in every second one. The table has the
+time to the same test loss.
 
 Two processes of one node each, in a network namespace whose loopback a token bucket
 shapes; both directions share it. A whole exchange is timed, encoding and decoding
@@ -17,7 +17,7 @@ import argparse
 
 import numpy as np
 
-from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
+from benchmarks.common.report import header, quartiles, table
 from benchmarks.performance.network.hosts import can_shape, launched
 
 EVERY = 2  # steps from one exchange to the next, in the training
@@ -96,13 +96,8 @@ def main(options):
             for name in NAMES
         }
         shown += [row for rate in rates for row in rows(found, rate)]
-    parts = {
-        "seconds": [f"{header()}.", "", *table(shown, left=3)],
-        "training": table(list(train(TRAINED_AT)), left=2),
-    }
-    for part, lines in parts.items():
-        print("", *lines, sep="\n")
-        insert(TIMINGS, "Timings", lines, part)
+    print(f"{header()}.", "", *table(shown, left=3), "", sep="\n", flush=True)
+    print(*table(list(train(TRAINED_AT)), left=2), sep="\n")
 
 
 if __name__ == "__main__":
