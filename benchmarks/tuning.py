@@ -11,46 +11,23 @@ import dataclasses
 import itertools
 import sys
 
-import jax.numpy as jnp
 import numpy as np
-from sklearn.datasets import load_diabetes
 
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
 from dbojax.bench import Experiment, statistics
+from dbojax.bench.papers.plus.settings import ridge
 from dbojax.bench.programs import Run
 from dbojax.bench.training import Trainer
 
 SEEDS = 8
-
-
-def ridge(seed):
-    """A ridge weight for each feature of the diabetes data and 30 of noise; 4 nodes."""
-    rng = np.random.default_rng(seed)
-    inputs, targets = load_diabetes(return_X_y=True)
-    inputs = np.hstack([inputs / inputs.std(0), rng.normal(size=(442, 30))])
-    targets = (targets - targets.mean()) / targets.std()
-    train, validation, test = np.split(rng.permutation(442), [80, 280])
-
-    def at_nodes(rows):
-        rows = rows[np.argsort(inputs[rows, 2])].reshape(4, -1)
-        return inputs[rows], targets[rows]
-
-    batch = dbo.Batch(upper=at_nodes(validation), lower=at_nodes(train))
-    start = jnp.full(40, -3.0), jnp.zeros(40)
-    return dbo.tasks.from_problem(RIDGE, *start, batch, (inputs[test], targets[test]))
-
-
-def squared_error(x, y, rows):
-    return jnp.mean((rows[0] @ y - rows[1]) ** 2)
-
-
-RIDGE = dbo.Problem(
-    squared_error, lambda x, y, rows: squared_error(x, y, rows) + jnp.exp(x) @ y**2
-)
 # An experiment, and the first and last half decade of its upper and lower step sizes.
 PROBLEMS = {
-    "ridge": (Experiment(task=ridge, methods=["c2dfb"], steps=500), (-4, 6), (-7, -1)),
+    "ridge": (
+        Experiment(task=ridge, nodes=4, methods=["c2dfb"], steps=500),
+        (-4, 6),
+        (-7, -1),
+    ),
     "representation": (
         Experiment(
             task="representation", model="mlp:16", methods=["ef_soba"], batch_size=32

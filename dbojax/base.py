@@ -170,6 +170,8 @@ class Progress(NamedTuple):
     slope: jax.Array  # that steady part of its direction, divided by the largest so far
     held: jax.Array  # the slope of the entries that the guard holds, which both omit
     travel: jax.Array  # distance of an entry of x from its start, in units
+    far: jax.Array  # the longest move of an entry before L grew; 0 if L has not doubled
+    grown: jax.Array  # the length of x, divided by that of its start; 0 if that is 0
     drift: jax.Array  # relative change of y, in about a tenth of the planned steps
 
 

@@ -126,8 +126,8 @@ class Upper(NamedTuple):
 
         return jax.tree.map(is_held, directions, self.moved(x))
 
-    def signs(self, x: Tree) -> tuple[jax.Array, jax.Array, jax.Array, jax.Array]:
-        """Return ``push``, ``slope``, ``held`` and ``travel`` of a `Progress`."""
+    def signs(self, x: Tree, reach: Any) -> dict[str, jax.Array]:
+        """Return the fields of a `Progress` that concern x."""
         _, square, largest, _ = self.adam
         free = _without(self.held(x, self.course), self.course)
 
@@ -135,8 +135,16 @@ class Upper(NamedTuple):
             steady = jax.tree.map(lambda c, s: c * jnp.sqrt(s), course, square)
             return _rms(steady) / self.weight**1.5 / jnp.where(largest > 0, largest, 1)
 
-        held = slope(optax.tree.sub(self.course, free))
-        return _rms(free) / self.weight, slope(free), held, _rms(self.moved(x))
+        size = _rms(self.start)
+        return {
+            "pace": self.pace,
+            "push": _rms(free) / self.weight,
+            "slope": slope(free),
+            "held": slope(optax.tree.sub(self.course, free)),
+            "travel": _rms(self.moved(x)),
+            "far": jnp.where(self.growth > 2, jnp.abs(self.bounds).max() / reach, 0),
+            "grown": _rms(x) / jnp.where(size > 0, reach * size, jnp.inf),
+        }
 
 
 def upper_rule(speeds: Speeds, steps: Any, reach: Any) -> optax.GradientTransformation:

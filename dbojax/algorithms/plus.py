@@ -39,7 +39,7 @@ Messages = Compressor | Literal["blockwise"] | None
 # plain. On a graph, that would amplify the noise of a batch in all ten rounds. There x
 # takes longer steps, since each node's Adam divides by more noise.
 _SERVER = Speeds(3.5, 0.012, 0.8), Momentum(0.5, 9.0, 0.05, cautious=False)
-_GRAPH = Speeds(7.0, 0.018, 3.2), Momentum(0.3, 30.0, 0.01, cautious=True)
+_GRAPH = Speeds(7.0, 0.01, 2.0), Momentum(0.3, 30.0, 0.01, cautious=True)
 
 
 def ef_soba_plus(
@@ -102,7 +102,7 @@ def ef_soba_plus(
     method = normalized(
         problem, oracle, phase, server=True, reduce=jnp.mean, watchful=True
     )
-    return _watched(_shrinking(method))
+    return _watched(_shrinking(method), reach)
 
 
 def c2dfb_plus(
@@ -172,7 +172,7 @@ def c2dfb_plus(
         guarded=True,
         watchful=True,
     )
-    return _watched(method)
+    return _watched(method, reach)
 
 
 def _check_options(problem: Problem, steps: int, reach: float) -> None:
@@ -233,7 +233,7 @@ def _shrinking(method: Algorithm) -> Algorithm:
     return method._replace(step=step)
 
 
-def _watched(method: Algorithm) -> Algorithm:
+def _watched(method: Algorithm, reach: float) -> Algorithm:
     """Tell the rule of x what a step has measured of g, and report the progress."""
 
     def informed(upper, memory, z):
@@ -242,7 +242,7 @@ def _watched(method: Algorithm) -> Algorithm:
         return upper._replace(growth=memory.growth, ease=ease)
 
     def progress(upper, lower, x, y):
-        return Progress(upper.pace, *upper.signs(x), drift=lower.drift(y))
+        return Progress(**upper.signs(x, reach), drift=lower.drift(y))
 
     def step(key, state, batch):
         new, metrics = method.step(key, state, batch)

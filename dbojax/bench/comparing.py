@@ -67,7 +67,8 @@ class Job:
             for entry in trainer.entries
         ]
         # Stored step sizes serve all methods or none, and no point of a sweep.
-        self.stored = None if swept else presets.stored(e, names)
+        sized = [entry.name for entry in trainer.entries if entry.step_names]
+        self.stored = presets.stored(e, sized) if sized and not swept else None
         known = self.stored.step_sizes if self.stored else e.step_sizes
         self.plans = {
             entry.name: _plan(entry, e, trainer.problems.family, known.get(entry.name))

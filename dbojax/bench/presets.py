@@ -12,7 +12,7 @@ _TUNED_SYSTEMS = (
     Experiment(
         title="C²DFB",
         task="cleaning",
-        methods=("c2dfb", "c2dfb+none"),
+        methods=("c2dfb", "c2dfb+none", "c2dfb_plus"),
         steps=60,
         tune="auto",
         step_sizes={
@@ -25,7 +25,7 @@ _TUNED_SYSTEMS = (
         title="C-SOBA, CM-SOBA, EF-SOBA",
         task="representation",
         model="mlp:32",
-        methods=("c_soba", "cm_soba", "ef_soba", "soba"),
+        methods=("c_soba", "cm_soba", "ef_soba", "soba", "ef_soba_plus"),
         batch_size=32,
         steps=300,
         tune="auto",
@@ -41,7 +41,7 @@ _TUNED_SYSTEMS = (
         title="RABO, RAFBO",
         task="representation",
         model="mlp:32",
-        methods=("rabo", "rafbo", "rabo_full", "rafbo_full"),
+        methods=("rabo", "rafbo", "rabo_full", "rafbo_full", "rafbo_plus"),
         capacities=(1.0, 0.5, 0.5, 0.5, 0.5),
         partition="iid",
         batch_size=32,
@@ -52,13 +52,14 @@ _TUNED_SYSTEMS = (
             "rafbo": (3.16, 0.316),
             "rabo_full": (31.6, 0.01),
             "rafbo_full": (10.0, 0.1),
+            "rafbo_plus": (10.0, 0.1),
             "frozen rabo": (0.0, 1.0),
         },
     ),
     Experiment(
         title="(FG)²U",
         task="cleaning",
-        methods=("fg2u", "unrolled"),
+        methods=("fg2u", "unrolled", "fg2u_plus"),
         nodes=4,
         partition="iid",
         steps=200,
@@ -66,6 +67,7 @@ _TUNED_SYSTEMS = (
         step_sizes={
             "fg2u": (0.316, 3.16),
             "unrolled": (0.316, 3.16),
+            "fg2u_plus": (0.316, 3.16),
             "frozen fg2u": (0.0, 0.316),
         },
     ),
@@ -73,11 +75,15 @@ _TUNED_SYSTEMS = (
         title="CD-Adam",
         task="classification",
         model="mlp:32",
-        methods=("cd_adam", "amsgrad"),
+        methods=("cd_adam", "amsgrad", "cd_adam_plus"),
         batch_size=32,
         steps=400,
         tune="auto",
-        step_sizes={"cd_adam": (0.0, 0.01), "amsgrad": (0.0, 0.1)},
+        step_sizes={
+            "cd_adam": (0.0, 0.01),
+            "amsgrad": (0.0, 0.1),
+            "cd_adam_plus": (0.0, 0.1),
+        },
     ),
 )
 _TUNED = (
@@ -106,7 +112,7 @@ SYSTEMS = tuple(
 
 
 def stored(experiment: Experiment, names: Sequence[str]) -> Experiment | None:
-    """Return a tuned experiment on the same problem with all these methods, if any."""
+    """Return a tuned experiment on the same problem with all these rows, if any."""
     if experiment.tune or experiment.step_sizes:
         return None
     for tuned in _TUNED:

@@ -81,7 +81,7 @@ def _of_rule(history: Columns) -> Iterator[str]:
     measured = rows[np.isfinite(rows).any(tuple(range(1, rows.ndim)))]
     if not len(measured):
         return
-    pace, push, slope, held, travel, drift = measured[-1]
+    pace, push, slope, held, travel, far, grown, drift = measured[-1]
     if np.any((pace < 0.2) & (push > 0.08) & (slope > 0.03)):
         yield (
             "x circled the solution, and had not settled at the end. It outran y and "
@@ -96,6 +96,11 @@ def _of_rule(history: Columns) -> Iterator[str]:
         yield (
             "x was held on its way, since the smoothness of the lower level had "
             "tripled. Start x nearer to where it went, or standardize the inputs."
+        )
+    if np.any((far > 9) | (grown > 5)):
+        yield (
+            "x started far from the scale at which it acts, and parts of it may have "
+            "stayed behind. Standardize the inputs, or start x nearer to where it went."
         )
     if np.any(travel < 0.01) and not _standing(history):
         yield (

@@ -1,5 +1,6 @@
 """The forms without step sizes, and what their runs say about themselves."""
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -7,7 +8,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax.algorithms._moves import floored_adam
-from dbojax.bench.papers.plus.settings import conditioned
+from dbojax.bench.papers.plus.settings import conditioned, ridge
 
 A, N, STEPS, KEY = dbo.algorithms, 8, 1000, jax.random.key(0)
 FORMS = {
@@ -45,6 +46,36 @@ def test_a_quadratic_is_solved_at_any_scale_or_the_run_says_why_not(form):
     assert "Raise `reach`" in run(easy._replace(upper=easy.upper + 300))[1]
 
 
+@pytest.mark.slow
+def test_a_run_says_that_the_inputs_are_scaled():
+    def said(task):
+        method = A.ef_soba_plus(task.problem, 500)
+        start = method.init(*dbo.replicate((task.x0, task.y0), task.n))
+        return " ".join(dbo.run(method, KEY, start, task.batch, 500)[1].problems())
+
+    assert not said(ridge())
+    assert "Standardize the inputs" in said(ridge(scale=100.0))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
+def test_a_run_resumes_on_eight_devices_as_it_goes_on_one(form, tmp_path):
+    task, mesh = conditioned(N), dbo.mesh(N)
+    method = FORMS[form](task.problem)
+    start = method.init(*dbo.replicate((task.x0, task.y0), N))
+    whole, _ = dbo.run(method, KEY, start, task.batch, 6, every=3)
+    start, batch = (
+        dbo.start(method, task.x0, task.y0, mesh),
+        dbo.place(task.batch, mesh),
+    )
+    for steps in 3, 6:
+        end, _ = dbo.run(method, KEY, start, batch, steps, every=3, checkpoint=tmp_path)
+    assert len(end.x.sharding.device_set) == N
+    assert np.abs(whole.x).max() > 1e-3
+    pair = jax.device_get([(state.x, state.y, state.z) for state in (end, whole)])
+    chex.assert_trees_all_close(*pair, atol=1e-9)
+
+
 def test_messages_are_fifteen_times_smaller():
     problem = dbo.Problem(*[lambda x, y, b: x.sum() * y @ y] * 2)
     start = dbo.replicate((jnp.ones(1000, "float32"), jnp.ones(330, "float32")), N)
@@ -69,11 +100,13 @@ def test_adam_takes_no_huge_step_where_squares_underflow():
         ({}, ""),
         ({"held": 0.9}, "x was held"),
         ({"travel": 0.001}, "x has hardly moved"),
+        ({"grown": 9}, "x started far"),
         ({"drift": 0.6}, "The lower level lags"),
     ],
 )
 def test_the_last_measured_progress_decides(signs, words):
     good = {"pace": 0.5, "push": 0, "slope": 0, "held": 0, "travel": 1, "drift": 0}
+    good |= {"far": 6, "grown": 2}
     columns = {f"progress_{k}": [9.0, v, np.nan] for k, v in (good | signs).items()}
     said = dbo.History(columns).problems()
     assert [each[: len(words)] for each in said] == [words] * bool(words)

@@ -20,6 +20,11 @@ SCORES = {
     "logistic": ("squared_gradient", 0.5, 0.3, 1e-9),
     "pde": ("coefficient_error", 900, 500, 0.1),
 }
+SCORES |= {
+    "ridge": ("validation_loss", 1.0, 0.9, 0.01),
+    "conditioned": ("validation_loss", 120, 100, 0.01),
+    "characters": ("test_loss", 5.0, 4.0, 0.01),
+}
 ACCURACY = "test_accuracy", 0.05, 0.15, 0.99
 # The rows that the claims are about. They always send a thousandth of the bytes.
 OURS = "c2dfb", "c2dfb_adaptive", "c2dfb_adaptive_x+ternary", "ef_soba"
@@ -27,8 +32,14 @@ OURS += "c_soba", "cm_soba", "ef_soba+ternary", "EF-SOBA"
 OURS += "CM-SOBA-MSC", "rabo", "rafbo", "fg2u", "fg2u_zo", "cd_adam"
 
 
+def task_of(point):
+    return getattr(point.task, "__name__", point.task)
+
+
 def is_ours(entry, point):
-    identical = point.keywords.get("heterogeneity") == 0 or ":hetero" in point.task
+    identical = point.keywords.get("heterogeneity") == 0 or ":hetero" in task_of(point)
+    if any(each.endswith("_plus") for each in map(str, point.methods)):
+        return entry.name.endswith("_plus")
     return entry.name in OURS or (entry.name == "C-SOBA" and identical)
 
 
@@ -43,7 +54,9 @@ def rows_of(paper, size):
 
 
 def comparison(swept, point, entries, ours, rivals):
-    score, start, little, best = SCORES.get(point.task.partition(":")[0], ACCURACY)
+    score, start, little, best = SCORES.get(task_of(point).partition(":")[0], ACCURACY)
+    if "cd_adam_plus" in point.methods and score == "squared_gradient":
+        best = 1e-13
     fair = 0.9 if score == "test_accuracy" else math.sqrt(best * little)
     ends = {
         "diverged": math.nan,
@@ -62,6 +75,7 @@ def comparison(swept, point, entries, ours, rivals):
         others = {
             "real_accuracy": 0.4,
             "unread_accuracy": 0.1,
+            "error_of_x": 0.01 if runs[0][0] == best else 0.9,
             "examples": [[0.0] * 784],
         }
         for curve in made.curves:
@@ -79,6 +93,9 @@ def measured(name, value):
     if name == "memory":
         rows = {"(FG)²U": [value, value], "reverse mode": [value, 9 * value]}
         return {"depths": [6, 96], "directions": 8, "rows": rows}
+    if name == "fg2u-memory":
+        rows = {"(FG)²U+": [value, value], "reverse mode": [value, 9 * value]}
+        return {"depths": [30, 3000], "rows": rows, "cosines": [[value]] * 2}
     if name == "client_costs":
         costs = (
             (c, dict.fromkeys(("bytes", "operations"), c * value)) for c in (1, 0.25)
@@ -127,6 +144,8 @@ def test_each_claim_can_be_reproduced_but_not_against_a_broken_rival(paper):
         "C-SOBA has",
         "Token weights",
         "(FG)²U finds",
+        "EF-SOBA+ finds",
+        "C²DFB+ finds",
     )
     for rivals in "diverged", "untrained":
         for claim in claims(paper, "default", "best", rivals):
@@ -138,7 +157,7 @@ def test_stored_step_sizes_cover_each_row(paper):
     for size in get_args(Size):
         for points in rows_of(paper, size).values():
             for _, point, entries in points:
-                names = {entry.name for entry in entries}
+                names = {entry.name for entry in entries if entry.step_names}
                 assert point.step_sizes.keys() in (names, set())
 
 

@@ -76,7 +76,7 @@ def test_baselines_stay_dense_unless_asked_and_a_control_follows():
 
 def test_stored_step_sizes_serve_all_methods_of_the_same_problem_or_none():
     for each in bench.SYSTEMS:
-        names = [entry.name for entry in entries_of(each)]
+        names = [entry.name for entry in entries_of(each) if entry.step_names]
         assert presets.stored(dataclasses.replace(each, seeds=9), names)
         assert not presets.stored(each, [*names, "mine.py:method"])
         assert not presets.stored(dataclasses.replace(each, nodes=3), names)

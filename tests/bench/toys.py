@@ -51,6 +51,6 @@ def outcome(name, *runs, score="test_accuracy", start=0.1, megabytes=1.0, **fiel
         losses = [math.nan if math.isnan(value) else 1.0 for value in values]
         return costs | {"validation_loss": losses} | {name: [*values] for name in names}
 
-    untrained = [dict.fromkeys(names, start) | {"validation_loss": 2.0}] * len(runs)
+    untrained = [{"validation_loss": 2.0} | dict.fromkeys(names, start)] * len(runs)
     control, curves = name.startswith("frozen "), list(map(curve, runs))
     return Outcome(name, name, control, (0.1, 0.5), [], curves, untrained, **fields)

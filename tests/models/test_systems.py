@@ -78,6 +78,10 @@ SYSTEMS = {
         lower_step=0.1,
         inner_steps=3,
     ),
+    "c2dfb_plus": lambda problem, model: A.c2dfb_plus(
+        problem, 100, graph=dbo.topology.ring(N), inner_steps=3
+    ),
+    "ef_soba_plus": lambda problem, model: A.ef_soba_plus(problem, 100),
     "ef_soba": lambda problem, model: A.ef_soba(
         problem, compressor=C.random_k(0.5), upper_step=0.1, lower_step=0.1
     ),

@@ -1,6 +1,6 @@
-"""The experiments of the five papers: the library behind ``dbojax reproduce``."""
+"""The five papers' experiments, and ours: the library behind ``dbojax reproduce``."""
 
-from dbojax.bench.papers import c2dfb, cdadam, csoba, fg2u, rabo
+from dbojax.bench.papers import c2dfb, cdadam, csoba, fg2u, plus, rabo
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Paper, Table
 from dbojax.bench.papers.reproducing import reproduce
 from dbojax.bench.papers.reproduction import Reproduction
@@ -16,5 +16,5 @@ __all__ = [
     "reproduce",
 ]
 
-_MODULES = c2dfb, csoba, rabo, fg2u, cdadam
+_MODULES = c2dfb, csoba, rabo, fg2u, cdadam, plus
 PAPERS: dict[str, Paper] = {module.PAPER.name: module.PAPER for module in _MODULES}

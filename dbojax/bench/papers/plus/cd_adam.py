@@ -13,6 +13,7 @@ from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.methods import minimizing
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
+from dbojax.bench.papers.plus import summary
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import all_of, reaches, within
 from dbojax.tasks._characters import characters
@@ -40,11 +41,12 @@ _TEXT = {
     "batch_size": 8,
     "steps": 300,
     "evaluations": 3,
+    "seeds": 5,
 }
 _PARTS = {
     "adam-resnet": _at(
         0.00316,
-        title="A residual network on CIFAR-10",
+        title="residual network, CIFAR-10",
         task="classification",
         data="cifar10",
         side=8,
@@ -59,7 +61,7 @@ _PARTS = {
     ),
     "adam-mlp": _at(
         0.03,
-        title="An MLP on MNIST with skewed labels",
+        title="MLP, MNIST with skewed labels",
         task="classification",
         data="mnist",
         side=14,
@@ -71,23 +73,28 @@ _PARTS = {
     ),
     "adam-a9a": _at(
         0.03,
-        title="Nonconvex logistic regression on a9a",
+        title="logistic regression, a9a",
         task="logistic:source=a9a:most=12000",
         nodes=20,
         steps=2000,
         goal=1e-6,
+        seeds=5,
     ),
-    "adam-transformer": _at(0.01, title="A character transformer, AMSGrad", **_TEXT),
+    "adam-transformer": _at(0.01, title="character transformer", **_TEXT),
     "adam-adamw": _at(
         0.01,
         minimizing("AdamW", _adamw, None),
-        title="A character transformer, AdamW",
+        title="character transformer, AdamW",
         keywords={"optimizer": "adamw", "decoupled": True, "weight_decay": 0.1},
         **_TEXT,
     ),
 }
-_REMARK = "All rows have the learning rate that was chosen for the first."
-_SOURCE = "The text is Python's standard library, and so depends on its version."
+_CAPTION = (
+    "Test accuracy; the squared gradient on a9a; the test loss of the transformer, "
+    "whose text is Python's standard library. The residual network has ten seeds. All "
+    "forms have the learning rate that was chosen for the uncompressed optimizer, "
+    "which is AMSGrad unless stated."
+)
 
 
 def parts(size: Size) -> dict[str, Experiment | Measurement]:
@@ -98,35 +105,31 @@ def parts(size: Size) -> dict[str, Experiment | Measurement]:
 
 
 def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
-    """Yield a claim and a table for each experiment that has run."""
+    """Yield the claim and the table of the experiments that have run."""
     found = {name: results[name] for name in _PARTS if name in results}
-    for name, comparison in found.items():
-        yield _as_good(name, comparison)
-    savings = map(_saves, found.values())
-    yield all_of("CD-Adam+ sends 15 times fewer bytes, both ways", savings)
-    for name, comparison in found.items():
-        of_text = _PARTS[name].task is characters
-        yield Table.of(comparison, f"{_REMARK} {_SOURCE}" if of_text else _REMARK)
+    criterion = (
+        "Within 1.5 points (residual network), 1 point (MLP) or 2 % of the loss, or "
+        "below 1e-12 (a9a),"
+    )
+    yield all_of(
+        "CD-Adam+ ends as well as the uncompressed optimizer at its learning rate, and "
+        "sends 15 times fewer bytes",
+        [
+            summary.tally(criterion, map(_as_good, found, found.values())),
+            summary.saves(found.values(), "cd_adam_plus"),
+        ],
+    )
+    header = "uncompressed optimizer", "CD-Adam", "CD-Adam+", "the same, uncompressed"
+    cells = summary.cells(found.values(), header, "cd_adam_plus")
+    yield Table("CD-Adam+", _CAPTION, cells)
 
 
 def _as_good(name: str, c: Comparison) -> Claim:
     ours, rival = c.outcome("cd_adam_plus"), c.outcomes[0]
-    statement = f"{c.title}: CD-Adam+ ends as well as the uncompressed optimizer"
     if name == "adam-a9a":
-        statement = f"{c.title}: CD-Adam+ has no error floor"
-        return reaches(
-            statement, ours, "squared_gradient", target=1e-12, every_seed=True
-        )
+        return reaches(c.heading, ours, c.score, target=1e-12, every_seed=True)
     if _PARTS[name].task is characters:
-        statement = f"{c.title}: CD-Adam+ ends within 2 % of the uncompressed loss"
-        margin = round(0.02 * float(statistics.final(rival, "test_loss").mean()), 3)
-        return within(statement, ours, rival, "test_loss", margin=margin, least=3.0)
+        margin = 0.02 * float(statistics.final(rival, c.score).mean())
+        return within(c.heading, ours, rival, c.score, margin=margin, least=3.0)
     margin, least = (0.015, 0.25) if name == "adam-resnet" else (0.01, 0.8)
-    return within(statement, ours, rival, margin=margin, least=least)
-
-
-def _saves(c: Comparison) -> Claim:
-    saving = statistics.spent(c.outcomes[0]) / statistics.spent(
-        c.outcome("cd_adam_plus")
-    )
-    return Claim(str(c.title), saving >= 15, f"{saving:.1f} times. Required: 15.")
+    return within(c.heading, ours, rival, margin=margin, least=least)

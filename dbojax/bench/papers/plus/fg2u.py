@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -12,8 +11,8 @@ import optax
 from dbojax import _trees, hypergradients
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.papers import fg2u
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
+from dbojax.bench.papers.plus import summary
 from dbojax.bench.problems import Problems
 from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, higher
@@ -22,63 +21,55 @@ __all__ = ["parts", "report"]
 
 _METHODS = "fg2u_plus", "truncated", "hessian_free", "binomial"
 _OURS, _EXACT, _REVERSE = "(FG)²U+", "binomial checkpoints", "reverse mode"
-_STEP_SIZES = {
-    "fg2u-condensation": dict.fromkeys(_METHODS, (0.0316, 0.2)),
-    "fg2u-cleaning": dict.fromkeys(_METHODS, (1.0, 3.16))
-    | {"hessian_free": (1.0, 1.0)},
+_RATE = 0.2  # of the condensation's training; the scores use it, too
+_IMAGES: dict[str, Any] = {
+    "task": f"distillation:scoring_steps=300:scoring_rate={_RATE}",
+    "data": "mnist",
+    "side": 14,
+    "model": "mlp:16",
+    "nodes": 1,
+    "partition": "iid",
+    "batch_size": 256,
 }
-_REMARKS = {
-    "fg2u-condensation": "x is one image for each class. Each step trains a new "
-    "network on them, and the score is that of 5 new networks that train 10 times as "
-    "long.",
-    "fg2u-cleaning": "Half of the training labels are random. Each step continues with "
-    "the last classifier.",
-}
+_COMPARED = "fg2u-condensation", "fg2u-cleaning"
 
 
 def parts(size: Size) -> dict[str, Experiment | Measurement]:
     """Return two comparisons of estimators, and the measurement of long unrolls."""
-    short, full = size == "short", size == "full"
-    methods, seeds = (_METHODS[:3], 1) if short else (_METHODS, 5)
-    common: dict[str, Any] = {"methods": methods, "seeds": seeds, "tune": "auto"}
-
-    def stored(name: str) -> dict[str, tuple[float, float]]:
-        return (
-            {} if full else {m: s for m, s in _STEP_SIZES[name].items() if m in methods}
-        )
-
-    images = fg2u.PAPER.parts(size)["condensation"]
-    assert isinstance(images, Experiment)
-    rate = images.keywords["lower_step"]  # part of the problem: the scores use it, too
-    condensation = dataclasses.replace(
-        images,
-        keywords={k: images.keywords[k] for k in ("inner_steps", "lowest", "highest")},
-        grid={"lower_step": [rate]},
-        step_sizes=stored("fg2u-condensation"),
-        jobs=None,
-        **common,
+    short = size == "short"
+    common: dict[str, Any] = {
+        "methods": _METHODS,
+        "schedule": "linear",
+        "seeds": 1 if short else 5,
+        "controls": "none",
+        "tune": "auto",
+    }
+    condensation = Experiment(
+        title="data condensation",
+        keywords={"inner_steps": 30, "lowest": 0, "highest": 1},
+        steps=100 if short else 400,
+        evaluations=1,
+        grid={"lower_step": [_RATE]},
+        step_sizes=dict.fromkeys(_METHODS, (0.0316, _RATE)),
+        **_IMAGES | common,
     )
-    cleaning = Experiment(
-        title="Data cleaning",
-        task="cleaning",
-        data="mnist",
-        side=None if full else 14,
-        samples=None if full else 1000,
-        nodes=1,
-        partition="iid",
-        keywords={"inner_steps": 100 if full else 30},
-        steps=2000 if full else 100,
-        schedule="linear",
-        evaluations=4,
-        controls="none",
-        step_sizes=stored("fg2u-cleaning"),
-        **common,
-    )
-    fields = "task", "data", "side", "model", "nodes", "partition", "batch_size"
-    arguments = {name: getattr(images, name) for name in fields}
-    arguments |= {"rate": rate, "seeds": seeds, "depths": [30, 3000]}
     if short:
         return {"fg2u-condensation": condensation}
+    cleaning = Experiment(
+        title="data cleaning",
+        task="cleaning",
+        data="mnist",
+        side=14,
+        samples=1000,
+        nodes=1,
+        partition="iid",
+        keywords={"inner_steps": 30},
+        steps=100,
+        evaluations=4,
+        step_sizes=dict.fromkeys(_METHODS, (1.0, 3.16)) | {"hessian_free": (1.0, 1.0)},
+        **common,
+    )
+    arguments = _IMAGES | {"rate": _RATE, "seeds": 5, "depths": [30, 3000]}
     return {
         "fg2u-condensation": condensation,
         "fg2u-cleaning": cleaning,
@@ -126,10 +117,15 @@ def long_unrolls(
 
 def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     """Compare (FG)²U+ with the biased estimators, and check its memory."""
-    for name, remark in _REMARKS.items():
-        if comparison := results.get(name):
-            yield _ahead(comparison)
-            yield Table.of(comparison, remark)
+    found = [results[name] for name in _COMPARED if name in results]
+    yield from map(_ahead, found)
+    yield Table(
+        _OURS,
+        "Test accuracy on MNIST at 14 × 14 pixels, with 30 inner steps. Condensation "
+        "learns one image for each class; in cleaning, half of the labels are random. "
+        "Each column has its own step sizes, from a bracketing search on other seeds.",
+        summary.cells(found, (_OURS, "truncated", "Hessian-free", "exact")),
+    )
     if "fg2u-memory" in results:
         yield from _memory(results["fg2u-memory"])
 
@@ -137,15 +133,14 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
 def _ahead(comparison: Comparison) -> Claim:
     def claim(outcome: Outcome) -> Claim:
         return all_of(
-            f"{comparison.title}: (FG)²U+ beats the truncated and the Hessian-free "
-            "estimator",
+            "(FG)²U+ beats the truncated and the Hessian-free estimator in "
+            f"{comparison.title}",
             (higher("", outcome, r, wins=seeds, least=0.5) for r in (truncated, free)),
         )
 
-    ours, truncated, free, *exact = comparison.outcomes
+    ours, truncated, free, exact = comparison.outcomes
     seeds = comparison.experiment.seeds
-    too_close = any(claim(each).held is False for each in exact)
-    cause = "Exact gradients do not win on every seed either." * too_close
+    cause = "Exact gradients do not win on every seed either." * (not claim(exact).held)
     return claim(ours)._replace(cause=cause)
 
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.papers import rabo
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
+from dbojax.bench.papers.plus import summary
 from dbojax.bench.statistics import all_of, higher
 
 __all__ = ["parts", "report"]
@@ -17,27 +17,32 @@ _PART = "rafbo-loss_tuning"
 _STEP_SIZES = {
     "rafbo_plus": (0.1, 1.0),
     "rafbo_plus_capable": (0.1, 1.0),
-    "rafbo_capable": (0.1, 0.316),
     "rafbo": (0.316, 0.316),
+    "rafbo_capable": (0.1, 0.316),
 }
+_LOSS_TUNING = Experiment(
+    title="loss tuning",
+    task="loss_tuning",
+    data="mnist",
+    side=14,
+    model="mlp:32",
+    methods=tuple(_STEP_SIZES),
+    capacities=(1.0, 0.5, 0.5, 0.25, 0.25),
+    partition="iid",
+    batch_size=32,
+    steps=150,
+    evaluations=6,
+    seeds=10,
+    controls="none",
+    tune="auto",
+    step_sizes=_STEP_SIZES,
+)
 
 
 def parts(size: Size) -> dict[str, Experiment | Measurement]:
-    """Return the loss tuning of ``dbojax reproduce rabo``, on ten seeds."""
-    methods = "rafbo_plus", "rafbo_plus_capable", "rafbo_capable", "rafbo"
-    methods = methods[:2] if size == "short" else methods
-    published = rabo.PAPER.parts(size)["loss_tuning"]
-    assert isinstance(published, Experiment)
-    stored = {name: s for name, s in _STEP_SIZES.items() if name in methods}
-    experiment = dataclasses.replace(
-        published,
-        methods=methods,
-        seeds=1 if size == "short" else 10,
-        controls="none",
-        tune="auto",
-        step_sizes={} if size == "full" else stored,
-    )
-    return {_PART: experiment}
+    """Return the experiment; the full size is the default one."""
+    seeds = 1 if size == "short" else _LOSS_TUNING.seeds
+    return {_PART: dataclasses.replace(_LOSS_TUNING, seeds=seeds)}
 
 
 def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
@@ -53,8 +58,11 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
             if rival.name.endswith("_capable")
         ),
     )
-    yield Table.of(
-        comparison,
-        f"{rabo.fleet_in_words(comparison)} The last digit is 100 times rarer than the "
-        "first in the training and validation data, and the test set is balanced.",
+    header = "RAFBO+", "without small clients", "RAFBO", "without small clients"
+    yield Table(
+        "RAFBO+",
+        "Test accuracy on long-tailed MNIST, on ten seeds. Of ten clients, four hold "
+        "half of the network's width, and four a quarter. Each column has its own "
+        "step sizes, from a bracketing search on other seeds.",
+        summary.cells([comparison], header),
     )
