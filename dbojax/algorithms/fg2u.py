@@ -122,9 +122,7 @@ def fg2u(
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     if hyper is None:
-        if lower_step is None:
-            raise ValueError("`fg2u` needs `lower_step`, the inner solver's step size.")
-        inner = descent(problem, as_optimizer(lower_step), inner_steps)
+        inner = _descent("fg2u", problem, lower_step, inner_steps)
         hyper = forward_scalars(problem, inner, directions)
     else:
         advice = "Pass one or the other."
@@ -275,10 +273,7 @@ def fg2u_plus(
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     if inner is None:
-        if lower_step is None:
-            message = "`fg2u_plus` needs `lower_step`, the inner solver's step size."
-            raise ValueError(message)
-        inner = descent(problem, as_optimizer(lower_step), inner_steps)
+        inner = _descent("fg2u_plus", problem, lower_step, inner_steps)
     else:
         message = "`inner` replaces `lower_step`. Pass one or the other."
         _check.that(lower_step is None, message)
@@ -292,6 +287,13 @@ def fg2u_plus(
         hyper=subspace(problem, inner, windows, depth),
         upper_rule=strategies.allreduce,
     )
+
+
+def _descent(name: str, problem: Problem, lower_step: Step | None, steps: int) -> Inner:
+    """Return the inner solver of a method that was given none."""
+    if lower_step is None:
+        raise ValueError(f"`{name}` needs `lower_step`, the inner solver's step size.")
+    return descent(problem, as_optimizer(lower_step), steps)
 
 
 def personal(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -111,7 +111,7 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
         header = f"{form.rival_label}, tuned", form.label, "the same, uncompressed"
         yield Table(
             f"{form.label} {form.where}",
-            _caption(found),
+            " ".join([_caption(found), *_overfitting(form, found.values())]),
             summary.cells(found.values(), header, form.name),
         )
 
@@ -127,6 +127,18 @@ def _caption(found: Mapping[str, Comparison]) -> str:
         f"{steps} steps. The rival's step sizes come from a bracketing search for "
         f"each task, on other seeds.{aside * (SET_ASIDE.keys() <= found.keys())}"
     )
+
+
+def _overfitting(form: _Form, comparisons: Iterable[Comparison]) -> Iterator[str]:
+    """Name the tasks where the form loses a point, although it minimizes better."""
+    for c in comparisons:
+        pair = c.outcome(form.name), c.outcomes[0]
+        own, theirs = (statistics.final(o, "validation_loss").mean() for o in pair)
+        if own < theirs and statistics.gain(*pair, c.score).mean() < -0.01:
+            yield (
+                f"On {c.heading}, x overfits: the validation loss is {own:.2f}, and "
+                f"the rival's {theirs:.2f}."
+            )
 
 
 def _as_good(form: _Form, found: Mapping[str, Comparison]) -> Claim:
