@@ -63,10 +63,10 @@ _FORMS = (
             "words": (0.1, 1.0),
             "ridge": (0.0316, 0.316),
             "quadratic": (0.01, 1.0),
-            "cifar": (1.0, 1.0),
-            "census": (1.0, 1.0),
+            "cifar": (0.00316, 0.316),
+            "census": (0.1, 0.316),
         },
-        {"cleaning": 100, "words": 60, "census": 100},
+        {"cleaning": 100, "words": 60, "cifar": 100, "census": 100},
     ),
 )
 # With two step sizes, SOBA diverges on some seeds of the ridge. So z got its own.
