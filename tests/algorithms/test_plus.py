@@ -64,10 +64,8 @@ def test_a_run_resumes_on_eight_devices_as_it_goes_on_one(form, tmp_path):
     method = FORMS[form](task.problem)
     start = method.init(*dbo.replicate((task.x0, task.y0), N))
     whole, _ = dbo.run(method, KEY, start, task.batch, 6, every=3)
-    start, batch = (
-        dbo.start(method, task.x0, task.y0, mesh),
-        dbo.place(task.batch, mesh),
-    )
+    start = dbo.start(method, task.x0, task.y0, mesh, N)
+    batch = dbo.place(task.batch, mesh)
     for steps in 3, 6:
         end, _ = dbo.run(method, KEY, start, batch, steps, every=3, checkpoint=tmp_path)
     assert len(end.x.sharding.device_set) == N
