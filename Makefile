@@ -51,5 +51,5 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.network.wire
 	$(RUN) benchmarks.performance.network.wire --steps
 	$(RUN) benchmarks.tuning
-	for paper in c2dfb csoba rabo fg2u cdadam; do $(RUN) dbojax reproduce $$paper || exit 1; \
+	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper || exit 1; \
 		cp results/$$paper/*.md results/$$paper/*.png benchmarks/results/; done

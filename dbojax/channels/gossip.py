@@ -96,8 +96,8 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
     Args:
         mix: mixing weights of a fixed graph.
         compressor: a contraction (it declares ``delta``).
-        gamma: consensus step in (0, 1]. Start with the compressor's ``delta``; with
-            larger steps the nodes may diverge.
+        gamma: consensus step in (0, 1]. Start with 0.3, or with 1.5 times the fraction
+            that a sparsifier sends if that is less. Halve it if the nodes diverge.
 
     Returns:
         A channel whose message is the compressor's payload. The mean over the nodes

@@ -68,6 +68,9 @@ def start(**options: Any) -> None:
     its zero-based rank: ``DBOJAX_PROCESS="10.0.0.1:1234 4 0" python train.py``. If
     ``jax.distributed`` is already initialized, it stays as it is.
 
+    Under torchrun, JAX takes the port after ``MASTER_PORT``, or that port itself if
+    torchrun leaves it free. ``JAX_COORDINATOR_PORT`` sets another one, also under MPI.
+
     An uncaught exception or SIGTERM then ends the process at once. With JAX alone, it
     would wait for the other processes, or continue.
 

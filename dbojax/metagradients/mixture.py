@@ -93,8 +93,7 @@ def mixture(
     r"""Optimize the mixture weights of data sources for a target data set.
 
     One gradient through a short training run gives the sensitivity of the target loss
-    to all mixture weights. A few gradients find weights about as good as those of a
-    regression on hundreds of runs.
+    to all mixture weights, where a regression needs more runs than there are sources.
 
     With the derivative :math:`s_i` of the loss with respect to :math:`\log p_i`, the
     weights :math:`p` follow the exponentiated gradient step

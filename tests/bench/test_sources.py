@@ -77,7 +77,7 @@ def test_the_source_like_the_target_wins(tmp_path, monkeypatch, capsys):
     assert float(last["$like$"]) > 0.8
     assert (tmp_path / "out/weights.png").is_file()
 
-    # The adapters load as the manual says, and have learned the target's words.
+    # The adapters have the manual's keys, and have learned the target's words.
     loaded = causal_lm.load(model)
     before = loaded.adapters(jax.random.key(0))
     with np.load("out/adapters_relay_learned.npz") as stored:

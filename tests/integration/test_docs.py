@@ -1,14 +1,19 @@
 """The reference site has every public name; `make docs` itself checks the rest."""
 
+import argparse
+import doctest
 import importlib
 import inspect
 import re
+import shlex
 import textwrap
 from pathlib import Path
 
 import pytest
 
 import dbojax
+from dbojax import cli
+from dbojax.bench import command, entries, sources_command, sweeps
 
 DOCS = Path(__file__).parents[2] / "docs"
 README = (DOCS.parent / "README.md").read_text("utf-8")
@@ -84,6 +89,45 @@ def test_the_script_for_several_hosts_resumes(tmp_path, monkeypatch, capfd):
         # Gloo prints, too: "Rank 0 is connected to ..."
         found = re.findall(r"^saved (\d+)$", printed, re.MULTILINE)
         assert found == shown, printed + errors
+
+
+def bench_commands(page):
+    """The arguments of each `dbojax bench` on a page."""
+    lines = re.findall(r"\$ dbojax bench (.*)", (DOCS / page).read_text("utf-8"))
+    assert lines
+    return list(map(shlex.split, lines))
+
+
+@pytest.mark.parametrize("page", ["bench.rst", "tutorials/source_weighting.rst"])
+def test_the_commands_of_the_pages_are_accepted(page, tmp_path):
+    parser, file = argparse.ArgumentParser(), tmp_path / "page.toml"
+    command.add_arguments(parser)
+    lines, text = bench_commands(page), (DOCS / page).read_text("utf-8")
+    for block in re.findall(r"code-block:: toml\n\n(.*?)\n\n", text, re.DOTALL):
+        file.write_text(textwrap.dedent(block), "utf-8")
+        lines.append([str(file)])
+    for flags in map(parser.parse_args, lines):
+        if sources_command.is_requested(flags):
+            assert sources_command._options(flags).methods
+            continue
+        for experiment in command.experiments_of(flags):
+            for _, point in sweeps.expanded(experiment):
+                assert entries.entries_of(point)
+
+
+@pytest.mark.slow
+def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    page = (DOCS / "own_problem.rst").read_text("utf-8")
+    sources = [example.source for example in doctest.DocTestParser().get_examples(page)]
+    kept = [each for each in sources if each.startswith(("import", "def", "problem"))]
+    Path("mine.py").write_text("".join(kept), "utf-8")
+    (words,) = bench_commands("own_problem.rst")
+    short = "--steps 20 --seeds 1 --tune 2 --controls none"
+    further = "--compressor top_k:0.3 --grid momentum=0,0.5 --batch-size 10"
+    assert cli.main(["bench", *words, *short.split(), *further.split()]) == 0
+    table = Path("runs/mine/summary.tex").read_text("utf-8")
+    assert all(name in table for name in ("tracking", "DFB+", "D-SOBA"))
 
 
 @pytest.mark.parametrize("name", ["README", "CONTRIBUTING", "benchmarks/README"])

@@ -45,7 +45,7 @@ class ToyClient:
 
 
 def toy_clients(task):
-    """The clients of a task made by `benchmarks.tasks.federated_toy`."""
+    """The clients of a task made by `benchmarks.common.tasks.federated_toy`."""
     arrays = (*task.batch.lower, task.batch.upper)
     return [ToyClient(*parts) for parts in zip(*map(np.asarray, arrays), strict=True)]
 
