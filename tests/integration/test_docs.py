@@ -120,14 +120,16 @@ def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     page = (DOCS / "own_problem.rst").read_text("utf-8")
     sources = [example.source for example in doctest.DocTestParser().get_examples(page)]
-    kept = [each for each in sources if each.startswith(("import", "def", "problem"))]
+    starts = "import", "def", "problem", "ours"
+    kept = [each for each in sources if each.startswith(starts)]
     Path("mine.py").write_text("".join(kept), "utf-8")
     (words,) = bench_commands("own_problem.rst")
+    words[words.index("--methods") + 1] += ",mine.py:ours"
     short = "--steps 20 --seeds 1 --tune 2 --controls none"
     further = "--compressor top_k:0.3 --grid momentum=0,0.5 --batch-size 10"
     assert cli.main(["bench", *words, *short.split(), *further.split()]) == 0
     table = Path("runs/mine/summary.tex").read_text("utf-8")
-    assert all(name in table for name in ("tracking", "DFB+", "D-SOBA"))
+    assert all(name in table for name in ("tracking", "DFB+", "D-SOBA", "Ours"))
 
 
 @pytest.mark.parametrize("name", ["README", "CONTRIBUTING", "benchmarks/README"])
