@@ -101,7 +101,8 @@ def mixture(
     .. math:: p_i \leftarrow p_i \exp(-c\, s_i / \sqrt{p_i}) / Z,
 
     where c sets the KL divergence of the new weights from the old ones to 0.5. If the
-    loss does not decrease, c is reduced.
+    loss does not decrease, c is reduced. No weight grows so far that a run would take
+    more than four epochs over its source.
 
     Individual weights are not identifiable: one of two identical sources may get all
     of their weight. The value of a source that resembles no other is underestimated.
