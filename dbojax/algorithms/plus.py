@@ -124,7 +124,8 @@ def c2dfb_plus(
 
     The step sizes follow the rule of :func:`ef_soba_plus`, at each node. Here z does
     not shrink, L is the largest of any node, and y and z get momentum only as far as
-    their directions agree over time.
+    their directions agree over time. So a node with very few samples, whose L is large,
+    slows y and z everywhere.
 
     Args:
         problem: objectives of one node, with y in float32 or float64.

@@ -111,7 +111,7 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
         header = f"{form.rival_label}, tuned", form.label, "the same, uncompressed"
         yield Table(
             f"{form.label} {form.where}",
-            " ".join([_caption(found), *_overfitting(form, found.values())]),
+            " ".join([_caption(found), *_causes(form, found.values())]),
             summary.cells(found.values(), header, form.name),
         )
 
@@ -129,15 +129,25 @@ def _caption(found: Mapping[str, Comparison]) -> str:
     )
 
 
-def _overfitting(form: _Form, comparisons: Iterable[Comparison]) -> Iterator[str]:
-    """Name the tasks where the form loses a point, although it minimizes better."""
+def _causes(form: _Form, comparisons: Iterable[Comparison]) -> Iterator[str]:
+    """Say what the runs show on the tasks where the form loses a point of accuracy."""
     for c in comparisons:
         pair = c.outcome(form.name), c.outcomes[0]
+        if c.score != "test_accuracy" or statistics.gain(*pair, c.score).mean() > -0.01:
+            continue
         own, theirs = (statistics.final(o, "validation_loss").mean() for o in pair)
-        if own < theirs and statistics.gain(*pair, c.score).mean() < -0.01:
+        ends, averaged = (
+            statistics.final(pair[0], of + c.score) for of in ("", "mean_model_")
+        )
+        if own < theirs:
             yield (
                 f"On {c.heading}, x overfits: the validation loss is {own:.2f}, and "
                 f"the rival's {theirs:.2f}."
+            )
+        elif averaged.mean() > ends.mean() + 0.01:
+            yield (
+                f"On {c.heading}, the nodes still disagree: their mean model has "
+                f"{statistics.shown(averaged, c.score)}."
             )
 
 
