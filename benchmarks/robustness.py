@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import multiprocessing
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 
 import numpy as np
 
@@ -87,8 +87,10 @@ def collapses(names: Sequence[str]) -> None:
     """Run the settings of these tasks, each with its number as the seed, and count."""
     chosen = [(n, name, e) for n, (name, e) in enumerate(drawn()) if name in names]
     # Hundreds of executables in one process would exhaust its memory mappings.
-    with ProcessPoolExecutor(workers.cores(), max_tasks_per_child=10) as pool:
-        counts = np.sum(list(pool.map(broken, *zip(*chosen, strict=True))), 0)
+    # `ProcessPoolExecutor` can hang when it has to replace a process.
+    context = multiprocessing.get_context("spawn")
+    with context.Pool(workers.cores(), maxtasksperchild=10) as pool:
+        counts = np.sum(pool.starmap(broken, chosen, chunksize=1), 0)
     for form, count in zip(FORMS, counts, strict=True):
         print(f"{form}: {count} of {len(chosen)} runs diverged or collapsed")
 
