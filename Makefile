@@ -48,7 +48,6 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.commands --save
 	$(RUN) benchmarks.demo --save
-	$(RUN) benchmarks.performance.network.wire
 	$(RUN) benchmarks.performance.network.wire --steps
 	$(RUN) benchmarks.tuning
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper || exit 1; \

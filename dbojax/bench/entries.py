@@ -107,7 +107,7 @@ def entries_of(experiment: Experiment) -> list[Entry]:
             f"level. Choose from {_names(bilevel=False)}, or another task.",
         )
         _check.that(
-            not (e.schedule and entry.method.relative),
+            not (e.schedule and entry.method.relative and entry.method.tuned),
             f"{entry.name} sets its own step sizes over time. Leave out `schedule`.",
         )
     common = components.name_of(e.compressor or "none", "compressor")

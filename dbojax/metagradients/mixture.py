@@ -411,7 +411,7 @@ def _warnings(result: Mixture, rows: int) -> list[str]:
     if not result.loss < result.before:
         notes.append(
             "Warning: the held-out target loss did not decrease. Use more target "
-            "examples."
+            f"examples, or larger sources: none gets more than {_REPEATS} epochs."
         )
     if rows < _ROWS:
         notes.append(

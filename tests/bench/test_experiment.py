@@ -82,6 +82,12 @@ def test_stored_step_sizes_serve_all_methods_of_the_same_problem_or_none():
         assert not presets.stored(dataclasses.replace(each, nodes=3), names)
 
 
+def test_the_default_experiments_take_a_schedule():
+    for each in bench.SYSTEMS:
+        entries = entries_of(dataclasses.replace(each, schedule="cosine"))
+        assert any(entry.name.endswith("_plus") for entry in entries)
+
+
 def test_decoys_are_shuffled_copies_of_the_most_frequent_features():
     pixels = Problems(Experiment()).train.inputs
     rows = Problems(Experiment(features=8, decoys=1)).train.inputs

@@ -29,20 +29,19 @@ class Row(NamedTuple):
     method: str
     compressor: dbo.Compressor | None  # None: the method's own
     in_torch: str | None  # the name of the compressor in `pytorch`
-    target: float  # floors
 
 
 ROWS = {
-    "C²DFB, top 20 %": Row("c2dfb", K.top_k(0.2), "top_k", 2.2),
-    "C²DFB, qsgd": Row("c2dfb", K.scaled(K.qsgd(7)), None, 1.7),
-    "C²DFB, sign": Row("c2dfb", K.sign(), "sign", 1.5),
-    "CD-Adam, top 20 %": Row("cd_adam", K.top_k(0.2), "top_k", 2.5),
-    "CD-Adam, sign": Row("cd_adam", K.sign(), "sign", 1.5),
-    "EF-SOBA, rand-k 10 %": Row("ef_soba", K.random_k(0.1), None, 1.5),
+    "C²DFB, top 20 %": Row("c2dfb", K.top_k(0.2), "top_k"),
+    "C²DFB, qsgd": Row("c2dfb", K.scaled(K.qsgd(7)), None),
+    "C²DFB, sign": Row("c2dfb", K.sign(), "sign"),
+    "CD-Adam, top 20 %": Row("cd_adam", K.top_k(0.2), "top_k"),
+    "CD-Adam, sign": Row("cd_adam", K.sign(), "sign"),
+    "EF-SOBA, rand-k 10 %": Row("ef_soba", K.random_k(0.1), None),
 }
 PLUS = {
-    "CD-Adam+": Row("cd_adam_plus", None, None, 2.5),
-    "EF-SOBA+": Row("ef_soba_plus", None, None, 2.5),
+    "CD-Adam+": Row("cd_adam_plus", None, None),
+    "EF-SOBA+": Row("ef_soba_plus", None, None),
 }
 GROWING = "C²DFB, top 20 %", "CD-Adam, top 20 %", "EF-SOBA, rand-k 10 %"
 
@@ -76,7 +75,7 @@ def check(label, work, program, others):
 
 def step_row(label, work, turns):
     """Return the row of the table of steps, and that of the profile."""
-    method, compressor, in_torch, target = (ROWS | PLUS)[label]
+    method, compressor, in_torch = (ROWS | PLUS)[label]
     on_cpu = jax.default_backend() == "cpu"
     program, others = getattr(ours, method)(work, compressor), {}
     if hasattr(plain, method):
@@ -98,7 +97,7 @@ def step_row(label, work, turns):
     shares = profile.shares(timers["dbojax"]) if on_cpu else {}
     whole = np.median(floors["dbojax"])
     parts = {part: f"{share * whole:.2f}" for part, share in shares.items()}
-    return row | {"target": target}, {"floors in dbojax": label} | parts
+    return row, {"floors in dbojax": label} | parts
 
 
 def ratio_rows(timers, turns):

@@ -84,21 +84,13 @@ def exchanges():
     for case in itertools.product(others, GRAPHS, NODES):
         in_program(*case)
     cases = len(COMPRESSORS) * len(GRAPHS) * len(NODES)
-    lines = [f"{header()}. Equal in all {cases} cases.", "", *table(rows)]
-    print(*lines, sep="\n")
+    print(f"{header()}. Equal in all {cases} cases.", "", *table(rows), sep="\n")
     if not can_isolate():
         print("\nNo network namespace for this user, so no counters of the system.")
         return
     names = ("dense", "top-k 1 %", "sign", "QSGD, 4 bits", "bfloat16")
-    lines += [
-        "",
-        "The counters of the operating system, with headers and acknowledgements, for "
-        "100 000 entries on a ring of 4 processes:",
-        "",
-        *table([in_kernel(name) for name in names]),
-    ]
-    print(*lines[-len(names) - 2 :], sep="\n")
-    insert(TIMINGS, "Timings", lines, part="bytes")
+    print("\nCounters of the system, for 100 000 entries on a ring of 4 processes:\n")
+    print(*table([in_kernel(name) for name in names]), sep="\n")
 
 
 if __name__ == "__main__":
