@@ -63,6 +63,7 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
         "RAFBO+",
         "Test accuracy on long-tailed MNIST, on ten seeds. Of ten clients, four hold "
         "half of the network's width, and four a quarter. Each column has its own "
-        "step sizes, from a bracketing search on other seeds.",
+        "step sizes, from a bracketing search on other seeds. RAFBO has its default "
+        "masks and step of z; tuning both, as on its own page, closes the gap.",
         summary.cells([comparison], header),
     )

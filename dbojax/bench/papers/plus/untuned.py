@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -111,7 +111,7 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
         header = f"{form.rival_label}, tuned", form.label, "the same, uncompressed"
         yield Table(
             f"{form.label} {form.where}",
-            " ".join([_caption(found), *_causes(form, found.values())]),
+            " ".join([_caption(found), *_remarks(form, found)]),
             summary.cells(found.values(), header, form.name),
         )
 
@@ -124,14 +124,16 @@ def _caption(found: Mapping[str, Comparison]) -> str:
     )
     return (
         "Test accuracy, or validation loss, of the nodes' own models after "
-        f"{steps} steps. The rival's step sizes come from a bracketing search for "
+        f"{steps} steps. The rival's two step sizes come from a bracketing search for "
         f"each task, on other seeds.{aside * (SET_ASIDE.keys() <= found.keys())}"
     )
 
 
-def _causes(form: _Form, comparisons: Iterable[Comparison]) -> Iterator[str]:
-    """Say what the runs show on the tasks where the form loses a point of accuracy."""
-    for c in comparisons:
+def _remarks(form: _Form, found: Mapping[str, Comparison]) -> Iterator[str]:
+    """Name further tuning, and what the runs show where the form loses a point."""
+    for name, c in found.items():
+        if f"{form.place}-{name}" in _KEYWORDS:
+            yield f"On {c.heading}, the rival needs a third step size, for z."
         pair = c.outcome(form.name), c.outcomes[0]
         if c.score != "test_accuracy" or statistics.gain(*pair, c.score).mean() > -0.01:
             continue
