@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from dbojax import _check
-from dbojax.bench import presets, store, tuning
+from dbojax.bench import components, presets, store, tuning
 from dbojax.bench.entries import STEPS, Entry, entries_of, keywords_of
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.families import Family
@@ -143,7 +143,8 @@ class Job:
                 {"seed": seed - tuning.SEED} | _further(own)
                 for own, seed, _ in choice.tries
             ],
-            keywords=_further(choice.values),
+            keywords=_given_further(e.step_sizes.get(entry.name))
+            | _further(choice.values),
             maximize={stated: bool(task.maximize)} if stated else {},
             notes=tuple(self._notes(entry, choice)),
             title=entry.title,
@@ -192,15 +193,18 @@ def stored_origin(tries: int | str | None) -> str:
 
 
 def _plan(
-    entry: Entry, e: Experiment, family: Family, given: Sequence[float] | None
+    entry: Entry, e: Experiment, family: Family, given: Sequence[Any] | None
 ) -> Plan:
     """Sort a row's hyperparameters into fixed, searched and gridded ones."""
     known, fixed = keywords_of(entry.method), dict(entry.keywords)
-    for name, size in zip(STEPS, given or (), strict=False):
-        if name in entry.step_names:
-            message = f"`step_sizes` and a keyword both set `{name}` of {entry.name}."
-            _check.that(name not in fixed or entry.control, message)
-            fixed[name] = float(size)
+    sizes = zip(STEPS[:2], given or (), strict=False)
+    further = _given_further(given)
+    components.check_keywords(f"The method {entry.name}", further, known)
+    own = {name: float(size) for name, size in sizes if name in entry.step_names}
+    for name, value in (own | further).items():
+        message = f"`step_sizes` and a keyword both set `{name}` of {entry.name}."
+        _check.that(name not in fixed or entry.control, message)
+        fixed[name] = value
     if entry.control:
         fixed.pop("upper_step", None)
         known.pop("upper_step", None)
@@ -235,6 +239,10 @@ def _start(entry: Entry, family: Family, name: str, default: Any) -> float:
     else:
         size = 0.1 if method.relative else family.lower_step
     return 10.0 ** (round(2 * math.log10(size)) / 2)
+
+
+def _given_further(given: Sequence[Any] | None) -> dict[str, Any]:
+    return dict(given[2]) if given and given[2:] else {}
 
 
 def _pair(values: Mapping[str, Any]) -> tuple[float, float]:

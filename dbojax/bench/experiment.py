@@ -123,8 +123,9 @@ class Experiment:
     # objects by a mapping: ``{"compressor": {"ours": ours, "sign": "sign"}}``.
     sweep: Mapping[str, Sequence[Any] | Mapping[str, Any]] = _mapping()
     keywords: Mapping[str, Any] = _mapping()  # for the task and methods that have them
-    # The upper and the lower step size of methods, instead of tuning.
-    step_sizes: Mapping[str, Sequence[float]] = _mapping()
+    # The upper and the lower step size of methods, instead of tuning. A third item may
+    # hold further tuned keywords: ``(0.1, 1.0, {"linear_step": 0.1})``.
+    step_sizes: Mapping[str, Sequence[Any]] = _mapping()
 
     def __post_init__(self) -> None:
         for field in options():
@@ -217,8 +218,10 @@ def _check_option(field: dataclasses.Field, value: Any) -> None:
 
 
 def _is_pair(sizes: Any) -> bool:
-    is_two = isinstance(sizes, list | tuple) and len(sizes) == 2
-    return is_two and all(isinstance(s, int | float) and s >= 0 for s in sizes)
+    if not (isinstance(sizes, list | tuple) and len(sizes) in (2, 3)):
+        return False
+    numbers = all(isinstance(s, int | float) and s >= 0 for s in sizes[:2])
+    return numbers and all(isinstance(further, Mapping) for further in sizes[2:])
 
 
 def _is_filled(values: Any) -> bool:

@@ -113,10 +113,10 @@ MODELS: dict[str, Callable[..., Any]] = {
     "cnn": lambda shape, *width: models.CNN(
         width or (16, 32), image_shape=_image_shape(shape)
     ),
-    "resnet": lambda shape, *width: models.ResNet(
-        width or (16, 32, 64), image_shape=_image_shape(shape)
+    "resnet": lambda shape, *width, batch_norm=False: models.ResNet(
+        width or (16, 32, 64), image_shape=_image_shape(shape), batch_norm=batch_norm
     ),
-    "resnet18": lambda shape: models.ResNet(
-        (64, 128, 256, 512), blocks=2, image_shape=_image_shape(shape)
+    "resnet18": lambda shape, *, batch_norm=False: models.ResNet(
+        (64, 128, 256, 512), 2, image_shape=_image_shape(shape), batch_norm=batch_norm
     ),
 }

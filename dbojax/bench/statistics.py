@@ -36,7 +36,7 @@ __all__ = [
 
 _MARGIN = 0.02
 _MAXIMIZED = re.compile(r"(^|_)(accuracy|auc|f1|precision|r2|recall|recovery)$")
-_UNITS = {"total_megabytes": "MB over all links", "step": "steps"}
+_UNITS = {"total_megabytes": "MB over all links", "megabytes": "MB from a node", "step": "steps"}
 
 
 class Claim(NamedTuple):
@@ -220,6 +220,7 @@ def higher(
     at_best: bool = False,
     least: float | None = None,
     last: int = 1,
+    medians: bool = False,
 ) -> Claim:
     """Claim that a method ends better than a rival; for a loss, that is lower.
 
@@ -235,14 +236,18 @@ def higher(
         at_best: take the rival at its best evaluation instead of its last.
         least: a score that one of the two must reach; otherwise neither has learned.
         last: the number of evaluations that are averaged.
+        medians: compare the median seeds, e.g. of a score that spans decades.
     """
     direction = sign(ours, score)
     own, theirs = final(ours, score, last), final(rival, score, last)
     if at_best:
         theirs = direction * (direction * over_time(rival, score)).max(0)
+    if medians:
+        own, theirs = np.median(own, keepdims=True), np.median(theirs, keepdims=True)
     with np.errstate(invalid="ignore"):
         lead = direction * (factor * own - theirs)
-    required = "better on every seed" if every_seed else "the better mean"
+    required = f"the better {'median' if medians else 'mean'}"
+    required = "better on every seed" if every_seed else required
     counted = ""
     if wins is not None:
         required = f"better on {wins} of {len(own)} seeds"
@@ -338,6 +343,14 @@ def at_equal(claim: Claim, ours: Outcome, rival: Outcome, cost: str) -> Claim:
     evidence = f"{claim.evidence} Spent: {number(own)} and {number(theirs)} {cost}."
     held = claim.held if winner <= 1.5 * loser else None
     return claim._replace(held=held, evidence=evidence)
+
+
+def reworded(
+    claim: Claim, evidence: str, outcomes: Iterable[Outcome], score: str
+) -> Claim:
+    """Replace the evidence of a claim, but still name the broken runs behind it."""
+    broken = (f" With {o.title}, {f}." for o in outcomes if (f := failures(o, score)))
+    return claim._replace(evidence=evidence + "".join(broken))
 
 
 def _judged(claim: Claim, ours: Outcome, rival: Outcome | None, score: str) -> Claim:

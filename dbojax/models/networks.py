@@ -1,6 +1,6 @@
 """Small flax (linen) networks for the tasks.
 
-They have neither dropout nor batch statistics, so an objective is a function of the
+They use neither dropout nor running averages, so an objective is a function of the
 parameters and the batch alone. With ``classes=None`` a network returns features;
 otherwise a last dense layer, named ``"head"``, returns logits.
 """
@@ -80,14 +80,17 @@ class CNN(nn.Module):
 class ResNet(nn.Module):
     """A residual network for small images, with global average pooling.
 
-    Each image is normalized over its pixels and channels, instead of batch
-    normalization, whose statistics differ between nodes with non-IID data.
+    By default each image is normalized over its pixels and channels, since the
+    statistics of batch normalization differ between nodes with non-IID data.
 
     Attributes:
         widths: channels of each stage. Every stage but the first halves the resolution.
         blocks: residual blocks per stage; 3 gives the depth of ResNet-20.
         classes: number of logits; None returns the pooled features.
         image_shape: (height, width, channels), if the examples are flat rows.
+        batch_norm: normalize each channel over the batch instead, also in the
+            shortcuts, and drop the biases of the convolutions. Test batches use their
+            own statistics too, so they must be large and shuffled.
 
     References:
         He, Zhang, Ren and Sun (2016), arXiv:1512.03385, section 4.2.
@@ -97,15 +100,17 @@ class ResNet(nn.Module):
     blocks: int = 1
     classes: int | None = None
     image_shape: Sequence[int] | None = None
+    batch_norm: bool = False
 
     @nn.compact
     def __call__(self, inputs: jax.Array) -> jax.Array:
         """Return features or logits, with one row per image."""
         images = _images(inputs, self.image_shape)
-        hidden = nn.relu(_normalized(_conv(self.widths[0], 3)(images)))
+        hidden = nn.relu(_normalized(images, self.batch_norm, self.widths[0], 3))
         for stage, width in enumerate(self.widths):
             for block in range(self.blocks):
-                hidden = _Block(width, downsample=stage > 0 and block == 0)(hidden)
+                downsample = stage > 0 and block == 0
+                hidden = _Block(width, downsample, self.batch_norm)(hidden)
         return _head(hidden.mean((1, 2)), self.classes)
 
 
@@ -114,22 +119,35 @@ class _Block(nn.Module):
 
     width: int
     downsample: bool
+    batch_norm: bool
 
     @nn.compact
     def __call__(self, inputs: jax.Array) -> jax.Array:
         stride = 2 if self.downsample else 1
-        hidden = nn.relu(_normalized(_conv(self.width, 3, stride)(inputs)))
-        hidden = _normalized(_conv(self.width, 3)(hidden))
-        shortcut = _conv(self.width, 1, stride)(inputs) if self.downsample else inputs
+        hidden = nn.relu(_normalized(inputs, self.batch_norm, self.width, 3, stride))
+        hidden = _normalized(hidden, self.batch_norm, self.width, 3)
+        shortcut = inputs
+        if self.downsample and self.batch_norm:
+            shortcut = _normalized(inputs, True, self.width, 1, stride)
+        elif self.downsample:
+            shortcut = _conv(self.width, 1, stride)(inputs)
         return nn.relu(hidden + shortcut)
 
 
-def _conv(width: int, size: int, stride: int = 1) -> nn.Conv:
-    return nn.Conv(width, (size, size), stride, conv_general_dilated=conv_by_patches)
+def _conv(width: int, size: int, stride: int = 1, bias: bool = True) -> nn.Conv:
+    return nn.Conv(
+        width, (size, size), stride, use_bias=bias, conv_general_dilated=conv_by_patches
+    )
 
 
-def _normalized(images: jax.Array) -> jax.Array:
-    return nn.GroupNorm(num_groups=1)(images)
+def _normalized(
+    images: jax.Array, batch_norm: bool, width: int, size: int, stride: int = 1
+) -> jax.Array:
+    """Convolve, then normalize each channel over the batch, or each image."""
+    hidden = _conv(width, size, stride, bias=not batch_norm)(images)
+    if batch_norm:
+        return nn.BatchNorm(use_running_average=False)(hidden)
+    return nn.GroupNorm(num_groups=1)(hidden)
 
 
 def _halved(images: jax.Array) -> jax.Array:

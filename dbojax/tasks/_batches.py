@@ -23,5 +23,6 @@ def in_batches(
     count = ceil_div(len(rows), size)
     positions = jnp.arange(count * ceil_div(len(rows), count)) % len(rows)
     rows = jnp.asarray(rows)
-    results = jax.lax.map(lambda own: f(rows[own]), positions.reshape(count, -1))
-    return results.reshape(-1, *results.shape[2:])[: len(rows)]
+    # Rows are dealt in turn, so that batch statistics also hold for a sorted set.
+    results = jax.lax.map(lambda own: f(rows[own]), positions.reshape(-1, count).T)
+    return results.swapaxes(0, 1).reshape(-1, *results.shape[2:])[: len(rows)]

@@ -363,6 +363,9 @@ def supervised(
     backbone: Any = None,
     ridge: float = 1e-4,
     seed: int = 0,
+    *,
+    centered: bool = False,
+    random_head: bool = False,
 ) -> Task:
     r"""Train a classifier: the lower level alone, for single-level methods.
 
@@ -377,6 +380,10 @@ def supervised(
             None gives logistic regression, which keeps sparse rows sparse.
         ridge: :math:`\mu`, positive.
         seed: of the initial parameters.
+        centered: give the inputs mean 0 and variance 1 over all training samples and
+            features. Sparse rows are refused.
+        random_head: start the head as PyTorch does, uniform within ±1 / √features,
+            instead of at zero.
 
     Returns:
         A task whose ``x0`` is empty, and whose ``y0`` holds ``backbone`` and ``head``.
@@ -386,7 +393,11 @@ def supervised(
         {'backbone': (), 'head': {'bias': (10,), 'kernel': (64, 10)}}
     """
     shards, variance = _standardized(_distributed(shards, ridge, regression=True))
+    shards = _centered(shards) if centered else shards
     params, head, network = _network(shards, backbone, seed)
+    if random_head:
+        rng, bound = np.random.default_rng(seed), len(head["kernel"]) ** -0.5
+        head = {k: v + rng.uniform(-bound, bound, v.shape) for k, v in head.items()}
     losses, classes = _losses_of(shards), shards.num_classes
 
     def logits(x, y, inputs):
@@ -400,6 +411,20 @@ def supervised(
 
     y0 = {"backbone": params, "head": head}
     return _task(logits, lower, (), y0, shards, variance=variance)
+
+
+def _centered(shards: Shards) -> Shards:
+    """Standardize all inputs by one mean and one deviation, of the training samples."""
+    inputs, mask = shards.train.inputs, shards.train.mask
+    message = "`centered` would fill sparse rows. Leave it out, or pass dense inputs."
+    _check.that(not isinstance(inputs, data.SparseRows), message)
+    real = np.asarray(inputs)[np.asarray(mask, bool)]
+    mean, deviation = float(real.mean()), float(real.std()) or 1.0
+    train, validation, test = (
+        part._replace(inputs=(part.inputs - mean) / deviation)
+        for part in (shards.train, shards.validation, shards.test)
+    )
+    return shards._replace(train=train, validation=validation, test=test)
 
 
 def _network(shards: Shards, backbone: Any, seed: int) -> tuple[Tree, Tree, Callable]:

@@ -10,6 +10,7 @@ import numpy as np
 import optax
 
 from dbojax import (
+    _check,
     federated,
 )
 from dbojax.base import (
@@ -19,6 +20,15 @@ from dbojax.base import (
 from dbojax.bench.methods._setting import Method, Setting
 
 _LOCAL_STEPS = 5
+_RULES = "staggered", "static", "random_units", "magnitude"
+
+
+def _rule(given: Any) -> Any:
+    """Return the rule of the masks that a word names; an object stands for itself."""
+    if not isinstance(given, str):
+        return given
+    _check.that(given in _RULES, f"`rule` must be one of {_RULES}, got {given!r}.")
+    return getattr(federated, given)()
 
 
 def _rows_as_units(name: str, variable: Tree) -> Tree:
@@ -48,6 +58,7 @@ def _federated(
             "extracted": s.labels is not None,  # otherwise masked, at full width
         }
         clients: dict[str, Any] = {"capacities": capacities, "participants": capable}
+        clients["rule"] = keywords.pop("rule", None)
         if factory is federated.rafbo_plus:  # which chooses its own sub-models
             clients |= {"labels": labels}
         else:
@@ -55,9 +66,12 @@ def _federated(
             clients = {"channel": federated.channel(fleet)}
         return factory(s.problem, **s.step_sizes, **clients | defaults | keywords)
 
+    def with_rule(s: Setting, rule: str | None = None, **keywords: Any) -> Algorithm:
+        return build(s, rule=_rule(rule), **keywords)
+
     return Method(
         label,
-        build,
+        with_rule if small == "sub-models" else build,
         "clients",
         None,
         compresses=False,

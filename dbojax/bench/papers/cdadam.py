@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -12,45 +13,60 @@ from dbojax.base import Compressor
 from dbojax.bench import figures, statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.methods import Method, minimizing
-from dbojax.bench.papers.paper import Claim, Figure, Paper, Size, Table
-from dbojax.bench.results import Comparison
+from dbojax.bench.papers.paper import (
+    LEGEND,
+    Claim,
+    Difference,
+    Figure,
+    Paper,
+    Reported,
+    Size,
+    Table,
+)
+from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, cheaper, higher, within
 
 __all__ = ["PAPER"]
 
-_SETS = "phishing", "mushrooms", "a9a", "w8a"
-_RATES = 0.003, 0.01, 0.03
-_GRADIENT = "squared_gradient"
+_METHODS = "cd_adam", "amsgrad", "ef_amsgrad", "amsgrad+sign"
+_RATES = {  # of these methods, stored for the default size
+    "phishing": (0.01, 0.316, 0.1, 3.16),
+    "mushrooms": (0.01, 0.316, 0.0316, 0.01),
+    "a9a": (0.01, 0.316, 0.0316, 10.0),
+    "w8a": (0.0316, 0.316, 0.0316, 10.0),
+}
+_GRADIENT, _TARGET, _EARLY = "squared_gradient", 1e-6, 1e-4
+_LAST = 3  # evaluations, 20 steps apart, whose mean is the final gradient
+_OSCILLATION = (
+    "Error feedback delivers signs late, so CD-Adam oscillates unless its rate is "
+    "small. On mushrooms, AMSGrad is as slow at that rate. On a9a an oscillation "
+    "remains, which a rotation before the sign removes."
+)
 _REGRESSION = Experiment(
-    task="logistic",
-    methods=("cd_adam", "amsgrad", "ef_amsgrad", "amsgrad+sign", "one_bit_adam"),
-    keywords={"freeze": 130},  # 13 of 200 steps, as in the authors' code
+    methods=_METHODS,
     nodes=20,
     steps=2000,
-    evaluations=200,
-    goal=1e-6,
-    jobs=6,
-    grid={"lower_step": _RATES},
+    evaluations=100,
+    seeds=5,
+    goal=_TARGET,
+    tune="auto",
 )
 _NETWORK = Experiment(
     title="A residual network on CIFAR-10",
-    task="classification",
+    task="classification:ridge=0.0005:centered=true:random_head=true",
     data="cifar10",
     side=8,
     samples=10_000,
-    model="resnet:8:16",
-    methods=("cd_adam", "amsgrad", "ef_amsgrad"),
+    model="resnet:8:16:batch_norm=true",
+    methods=("cd_adam", "amsgrad"),
     nodes=5,
     partition="iid",
-    batch_size=16,
-    steps=500,
-    evaluations=5,
-    tune=3,
-    step_sizes={
-        "cd_adam": (0.0, 0.00316),
-        "amsgrad": (0.0, 0.00316),
-        "ef_amsgrad": (0.0, 0.001),
-    },
+    batch_size=32,
+    steps=1000,
+    evaluations=4,
+    seeds=5,
+    tune=9,
+    step_sizes={"cd_adam": (0.0, 0.00316), "amsgrad": (0.0, 0.0316)},
 )
 
 
@@ -77,89 +93,136 @@ def _sensitivity() -> Experiment:
         ),
         batch_size=32,
         steps=400,
-        sweep={"lower_step": _RATES},
+        sweep={"lower_step": (0.003, 0.01, 0.03)},
     )
 
 
-def _parts(size: Size) -> dict[str, Experiment]:
-    thinned = "" if size == "full" else ":most=12000"
-    parts = {
-        name: dataclasses.replace(
-            _REGRESSION, title=name, task=f"logistic:source={name}{thinned}"
+def _regression_on(name: str, size: Size) -> Experiment:
+    task = f"logistic:source={name}"
+    if size == "full":
+        return dataclasses.replace(
+            _REGRESSION,
+            title=name,
+            task=task,
+            methods=(*_METHODS, "one_bit_adam"),
+            keywords={"freeze": 130},  # 13 of 200 steps, as in the authors' code
         )
-        for name in (_SETS[:1] if size == "short" else _SETS)
-    }
-    if size != "short":
-        parts["sensitivity"] = _sensitivity()
-    if size == "default":
-        parts["resnet"] = _NETWORK
-    if size == "full":  # the authors' batch size and 200 epochs
+    rates = {m: (0.0, rate) for m, rate in zip(_METHODS, _RATES[name], strict=True)}
+    task += ":most=12000"
+    return dataclasses.replace(_REGRESSION, title=name, task=task, step_sizes=rates)
+
+
+def _parts(size: Size) -> dict[str, Experiment]:
+    if size == "short":
+        return {"phishing": _regression_on("phishing", size)}
+    parts = {name: _regression_on(name, size) for name in _RATES}
+    parts |= {"sensitivity": _sensitivity(), "resnet": _NETWORK}
+    if size == "full":  # the authors' network, batch size and 200 epochs
         parts["resnet"] = dataclasses.replace(
             _NETWORK,
             side=None,
             samples=None,
-            model="resnet18",
+            model="resnet18:batch_norm=true",
+            methods=("cd_adam", "amsgrad", "ef_amsgrad"),
             batch_size=128,
             steps=15_625,
             evaluations=25,
+            seeds=3,
             step_sizes={},
         )
     return parts
 
 
-def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
-    yield from _regression([results[name] for name in _SETS if name in results])
+def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
+    yield Difference(
+        "The update is that of the authors' code, but sign(0) is +1, and weight decay "
+        "is part of the compressed gradient. That code has no LIBSVM experiment, so "
+        "the regression's starts, steps and target are ours."
+    )
+    yield from _regression([results[name] for name in _RATES if name in results])
     if "resnet" in results:
         yield from _network(results["resnet"])
-    if "sensitivity" in results:
-        yield Table.of(results["sensitivity"])
 
 
-def _regression(sets: list[Comparison]) -> Iterator[Claim | Table | Figure]:
-    def pairs(rival: str) -> list[tuple[Any, ...]]:
-        return [
-            (c.title, c.outcome("cd_adam"), c.outcome(rival), _GRADIENT) for c in sets
-        ]
+def _end(outcome: Outcome) -> float:
+    return statistics.median(statistics.final(outcome, _GRADIENT, _LAST))
 
-    yield all_of(
+
+def _savings(sets: list[Comparison], target: float) -> str:
+    """List AMSGrad's bytes to a target, divided by those of CD-Adam."""
+
+    def ratio(c: Comparison) -> str:
+        costs = (statistics.cost_to(o, _GRADIENT, target) for o in c.outcomes[:2])
+        ours, dense = map(statistics.median, costs)
+        return f"{dense / ours:.2g}" if math.isfinite(ours) else "never"
+
+    return ", ".join(f"{ratio(c)} ({c.title})" for c in sets)
+
+
+def _regression(sets: list[Comparison]) -> Iterator[Reported]:
+    def claim(statement: str, rival: str, judge: Any, evidence: str) -> Claim:
+        pairs = [(c.outcome("cd_adam"), c.outcome(rival)) for c in sets]
+        whole = all_of(statement, (judge("", *pair, _GRADIENT) for pair in pairs))
+        return statistics.reworded(whole, evidence, sum(pairs, ()), _GRADIENT)
+
+    yield claim(
         "CD-Adam reaches a small gradient with far fewer bytes than AMSGrad",
-        (cheaper(*each, target=1e-6, factor=2) for each in pairs("amsgrad")),
-        "With one-bit messages, CD-Adam oscillates above that target.",
-    )
-    for rival, name in {
-        "amsgrad+sign": "naive compression",
-        "ef_amsgrad": "error feedback",
-    }.items():
-        yield all_of(
+        "amsgrad",
+        functools.partial(cheaper, target=_TARGET, factor=2),
+        f"AMSGrad's bytes to a squared norm of 1e-6, over CD-Adam's: "
+        f"{_savings(sets, _TARGET)}. Required: 2 on every set. To 1e-4: "
+        f"{_savings(sets, _EARLY)}.",
+    )._replace(cause=_OSCILLATION)
+    rivals = {"amsgrad+sign": "naive compression", "ef_amsgrad": "error feedback"}
+    for rival, name in rivals.items():
+        ratios = (_end(c.outcome(rival)) / _end(c.outcome("cd_adam")) for c in sets)
+        yield claim(
             f"CD-Adam ends at a smaller gradient than AMSGrad with {name}",
-            (higher(*each, least=1e-3, last=5) for each in pairs(rival)),
-        )
+            rival,
+            functools.partial(higher, least=1e-3, last=_LAST, medians=True),
+            "Its final squared norm over CD-Adam's, on the same sets: "
+            f"{', '.join(map(statistics.number, ratios))}. Required: above 1 on each.",
+        )._replace(cause="The cause is that of the first claim.")
     yield Figure(
         "cdadam",
-        "Nonconvex logistic regression: median and range of the starts.",
+        "Logistic regression: median and range of the starts.",
         [functools.partial(figures.draw, each) for each in sets],
     )
-    remark = (
-        "LIBSVM's training file in contiguous shards, with a nonconvex regularizer. "
-        "The learning rate falls to a tenth after half of the steps, and again after "
-        "three quarters. The score is the squared norm of the gradient."
+    e = sets[0].experiment
+    thinned = ", thinned to at most 12 000 rows" * ("most" in str(e.task))
+    rows = [
+        [c.title, *(f"{_end(o):.1e} ({o.step_sizes[1]:g})" for o in c.outcomes)]
+        for c in sets
+    ]
+    yield Table(
+        "Nonconvex logistic regression",
+        f"LIBSVM's training files{thinned}, in {e.nodes} contiguous shards; {e.steps} "
+        "steps with full gradients. The rate falls tenfold after half and after three "
+        f"quarters of them. Final squared gradient norm, median of {e.seeds} Gaussian "
+        "starts; in parentheses the rate, from a bracketing search on other starts.",
+        [["data", *(outcome.title for outcome in sets[0].outcomes)], *rows],
     )
-    yield from (Table.of(each, remark) for each in sets)
 
 
-def _network(comparison: Comparison) -> Iterator[Claim | Table | Figure]:
+def _network(comparison: Comparison) -> Iterator[Reported]:
     ours, dense = map(comparison.outcome, ("cd_adam", "amsgrad"))
     statement = "CD-Adam trains a residual network as well as AMSGrad in as many steps"
     claim = within(statement, ours, dense, margin=0.01, least=0.25)
     saving = statistics.spent(dense) / statistics.spent(ours)
     yield claim._replace(
         evidence=f"{claim.evidence} It sends {saving:.0f} times fewer bytes.",
-        cause="Our network lacks the authors' batch normalization and centered inputs.",
+        cause="Late signs need a tenth of AMSGrad's rate, and the run is short.",
     )
-    yield Table.of(comparison)
+    yield Difference(
+        "The network has the authors' batch normalization, centered inputs, random "
+        "head and schedule. They train ResNet-18 on 32 × 32 pixels for 200 epochs with "
+        "batches of 128, crops and flips, and test with running averages; we do not "
+        "augment, and test with the statistics of large batches."
+    )
+    yield Table.brief(comparison, LEGEND, "worst seed", "MB")
     yield Figure(
         "cdadam_resnet",
-        "Test accuracy of the residual network: median and range of the seeds.",
+        "The residual network: median and range of the seeds.",
         [
             functools.partial(figures.draw, comparison, cost=cost)
             for cost in ("total_megabytes", "step")
@@ -174,4 +237,5 @@ PAPER = Paper(
     "Distributed Nonconvex Optimization, arXiv:2111.00705",
     _parts,
     _report,
+    optional=("sensitivity",),
 )

@@ -26,13 +26,7 @@ _GRID = 1e-4, 2e-4, 4e-4, 8e-4, 16e-4  # upper step sizes, per worker
 FLOORS = (
     "Task worker_quadratic with 8 workers and 20 entries in x and y, of which random-k "
     f"sends 2; {_STEPS} steps of size {_STEP} for x, and 4 times that for y and z. "
-    "Noise is the standard deviation added to each entry of each direction. Norm of "
-    "the true hypergradient in the last 200 steps, mean ± deviation over the seeds."
-)
-SPEEDUP = (
-    "C-SOBA on that task, with identical workers and noise 1. Steps until the norm of "
-    f"the median seed's true hypergradient is {TARGET}, with the best of {len(_GRID)} "
-    "step sizes on other seeds."
+    "Norm of the true hypergradient in the last 200 steps, median over the seeds."
 )
 
 

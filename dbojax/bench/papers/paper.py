@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 from dbojax.bench import tables
@@ -11,10 +11,15 @@ from dbojax.bench.experiment import Experiment
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import Claim
 
-__all__ = ["Claim", "Figure", "Measurement", "Paper", "Size", "Table"]
+__all__ = ["Claim", "Difference", "Figure", "Measurement", "Paper", "Size", "Table"]
 
 # For a first look; for two CPU cores; the paper's sizes, for an accelerator.
 Size = Literal["short", "default", "full"]
+# Of brief tables; a page gives it once.
+LEGEND = (
+    "Scores are mean ± deviation over the seeds 0, 1, ... at the end; MB count all "
+    "links, both ways."
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -51,6 +56,22 @@ class Table(NamedTuple):
             group[0].heading, " ".join(filter(None, parts)), tables.cells(*group)
         )
 
+    @classmethod
+    def brief(cls, comparison: Comparison, remark: str = "", *columns: str) -> Table:
+        """Return the scores, step sizes, notes and these columns, without a legend."""
+        header, *rows = tables.cells(comparison)
+        names = *header[:2], *columns, "step sizes", tables.NOTES
+        kept = [i for i, name in enumerate(header) if name in names]
+        cells = [[row[i] for i in kept] for row in (header, *rows)]
+        caption = f"{tables.caption(comparison)} {remark}".strip()
+        return cls(comparison.heading, caption, cells)
+
+
+class Difference(NamedTuple):
+    """A way in which our setting is not the paper's; it stands below the verdicts."""
+
+    text: str
+
 
 class Figure(NamedTuple):
     """Panels that are saved as ``<name>.png`` and ``<name>.pdf``."""
@@ -60,17 +81,22 @@ class Figure(NamedTuple):
     panels: Sequence[Callable[[Any], object]]  # each draws on its matplotlib axes
 
 
+Reported = Claim | Difference | Table | Figure
+
+
 class Paper(NamedTuple):
     """The experiments of one paper.
 
-    A part that is an experiment stores its ``step_sizes`` next to ``tune``, the number
-    of tries that found them; they are searched again only on request. ``report`` gets
-    the result of each part by name: a ``Comparison``, a list of them for a sweep, or a
-    measurement's JSON value. It makes claims with :mod:`dbojax.bench.statistics`.
+    A part that is an experiment stores its ``step_sizes`` next to the ``tune``,
+    ``search`` and ``grid`` that found them; they are searched again only on request.
+    ``report`` gets the result of each part by name: a ``Comparison``, a list of them
+    for a sweep, or a measurement's JSON value. It makes claims with
+    :mod:`dbojax.bench.statistics`.
     """
 
     name: str  # of the command's argument and of the page
     title: str
     reference: str  # authors, title and arXiv number
     parts: Callable[[Size], Mapping[str, Experiment | Measurement]]
-    report: Callable[[Mapping[str, Any]], Iterable[Claim | Table | Figure]]
+    report: Callable[[Mapping[str, Any]], Iterable[Reported]]
+    optional: Collection[str] = ()  # parts without a verdict, which only `--only` runs

@@ -18,7 +18,15 @@ from dbojax._tracing import fingerprint
 from dbojax.bench import comparing, directory, problems, report, running, store, sweeps
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import reproduction
-from dbojax.bench.papers.paper import Claim, Measurement, Paper, Size
+from dbojax.bench.papers.paper import (
+    Claim,
+    Difference,
+    Figure,
+    Measurement,
+    Paper,
+    Size,
+    Table,
+)
 from dbojax.bench.papers.reproduction import Reproduction
 from dbojax.data import catalog
 
@@ -50,7 +58,8 @@ def reproduce(
     path = None if out is None else Path(out).expanduser()
     if path is not None:
         report.require()
-    parts, results, environments = paper.parts(size), {}, []
+    parts = {k: v for k, v in paper.parts(size).items() if k not in paper.optional}
+    results, environments = {}, []
     names = reproduction.names_of(paper, path) if path else []
     with directory.claimed(path, names) as claimed:
         for name in dict.fromkeys(n for part in parts.values() for n in _data_of(part)):
@@ -65,9 +74,12 @@ def reproduce(
             environments.append(environment)
         reported = list(paper.report(results))
         claims = [each for each in reported if isinstance(each, Claim)]
-        exhibits = [each for each in reported if not isinstance(each, Claim)]
+        exhibits = [each for each in reported if isinstance(each, Table | Figure)]
+        differences = [each.text for each in reported if isinstance(each, Difference)]
         environment = running.merged(environments or [store.environment()])
-        done = Reproduction(paper, size, results, claims, exhibits, environment)
+        done = Reproduction(
+            paper, size, results, claims, exhibits, environment, differences
+        )
         if claimed is not None:
             reproduction.write(done, claimed)
     return done
@@ -157,9 +169,10 @@ def _run(
         loaded = part.data and _digest(data.load(part.data))
         identity = [_described(part.function), dict(part.arguments), loaded]
         return store.Store(out).remembered(name, identity, compute), store.environment()
-    experiment = (
-        dataclasses.replace(part, step_sizes={}) if tune and part.tune else part
-    )
+    experiment = part
+    if part.tune and part.step_sizes:  # they are the result of the whole search
+        changes = {"step_sizes": {}} if tune else {"search": (), "grid": {}}
+        experiment = dataclasses.replace(part, **changes)
     results = running.run(experiment, out=out and out / name, progress=bool(progress))
     if progress and results.reused:
         progress(f"Runs: {results.computed} computed, {results.reused} reused.")

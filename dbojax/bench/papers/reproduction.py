@@ -22,6 +22,7 @@ class Reproduction:
     claims: list[Claim]
     exhibits: list[Table | Figure]  # in the order of the page
     environment: dict[str, str]
+    differences: list[str] = dataclasses.field(default_factory=list)  # from the paper
 
     def as_text(self) -> str:
         """Return the tables, then the verdicts, for the terminal."""
@@ -35,6 +36,7 @@ class Reproduction:
         for statement, verdict, evidence in map(_row, self.claims):
             text = f"{verdict.upper()}: {statement}. {evidence}"
             parts.append(formats.paragraph(text, indent=4))
+        parts += map(formats.paragraph, self._differences())
         return "\n\n".join(parts)
 
     def as_markdown(self) -> str:
@@ -48,6 +50,7 @@ class Reproduction:
             f"    dbojax reproduce {self.paper.name}{flag}",
             *self._caveat(),
             formats.as_markdown(verdicts, numbers=False),
+            *map(escaped, self._differences()),
         ]
         for each in self.exhibits:
             caption = escaped(each.caption)
@@ -67,6 +70,10 @@ class Reproduction:
     def _caveat(self) -> list[str]:
         caveat = "These runs are too short to test the claims. Use the default size."
         return [caveat] if self.size == "short" else []
+
+    def _differences(self) -> list[str]:
+        text = " ".join(["How our setting differs:", *self.differences])
+        return [text] if self.differences else []
 
     def _tables(self) -> list[Table]:
         return [each for each in self.exhibits if isinstance(each, Table)]

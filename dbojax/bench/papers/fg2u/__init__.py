@@ -12,7 +12,7 @@ import numpy as np
 from dbojax.bench import figures, statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.fg2u import _measurements
-from dbojax.bench.papers.paper import Claim, Figure, Measurement, Paper, Size, Table
+from dbojax.bench.papers.paper import LEGEND, Claim, Difference, Figure, Measurement, Paper, Reported, Size, Table
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import all_of, higher, reaches
 
@@ -22,6 +22,14 @@ _SCORE, _ERROR = "test_accuracy", "coefficient_error"
 _SHORT_UNROLL = 6  # what reverse mode could afford in the paper
 _LONGER = 12  # steps of the Hessian-free estimator in about the time of one of (FG)²U
 _LOWEST = 2e-4  # coefficient, so that no difference quotient meets a negative one
+
+# Rates of Adam, stored for the default size.
+_RATES = {
+    "token_weights": {"fg2u": 0.0316, "nested": 0.0316},
+    "short_unroll": {"unrolled": 0.01},
+    "images": {"fg2u": 0.01, "truncated": 0.01, "hessian_free": 0.01, "nested": 0.01},
+    "images_time": {"hessian_free": 0.01},
+}
 
 
 class _Equation(NamedTuple):
@@ -40,14 +48,14 @@ _EQUATIONS = {
 }
 
 
-def _adam(size: Size, rates: tuple[float, ...], **fields: Any) -> Experiment:
+def _adam(size: Size, rates: tuple[float, ...], seeds: int = 5, **fields: Any) -> Experiment:
     """Return an experiment on one node whose rate decays, with the best of `rates`."""
     rates = rates[-1:] if size == "short" else rates
     keywords = fields.pop("keywords") | ({} if rates[1:] else {"upper_step": rates[0]})
     return Experiment(
         nodes=1,
         schedule="linear",
-        seeds=1 if size == "short" else 3,
+        seeds=1 if size == "short" else seeds,
         keywords=keywords,
         grid={"upper_step": rates} if rates[1:] else {},
         tune=len(rates) if rates[1:] else None,
@@ -90,6 +98,15 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         evaluations=1,
         jobs=1,  # a claim compares seconds
     )
+    # The paper has 512 directions for 7840 entries of x, and 10 000 steps.
+    small = dataclasses.replace(
+        images,
+        task=f"distillation:scoring_steps=200:scoring_rate={rate}",
+        side=7,
+        keywords={**images.keywords, "inner_steps": 20},
+        steps=10_000,
+    )
+    small = small if size == "default" else images
     parts: dict[str, Experiment | Measurement] = {
         "token_weights": tokens,
         "short_unroll": dataclasses.replace(
@@ -101,20 +118,19 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         ),
         "memory": Measurement(_measurements.memory, memory),
         "condensation": images,
-        "condensation_time": dataclasses.replace(
-            images,
-            title="Data condensation with more steps",
-            methods=("hessian_free",),
-            keywords=_without(images.keywords),
-            steps=_LONGER * images.steps,
-        ),
+        "condensation_time": _longer(images),
+        "images": small,
+        "images_time": _longer(small),
     }
+    for name, rates in _RATES.items() if size == "default" else ():
+        parts[name] = _stored(parts[name], rates)
     for name in ["allen_cahn"] if size == "short" else _EQUATIONS:
         label, highest, rate, _ = _EQUATIONS[name]
         bounds = {"lowest": _LOWEST, "highest": highest}
         parts[name] = equation = _adam(
             size,
             (rate,),
+            seeds=6,  # twice each of its three starts
             title=label,
             task=f"pde:equation={name}",
             methods=("fg2u_zo",),
@@ -126,46 +142,67 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
     return parts
 
 
+def _longer(images: Experiment) -> Experiment:
+    """Give the Hessian-free estimator about the time of (FG)²U."""
+    return dataclasses.replace(
+        images,
+        title="Data condensation with more steps",
+        methods=("hessian_free",),
+        keywords=_without(images.keywords),
+        steps=_LONGER * images.steps,
+    )
+
+
+def _stored(part: Any, rates: Mapping[str, float]) -> Experiment:
+    """Replace the grid by rates from a search. The inner rate belongs to the task."""
+    keywords = dict(part.keywords)
+    inner = keywords.pop("lower_step")
+    return dataclasses.replace(
+        part,
+        keywords=keywords,
+        grid={"lower_step": [inner]},
+        tune=4,
+        step_sizes={name: (rate, inner) for name, rate in rates.items()},
+    )
+
+
 def _without(keywords: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keywords that an estimator without random directions has."""
     return {k: v for k, v in keywords.items() if k not in ("directions", "chunk")}
 
 
-def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
+def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
+    yield Difference(
+        "The paper adapts GPT-2 to real texts; our small language model reads generated "
+        "biographies. Condensation has the solvers of the authors' code, and, but for "
+        "`--short`, the paper's directions per entry of x and its 10 000 steps. The paper "
+        "has a convolutional network, 28 × 28 pixels and 100 inner steps. Its PDE runs "
+        "take 5000 steps, from starts in wider intervals."
+    )
     yield Figure(
         "fg2u",
-        "Accuracy with learned token weights, memory of their hypergradient, and "
-        "condensed images.",
+        "Token weights, the memory of their hypergradient, and condensed images.",
         [
             partial(figures.draw, results["token_weights"], cost="step"),
             partial(_draw_memory, results["memory"]),
-            partial(_draw_images, results["condensation"]),
+            partial(_draw_images, results["images"]),
         ],
     )
-    yield from _memory(results["memory"])
+    yield _memory(results["memory"])
     yield from _tokens(results["token_weights"], results["short_unroll"])
-    yield from _condensation(results["condensation"], results["condensation_time"])
+    yield from _condensation(results["images"], results["images_time"])
     yield from _equations(results)
 
 
-def _memory(used: Mapping[str, Any]) -> Iterator[Claim | Table]:
+def _memory(used: Mapping[str, Any]) -> Claim:
     rows, (first, *_, last) = used["rows"], used["depths"]
     ours, reverse = rows[_measurements.FG2U], rows[_measurements.REVERSE]
-    yield Claim(
+    return Claim(
         "The memory of (FG)²U does not grow with the unroll",
         # A compiler that reports no growth for reverse mode reports nothing.
         max(ours) <= 1.01 * ours[0] if reverse[-1] > reverse[0] > 0 else None,
         f"{ours[0]:.2f} MiB at T = {first} and {ours[-1]:.2f} at T = {last}; reverse "
         f"mode takes {reverse[0]:.2f} and {reverse[-1]:.2f}. Required: within 1 %.",
-    )
-    yield Table(
-        "Memory over the unroll length",
-        "MiB of temporary buffers in the compiled hypergradient of the token weights, "
-        f"with {used['directions']} directions and 48 questions for every T.",
-        [
-            ["estimator", *(f"T = {depth}" for depth in used["depths"])],
-            *([name, *(f"{m:.2f}" for m in row)] for name, row in rows.items()),
-        ],
     )
 
 
@@ -178,22 +215,26 @@ def _tokens(long: Comparison, short: Comparison) -> Iterator[Claim | Table]:
     claim = higher(statement, ours, short.outcomes[0], every_seed=True, least=0.4)
     reached = statistics.shown(statistics.final(exact, _SCORE), _SCORE)
     yield claim._replace(cause=f"Exact gradients of the long unroll reach {reached}.")
-    unread = statistics.shown(statistics.final(ours, "unread_accuracy"), _SCORE)
-    yield Table.of(
-        long,
-        "A small language model reads generated biographies, with one gradient step "
-        "for each, and then answers two cloze questions about each; without reading it "
-        f"gets {unread} right. x weights the tokens, and 2 of a document's 30 are "
-        "answers. All weights get the best of 11 inner step sizes on validation "
-        "streams.",
+    remark = (
+        "The model takes a gradient step on each biography, and then answers cloze "
+        f"questions; x weights the tokens. {LEGEND}"
     )
-    yield Table.of(short, "The scores are those of the long streams.")
+    yield _with_row(Table.brief(long, remark), short, f"{_SHORT_UNROLL} inner steps")
+
+
+def _with_row(table: Table, other: Comparison, change: str) -> Table:
+    """Add the row of an experiment that differs in one respect."""
+    header, (title, *cells) = Table.brief(other).cells
+    row = dict(zip(header, [f"{title}, {change}", *cells], strict=True))
+    names = list(dict.fromkeys([*table.cells[0], *header]))
+    old = [[*each, *[""] * (len(names) - len(each))] for each in table.cells[1:]]
+    return table._replace(cells=[names, *old, [row.get(name, "") for name in names]])
 
 
 def _condensation(images: Comparison, longer: Comparison) -> Iterator[Claim | Table]:
     ours, truncated, free, exact = images.outcomes
     reached = statistics.shown(statistics.final(exact, _SCORE), _SCORE)
-    cause = f"(FG)²U has too few directions; exact gradients reach {reached}."
+    cause = f"Its directions are noisy; exact gradients reach {reached}."
     yield all_of(
         "Condensation: (FG)²U beats biased hypergradients at equal steps",
         (higher("", ours, rival, least=0.5) for rival in (truncated, free)),
@@ -204,39 +245,37 @@ def _condensation(images: Comparison, longer: Comparison) -> Iterator[Claim | Ta
     claim = higher(statement, ours, rival, least=0.5)
     yield statistics.at_equal(claim._replace(cause=cause), ours, rival, "seconds")
     real = statistics.shown(statistics.final(ours, "real_accuracy"), _SCORE)
-    yield Table.of(
-        images,
-        "x is one image for each class. Each step trains a new network on them, and "
-        "the score is that of 5 new networks that train 10 times as long. Random real "
-        f"images reach {real}.",
+    remark = (
+        "x is one image for each class. The score is that of 5 new networks that train "
+        f"10 times as long; real images reach {real}."
     )
-    yield Table.of(longer)
+    steps = f"{longer.experiment.steps} steps"
+    yield _with_row(Table.brief(images, remark), longer, steps)
 
 
 def _equations(results: Mapping[str, Any]) -> Iterator[Claim | Table]:
-    cells = [["equation", "(FG)²U-ZO", "worst start", "published", "Gauss-Newton"]]
+    cells = [["equation", "(FG)²U-ZO", "published", "Gauss-Newton"]]
     claims, steps = [], 0
     for name, (label, _, _, error) in _EQUATIONS.items():
         if name in results:
             [ours], steps = results[name].outcomes, results[name].experiment.steps
-            claims.append(reaches(label, ours, _ERROR, target=sum(error)))
-            errors, newton = statistics.final(ours, _ERROR), results[f"{name}_newton"]
-            worst = statistics.number(statistics.worst(ours, _ERROR))
-            row = statistics.spread(errors), worst, "{} ± {}".format(*error)
-            cells.append([label, *row, statistics.spread(newton)])
-    yield all_of(
+            claim = reaches(label, ours, _ERROR, target=sum(error))
+            errors = statistics.spread(statistics.final(ours, _ERROR))
+            claims.append(statistics.reworded(claim, f"{errors} %.", [ours], _ERROR))
+            newton = statistics.number(max(results[f"{name}_newton"]))
+            cells.append([label, errors, "{} ± {}".format(*error), newton])
+    claim = all_of(
         "(FG)²U finds the coefficient of a PDE through a numerical solver",
         claims,
         f"This run has {steps} steps, and the paper 5000.",
     )
+    required = "Required: the published mean error plus one deviation."
+    yield claim._replace(evidence=f"{claim.evidence} {required}")
     yield Table(
         "Coefficients of partial differential equations",
-        "Relative error of the coefficient in percent; the claim requires the "
-        "published mean plus one deviation. The 64 observations come from a grid twice "
-        f"as fine as the spectral solver's. (FG)²U-ZO takes {steps} steps of Adam at "
-        "the published rates, each with a difference quotient of two solves. The paper "
-        "takes 5000 steps, from starts in wider intervals. Gauss-Newton takes "
-        f"{_measurements.NEWTON_STEPS} steps, and needs a differentiable solver.",
+        f"Error in percent after {steps} steps of Adam at the published rates. "
+        f"Gauss-Newton takes {_measurements.NEWTON_STEPS} steps, and needs a "
+        "differentiable solver; its column has the worst start.",
         cells,
     )
 
@@ -264,4 +303,5 @@ PAPER = Paper(
     "Optimization, arXiv:2406.14095",
     _parts,
     _report,
+    optional=("condensation", "condensation_time"),  # with fewer directions and steps
 )
