@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from dbojax import _check
 from dbojax.bench import components, presets, store, tuning
-from dbojax.bench.entries import STEPS, Entry, entries_of, keywords_of
+from dbojax.bench.entries import STEPS, Entry, check_steps, entries_of, keywords_of
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.families import Family
 from dbojax.bench.programs import Run
@@ -201,6 +201,9 @@ def _plan(
     sizes = zip(STEPS[:2], given or (), strict=False)
     further = _given_further(given)
     components.check_keywords(f"The method {entry.name}", further, known)
+    for name in further.keys() & STEPS[:2]:
+        raise ValueError(f"`step_sizes` sets `{name}` of {entry.name} twice.")
+    check_steps(entry.name, further)
     own = {name: float(size) for name, size in sizes if name in entry.step_names}
     for name, value in (own | further).items():
         message = f"`step_sizes` and a keyword both set `{name}` of {entry.name}."

@@ -165,13 +165,18 @@ def _entry(given: Any, experiment: Experiment) -> Entry:
     )
     name = given if isinstance(given, str) else method.label
     shared = {k: v for k, v in experiment.keywords.items() if k in known}
-    for key, value in (shared | keywords).items():
-        good = key not in STEPS or (isinstance(value, int | float) and value >= 0)
-        _check.that(good, f"`{key}` of {name} must be a number >= 0, got {value!r}.")
+    check_steps(name, shared | keywords)
     written = components.written(keywords)
     return Entry(
         name, method, compression, compressor, shared | keywords, written, code
     )
+
+
+def check_steps(method: str, keywords: Mapping[str, Any]) -> None:
+    """Raise a ValueError if a step size among the keywords is no number >= 0."""
+    for key, value in keywords.items():
+        good = key not in STEPS or (isinstance(value, int | float) and value >= 0)
+        _check.that(good, f"`{key}` of {method} must be a number >= 0, got {value!r}.")
 
 
 def _names(**properties: object) -> str:

@@ -142,7 +142,8 @@ class Experiment:
         _check.that(
             isinstance(self.step_sizes, Mapping)
             and all(map(_is_pair, self.step_sizes.values())),
-            f"`step_sizes` must map methods to [upper, lower], got {self.step_sizes}.",
+            "`step_sizes` must map methods to [upper, lower], which a mapping of "
+            f"keywords may follow; got {self.step_sizes}.",
         )
         for name in "grid", "sweep":
             lists = getattr(self, name)

@@ -36,7 +36,11 @@ __all__ = [
 
 _MARGIN = 0.02
 _MAXIMIZED = re.compile(r"(^|_)(accuracy|auc|f1|precision|r2|recall|recovery)$")
-_UNITS = {"total_megabytes": "MB over all links", "megabytes": "MB from a node", "step": "steps"}
+_UNITS = {
+    "total_megabytes": "MB over all links",
+    "megabytes": "MB from a node",
+    "step": "steps",
+}
 
 
 class Claim(NamedTuple):
@@ -253,7 +257,9 @@ def higher(
         required = f"better on {wins} of {len(own)} seeds"
         counted = f"; ahead on {(lead > by).sum()}"
     if by:
-        points = f"{100 * abs(by):g} points" if is_percent(score) else f"{abs(by):g}"
+        points = f"{abs(by):g}"
+        if is_percent(score):
+            points = f"{100 * abs(by):g} point{'s' * (abs(by) != 0.01)}"
         required = f"{'ahead by' if by > 0 else 'within'} {points}"
         required += f" on {wins} of {len(own)} seeds" * (wins is not None)
     required += f", by a factor of {factor:g}" * (factor != 1)

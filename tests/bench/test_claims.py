@@ -10,7 +10,7 @@ import pytest
 from dbojax import algorithms, federated, optim
 from dbojax.bench import Comparison, Experiment, figures, sweeps
 from dbojax.bench.entries import entries_of
-from dbojax.bench.papers import PAPERS, Claim, Figure
+from dbojax.bench.papers import PAPERS, Claim, Difference, Figure
 from dbojax.bench.papers.paper import Size
 from tests.bench import toys
 
@@ -27,7 +27,7 @@ SCORES |= {
 }
 ACCURACY = "test_accuracy", 0.05, 0.15, 0.99
 # The rows that the claims are about. They always send a thousandth of the bytes.
-OURS = "c2dfb", "c2dfb_adaptive", "c2dfb_adaptive_x+ternary", "ef_soba"
+OURS = "c2dfb", "ef_soba"
 OURS += "c_soba", "cm_soba", "ef_soba+ternary", "EF-SOBA"
 OURS += "CM-SOBA-MSC", "rabo", "rafbo", "fg2u", "fg2u_zo", "cd_adam"
 
@@ -112,6 +112,7 @@ def report(paper, size, ours, rivals):
     for name, points in rows_of(paper, size).items():
         group = [comparison(*point, ours, rivals) for point in points]
         results[name] = group if points[0][0] else group[0]
+    results = {k: v for k, v in results.items() if k not in PAPERS[paper].optional}
     return list(PAPERS[paper].report(results))
 
 
@@ -139,8 +140,6 @@ def test_no_claim_is_reproduced_by_broken_runs(paper, size, ours, rivals):
 def test_each_claim_can_be_reproduced_but_not_against_a_broken_rival(paper):
     assert not [c for c in claims(paper, "default", "best", "fair") if not c.held]
     alone = (
-        "Ours: with adaptive",
-        "Ours: th",
         "C-SOBA has",
         "Token weights",
         "(FG)²U finds",
@@ -150,6 +149,14 @@ def test_each_claim_can_be_reproduced_but_not_against_a_broken_rival(paper):
     for rivals in "diverged", "untrained":
         for claim in claims(paper, "default", "best", rivals):
             assert claim.held is None or claim.statement.startswith(alone), claim
+
+
+@pytest.mark.parametrize("paper", [name for name in PAPERS if name != "plus"])
+def test_a_paper_has_five_seeds_and_says_how_its_setting_differs(paper):
+    for name, points in rows_of(paper, "default").items():
+        assert name in PAPERS[paper].optional or points[0][1].seeds >= 5
+    reported = report(paper, "default", "best", "fair")
+    assert any(isinstance(each, Difference) for each in reported)
 
 
 @pytest.mark.parametrize("paper", PAPERS)

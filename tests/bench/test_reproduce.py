@@ -9,8 +9,17 @@ import pytest
 
 from dbojax import cli
 from dbojax.bench import Experiment, command, figures, papers
-from dbojax.bench.papers import Claim, Figure, Measurement, Paper, Table
+from dbojax.bench.papers import (
+    Claim,
+    Difference,
+    Figure,
+    Measurement,
+    Paper,
+    Table,
+    reproducing,
+)
 from dbojax.data import catalog
+from tests.bench import toys
 
 CALLS = []
 
@@ -80,6 +89,40 @@ def test_verdicts_follow_the_results_and_finished_parts_resume(reproduce, tmp_pa
     assert "digits: compiled" in text
     assert re.search(r"AMSGrad: step [\d.]+ MB, \S+ operations; scores [\d.]+ MB", text)
     assert CALLS == [2, 3]
+
+
+def test_optional_parts_run_only_by_name_and_differences_follow_the_verdicts(
+    reproduce, monkeypatch, tmp_path
+):
+    both = {f"to-{n}": Measurement(squares, {"count": n}) for n in (2, 3)}
+    said = (
+        Difference("It is small."),
+        Claim("It runs", True, "Seen."),
+        Difference("Very."),
+    )
+    paper = Paper("toy", "A toy", "Nobody", lambda size: both, lambda _: said, ["to-3"])
+    monkeypatch.setitem(papers.PAPERS, "toy", paper)
+    differences = "\n\nHow our setting differs: It is small. Very."
+    assert f"Seen.{differences}" in reproduce()[1]
+    assert f"Seen. |{differences}" in (tmp_path / "toy.md").read_text("utf-8")
+    assert CALLS == [2]
+    assert reproduce("--only", "to-3") == (0, "[0, 1, 4]\n")
+
+
+@pytest.mark.slow
+def test_stored_step_sizes_stand_for_the_whole_search():
+    stored = {"soba": (1.0, 0.1, {"linear_step": 0.123})}
+    grid = {"upper_step": [2.0], "lower_step": [0.05], "clip": [8.0, 9.0]}
+    part = toys.experiment(
+        methods=["soba"], step_sizes=stored, tune=3, search=["linear_step"], grid=grid
+    )
+    given, tuned = (
+        reproducing.run_part("p", part, None, tune=t) for t in (False, True)
+    )
+    assert not given.outcomes[0].trials
+    assert Table.brief(given).cells[1][2] == "1, 0.1, linear_step 0.123"
+    assert tuned.outcomes[0].step_sizes == (2.0, 0.05)
+    assert tuned.outcomes[0].keywords.keys() == {"clip", "linear_step"}
 
 
 def test_files_of_others_and_unknown_parts_are_refused(reproduce, tmp_path):

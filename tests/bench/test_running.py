@@ -14,7 +14,15 @@ import pytest
 
 import dbojax as dbo
 from dbojax import bench, cli
-from dbojax.bench import Experiment, command, families, scoring, statistics, training
+from dbojax.bench import (
+    Experiment,
+    command,
+    experiment_files,
+    families,
+    scoring,
+    statistics,
+    training,
+)
 from dbojax.bench.programs import Run
 from tests.bench import toys
 
@@ -357,3 +365,51 @@ def test_every_method_takes_a_scheduled_step_and_counts_its_bytes():
     assert (sent["fg2u"].message, sent["amsgrad"].message) == (8 * 16, y)
     assert sent["c_soba_msc"].message == 2 * sent["c_soba"].message < x / 2
     assert sent["rabo"].total < sent["rabo_full"].total
+
+
+@pytest.mark.slow
+def test_a_third_item_of_step_sizes_acts_as_keywords_and_is_saved(tmp_path):
+    further = {"linear_step": 0.0}  # z stays zero, and so x does not move
+    experiment = toys.experiment(
+        methods=["soba", "soba:linear_step=0", "soba:clip=9"], seeds=1,
+        step_sizes={"soba": (1.0, 0.1, further), "soba:linear_step=0": (1.0, 0.1),
+                    "soba:clip=9": (1.0, 0.1)},
+    )  # fmt: skip
+    stored, written, moving = (
+        bench.run(experiment, out=tmp_path).comparisons[0].outcomes
+    )
+    assert stored.keywords == further
+    assert stored.mean("test_loss") == written.mean("test_loss")
+    assert stored.mean("test_loss") != pytest.approx(moving.mean("test_loss"))
+    [saved] = experiment_files.read(tmp_path / "experiment.toml")
+    assert saved.step_sizes["soba"] == [1.0, 0.1, further]
+
+
+@pytest.mark.parametrize(
+    ("method", "third", "message"),
+    [
+        ("soba", 0.1, "must map methods to"),
+        ("soba", {"linear_stop": 0.1}, "linear_stop"),
+        ("soba", {"linear_step": -1}, "`linear_step` of soba must be a number >= 0"),
+        ("soba", {"lower_step": 0.2}, "`lower_step` of soba twice"),
+        ("soba:linear_step=1", {"linear_step": 0.1}, "both set `linear_step`"),
+        ("rafbo", {"rule": "rolled"}, "`rule` must be one of"),
+    ],
+)
+def test_a_wrong_third_item_of_step_sizes_is_refused(method, third, message):
+    with pytest.raises(ValueError, match=message):
+        bench.run(toys.experiment(methods=[method], step_sizes={method: (1, 1, third)}))
+
+
+@pytest.mark.slow
+def test_a_word_chooses_the_rule_of_the_masks():
+    def loss(rule):
+        given = {"rafbo": (1.0, 0.05)}
+        experiment = toys.experiment(
+            methods=["rafbo"], keywords=rule, step_sizes=given, seeds=1, steps=4
+        )
+        return bench.run(experiment).comparisons[0].outcomes[0].mean("test_loss")
+
+    static = loss({"rule": "static"})
+    assert static == loss({"rule": dbo.federated.static()})
+    assert static != pytest.approx(loss({}))

@@ -124,3 +124,18 @@ def test_combined_verdicts(parts, every, some):
     claims = [s.Claim("", held, "A. Required: 0.5 more.") for held in parts]
     assert (s.all_of("", claims).held, s.any_of("", claims).held) == (every, some)
     assert s.all_of("", claims).evidence.count("Required") == np.sign(len(parts))
+
+
+def test_medians_ignore_one_far_seed():
+    ours = outcome("ours", [0.81], [0.81], [0.5])
+    rival = outcome("rival", *[[0.8]] * 3)
+    assert not s.higher("", ours, rival).held
+    claim = s.higher("", ours, rival, medians=True)
+    assert claim.held
+    assert claim.evidence == "ours: 81 %; rival: 80 %. Required: the better median."
+
+
+def test_new_evidence_still_names_broken_runs():
+    claim = s.reworded(s.higher("", SHAKY, SLOW), "Short.", [SHAKY, SLOW], SCORE)
+    assert claim.held is False
+    assert claim.evidence == f"Short. With shaky, {s.failures(SHAKY, SCORE)}."

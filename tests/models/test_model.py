@@ -96,3 +96,24 @@ def test_messages():
         dbo.models.from_flax(lambda h: h, inputs)
     with pytest.raises(ValueError, match="image_shape"):
         dbo.models.from_flax(dbo.models.CNN(), inputs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_norm", [False, True])
+def test_only_a_resnet_with_batch_normalization_couples_its_images(batch_norm, key):
+    module = dbo.models.ResNet((2, 4), batch_norm=batch_norm)
+    backbone = dbo.tasks.representation.as_backbone(module, (4, 4, 1))
+    params, apply = backbone.init(key), jax.jit(backbone.apply)
+    images = np.random.default_rng(0).normal(size=(6, 4, 4, 1))
+    features = apply(params, images)
+    beside_others = apply(params, np.concatenate([images[:1], images[1:] + 1]))
+    assert np.allclose(beside_others[0], features[0]) != batch_norm
+    if batch_norm:  # it removes the scale of each filter, and needs no biases
+        paths = jax.tree.leaves_with_path(params)
+        convolutions = [k for p, _ in paths if "Conv" in (k := jax.tree_util.keystr(p))]
+        assert len(convolutions) == 6
+        assert all("kernel" in name for name in convolutions)
+        scaled = jax.tree.map(
+            lambda a: a * np.arange(2, 2 + a.shape[-1]) if a.ndim == 4 else a, params
+        )
+        np.testing.assert_allclose(apply(scaled, images), features, atol=1e-3)

@@ -33,3 +33,9 @@ def test_the_memory_of_scores_hardly_grows_with_the_test_set(build):
         return compiled.memory_analysis().temp_size_in_bytes
 
     assert reserved(20_000) < 1.5 * reserved(2000)
+
+
+def test_each_batch_spans_a_sorted_set():
+    rows = np.repeat([0.0, 1.0, 2.0], 4)
+    means = jax.jit(lambda a: in_batches(lambda b: 0 * b + b.mean(), a, 3))(rows)
+    np.testing.assert_allclose(means, 1)

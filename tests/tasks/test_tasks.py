@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+import scipy.sparse
 
 import dbojax as dbo
 from dbojax.tasks import classification, data, representation
@@ -291,3 +292,32 @@ def test_the_accuracy_of_nan_is_nan():
     logits = jnp.array([[2.0, -jnp.inf], [0.0, 1.0], [jnp.nan, 1.0]])
     assert classification.accuracy(logits, samples) == 1  # padding does not count
     assert jnp.isnan(classification.accuracy(logits.at[1, 0].set(jnp.nan), samples))
+
+
+def test_centering_uses_the_real_training_samples_for_all_parts():
+    task = dbo.tasks.supervised(SHARDS, centered=True)
+    real = np.asarray(SHARDS.train.mask, bool)
+    assert not real.all()
+    raw = np.asarray(SHARDS.train.inputs)[real]
+    for found, given in (task.batch.lower, SHARDS.train), (task.test, SHARDS.test):
+        expected = (np.asarray(given.inputs) - raw.mean()) / raw.std()
+        np.testing.assert_allclose(found.inputs, expected, atol=1e-6)
+
+
+def test_sparse_rows_are_not_centered():
+    rows = scipy.sparse.random(90, D, 0.5, "csr", rng=np.random.default_rng(0))
+    shards = data.distribute(data.Dataset(rows, np.arange(90) % C, C, "rows"), n=2)
+    with pytest.raises(ValueError, match="`centered` would fill sparse rows"):
+        dbo.tasks.supervised(shards, centered=True)
+
+
+def test_a_random_head_fills_pytorchs_interval_and_follows_the_seed():
+    def entries(**options):
+        head = dbo.tasks.supervised(SHARDS, **options).y0["head"]
+        return np.concatenate([np.ravel(leaf) for leaf in head.values()])
+
+    first, again, other = (entries(random_head=True, seed=s) for s in (0, 0, 1))
+    assert not entries().any()
+    assert -(D**-0.5) <= first.min() < -0.3 < 0.3 < first.max() <= D**-0.5
+    assert (first == again).all()
+    assert (first != other).all()

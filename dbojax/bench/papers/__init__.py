@@ -1,13 +1,21 @@
 """The five papers' experiments, and ours: the library behind ``dbojax reproduce``."""
 
 from dbojax.bench.papers import c2dfb, cdadam, csoba, fg2u, plus, rabo
-from dbojax.bench.papers.paper import Claim, Figure, Measurement, Paper, Table
+from dbojax.bench.papers.paper import (
+    Claim,
+    Difference,
+    Figure,
+    Measurement,
+    Paper,
+    Table,
+)
 from dbojax.bench.papers.reproducing import reproduce
 from dbojax.bench.papers.reproduction import Reproduction
 
 __all__ = [
     "PAPERS",
     "Claim",
+    "Difference",
     "Figure",
     "Measurement",
     "Paper",

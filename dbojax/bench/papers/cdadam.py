@@ -38,9 +38,10 @@ _RATES = {  # of these methods, stored for the default size
 _GRADIENT, _TARGET, _EARLY = "squared_gradient", 1e-6, 1e-4
 _LAST = 3  # evaluations, 20 steps apart, whose mean is the final gradient
 _OSCILLATION = (
-    "Error feedback delivers signs late, so CD-Adam oscillates unless its rate is "
-    "small. On mushrooms, AMSGrad is as slow at that rate. On a9a an oscillation "
-    "remains, which a rotation before the sign removes."
+    "Error feedback delivers signs late, so CD-Adam oscillates unless its rate is a "
+    "tenth of AMSGrad's or less. On mushrooms, AMSGrad is as slow at that rate. On a9a "
+    "an oscillation remains, which a rotation before the sign removes. On the other "
+    "sets we have not checked this."
 )
 _REGRESSION = Experiment(
     methods=_METHODS,
@@ -182,7 +183,7 @@ def _regression(sets: list[Comparison]) -> Iterator[Reported]:
             functools.partial(higher, least=1e-3, last=_LAST, medians=True),
             "Its final squared norm over CD-Adam's, on the same sets: "
             f"{', '.join(map(statistics.number, ratios))}. Required: above 1 on each.",
-        )._replace(cause="The cause is that of the first claim.")
+        )._replace(cause="The likely cause is that of the first claim.")
     yield Figure(
         "cdadam",
         "Logistic regression: median and range of the starts.",
@@ -211,7 +212,8 @@ def _network(comparison: Comparison) -> Iterator[Reported]:
     saving = statistics.spent(dense) / statistics.spent(ours)
     yield claim._replace(
         evidence=f"{claim.evidence} It sends {saving:.0f} times fewer bytes.",
-        cause="Late signs need a tenth of AMSGrad's rate, and the run is short.",
+        cause="With momentum, late signs need a tenth of AMSGrad's rate. At that rate "
+        "AMSGrad loses half of its lead; we have not isolated the rest.",
     )
     yield Difference(
         "The network has the authors' batch normalization, centered inputs, random "

@@ -17,8 +17,9 @@ __all__ = ["DESCRIPTION", "add_arguments", "main"]
 
 DESCRIPTION = (
     "Run the experiments of a paper on its data, with its baselines, and compute a "
-    "verdict for each of its claims. The default size takes at most 15 minutes on two "
-    "CPU cores. A killed run resumes when it is started again."
+    "verdict for each of its claims. On two CPU cores the default size takes at most "
+    "15 minutes, and that of plus about 30. A killed run resumes when it is started "
+    "again."
 )
 
 
@@ -34,7 +35,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--out", type=Path, help="(default: results/PAPER, or results/PAPER-SIZE)")
     add("--fresh", action="store_true", help="compute finished runs again")
     add("--tune", action="store_true", help="search the stored step sizes again")
-    add("--only", metavar="PART", help="run one part, without verdicts")
+    add(
+        "--only",
+        metavar="PART",
+        help="run one part, also an optional one, without verdicts",
+    )
     add(
         "--compile",
         action="store_true",

@@ -11,7 +11,17 @@ from typing import Any
 from dbojax.bench import figures, statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import csoba_quadratics as quadratics
-from dbojax.bench.papers.paper import LEGEND, Claim, Difference, Figure, Paper, Reported, Size, Table
+from dbojax.bench.papers.paper import (
+    LEGEND,
+    Claim,
+    Difference,
+    Figure,
+    Paper,
+    Reported,
+    Size,
+    Table,
+    stored_steps,
+)
 from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, any_of, cheaper, higher, within
 
@@ -21,10 +31,22 @@ _SCORE = "test_accuracy"
 _LOSS = 0.02  # of accuracy that still counts as "not severe"
 _LEARNED = 0.8  # below this accuracy, a comparison on MNIST says nothing
 _DENSE_ANSWERS = "The server's answers are dense, so a step saves half at most."
+_COARSE = (
+    "The grid of step sizes is coarse, and gives 8 workers twice the others' step per "
+    "worker. With the same step per worker the speedup is linear."
+)
+_EDGE = (
+    "The tuned steps of ternary EF-SOBA are at the edge of stability: its collapsed "
+    "seed learns with a tenth of the step of z, or a third of that of y."
+)
 
-# Of x, y and z, stored for the default size.
+# Of x, y and z (`linear_step`), stored for the default size.
 _STEP_SIZES = {
-STEPS
+    "soba": (1.0, 0.316, 0.1),
+    "c_soba": (1.0, 0.316, 0.01),
+    "cm_soba": (0.1, 3.16, 1.0),
+    "ef_soba": (3.16, 0.1, 0.000316),
+    "ef_soba+ternary": (0.316, 10.0, 3.16),
 }
 
 
@@ -45,9 +67,7 @@ def _parts(size: Size) -> dict[str, Experiment]:
         controls="none",
         tune="auto",
         search=["linear_step"],
-        step_sizes={
-            name: (x, y, {"linear_step": z}) for name, (x, y, z) in _STEP_SIZES.items()
-        },
+        step_sizes=stored_steps(_STEP_SIZES),
     )
     if size == "full":  # tuned by the run
         larger = {"side": None, "samples": None, "model": "mlp:96:64", "steps": 5000}
@@ -81,8 +101,10 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     mnist = list(starting("mnist").values())
     speedup = {int(n): each.outcomes[0] for n, each in starting("speedup-").items()}
     yield Difference(
-        "We have compared neither the paper's listing nor its code. Sizes and criteria "
-        "are ours, and z is not clipped."
+        "Our formulation follows the paper's abstract and the code of SOBA "
+        "(benchmark_bilevel). We have compared neither its listings nor its code, and "
+        "EF-SOBA is the least certain. Sizes and criteria are ours, z is not clipped, "
+        "and the server's answers are dense."
     )
     yield Figure(
         "csoba",
@@ -95,6 +117,9 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     for comparison in mnist:
         yield from _savings(comparison)
         remark = f"The backbone is x, and the linear head is y. {LEGEND}"
+        ternary = comparison.outcome("ef_soba+ternary")
+        if statistics.failures(ternary, _SCORE) and not ternary.trials:
+            remark += f" {_EDGE}"
         yield Table.brief(comparison, remark, "worst seed", "MB")
     yield from _floors(starting("floors-"))
     yield _speedup(speedup)
@@ -137,10 +162,16 @@ def _floors(floors: Mapping[str, list[Comparison]]) -> Iterator[Claim | Table]:
         return dataclasses.replace(outcome, title=f"{method}, {workers} workers")
 
     plain = run("C-SOBA", 1.0)
-    yield all_of(
+    others = run("EF-SOBA", 1.0), run("C-SOBA", 0.0)
+    claim = all_of(
         "Error feedback removes the error floor of heterogeneous workers",
-        (lower(each, plain, 100) for each in (run("EF-SOBA", 1.0), run("C-SOBA", 0.0))),
+        (lower(each, plain, 100) for each in others),
     )
+    evidence = (
+        "See the error floors below. Required: that of C-SOBA is 100 times that of "
+        "EF-SOBA, and 100 times its own with identical workers."
+    )
+    yield statistics.reworded(claim, evidence, [plain, *others], quadratics.SCORE)
     if "CM-SOBA-MSC" in floors:
         claim = lower(run("CM-SOBA-MSC", 1.0), run("CM-SOBA", 1.0), 2)
         yield claim._replace(statement="Multi-step compression lowers that floor")
@@ -164,6 +195,7 @@ def _speedup(runs: Mapping[int, Outcome]) -> Claim:
     claim = all_of(
         "C-SOBA has a linear speedup in the number of workers",
         itertools.starmap(faster, itertools.pairwise(runs)),
+        _COARSE,
     )
     steps = (f"{quadratics.steps_of(each):g} with {n}" for n, each in runs.items())
     evidence = (

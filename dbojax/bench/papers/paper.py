@@ -100,3 +100,12 @@ class Paper(NamedTuple):
     parts: Callable[[Size], Mapping[str, Experiment | Measurement]]
     report: Callable[[Mapping[str, Any]], Iterable[Reported]]
     optional: Collection[str] = ()  # parts without a verdict, which only `--only` runs
+
+
+def stored_steps(rows: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]:
+    """Return `step_sizes` from those of x, y and z, and then the rule of the masks."""
+    further = "linear_step", "rule"
+    return {
+        name: (x, y, dict(zip(further, rest, strict=False)))
+        for name, (x, y, *rest) in rows.items()
+    }

@@ -13,35 +13,53 @@ import numpy as np
 from dbojax import federated, nodes
 from dbojax.bench import figures, statistics
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.papers.paper import Claim, Figure, Measurement, Paper, Size, Table
+from dbojax.bench.papers.paper import (
+    LEGEND,
+    Claim,
+    Difference,
+    Figure,
+    Measurement,
+    Paper,
+    Reported,
+    Size,
+    Table,
+    stored_steps,
+)
 from dbojax.bench.problems import Problems
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import higher
 
 __all__ = ["PAPER"]
 
+# The paper leaves open the step of z and the rule of the masks, so both are tuned.
+_TUNED: dict[str, Any] = {
+    "tune": "auto",
+    "search": ["linear_step"],
+    "grid": {"rule": ("staggered", "static")},
+    "seeds": 5,
+}
 _FEW_SHOT = Experiment(
     title="Few-shot meta-learning",
     task="few_shot",
     data="omniglot",
     side=14,
     model="mlp:128",
-    methods=("rabo", "rabo_capable", "rabo_full", "rafbo", "rafbo_capable", "c2dfb"),
+    methods=("rabo", "rabo_capable", "rafbo", "rafbo_capable"),
     capacities=(1.0, 0.25, 0.25, 0.25, 0.25),
     partition="iid",
     batch_size=10,
     steps=64,
     evaluations=8,
-    tune=5,
-    step_sizes={
-        "rabo": (3.0, 0.3),
-        "rabo_capable": (0.949, 3.0),
-        "rabo_full": (0.949, 3.0),
-        "rafbo": (9.49, 0.3),
-        "rafbo_capable": (0.3, 3.0),
-        "c2dfb": (0.949, 3.0),
-        "frozen rabo": (0.0, 0.3),
-    },
+    controls="none",
+    step_sizes=stored_steps(
+        {
+            "rabo": (316.0, 0.1, 0.00316, "static"),
+            "rabo_capable": (3.16, 0.01, 0.1),
+            "rafbo": (10.0, 0.1, 1.0, "staggered"),
+            "rafbo_capable": (1.0, 0.0316, 0.0316),
+        }
+    ),
+    **_TUNED,
 )
 _LOSS_TUNING = Experiment(
     title="Loss tuning for long-tailed classes",
@@ -49,21 +67,21 @@ _LOSS_TUNING = Experiment(
     data="mnist",
     side=14,
     model="mlp:32",
-    methods=("rafbo", "rafbo_capable", "rafbo_full", "rabo", "c2dfb"),
+    methods=("rafbo", "rafbo_capable", "rafbo_full"),
     capacities=(1.0, 0.5, 0.5, 0.25, 0.25),
     partition="iid",
     batch_size=32,
     steps=150,
     evaluations=6,
-    tune=5,
-    step_sizes={
-        "rafbo": (0.1, 0.949),
-        "rafbo_capable": (0.1, 0.949),
-        "rafbo_full": (0.1, 0.949),
-        "rabo": (0.316, 0.3),
-        "c2dfb": (0.1, 0.949),
-        "frozen rafbo": (0.0, 0.533),
-    },
+    step_sizes=stored_steps(
+        {
+            "rafbo": (0.1, 1.0, 0.1, "static"),
+            "rafbo_capable": (0.0316, 1.0, 0.0316),
+            "rafbo_full": (0.1, 1.0, 0.1),
+            "frozen rafbo": (0.0, 1.0, 0.316, "static"),
+        }
+    ),
+    **_TUNED,
 )
 _SCORE, _LEARNED = "test_accuracy", 0.5  # below it, a comparison says nothing
 _NAMES = {"rabo": "RABO", "rafbo": "RAFBO"}
@@ -126,8 +144,13 @@ def client_costs(**setting: Any) -> list[dict[str, Any]]:
     return [costs(name, capacity) for name in _NAMES for capacity in levels]
 
 
-def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
+def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     few_shot, loss_tuning = results["few_shot"], results["loss_tuning"]
+    yield Difference(
+        "Our formulation follows the paper's abstract and introduction. We have "
+        "compared neither its listing nor its code. The estimator, the masks, the "
+        "difference between RABO and RAFBO, the sizes and the criteria are ours."
+    )
     for comparison in few_shot, loss_tuning:
         ran = {outcome.name for outcome in comparison.outcomes}
         yield from (
@@ -143,19 +166,18 @@ def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
             for comparison in (few_shot, loss_tuning)
         ],
     )
-    yield Table.of(
+    yield Table.brief(
         few_shot,
-        f"{fleet_in_words(few_shot)} A client draws one episode per round from its own "
-        "characters; the batch size is the number of its classes. The score is the "
-        "5-way 1-shot accuracy on unseen characters.",
+        f"{fleet_in_words(few_shot)} A client draws one episode of its own characters "
+        f"per round. The score is 5-way 1-shot, on unseen characters. {LEGEND}",
+        "MB",
     )
-    yield _costs_table(results["client_costs"])
-    yield Table.of(
+    yield Table.brief(
         loss_tuning,
         f"{fleet_in_words(loss_tuning)} The last digit is 100 times rarer than the "
-        "first in the training and validation data, and the test set is balanced. With "
-        "x frozen, the loss is the plain cross-entropy. RABO's clients each train "
-        "their own network, on their own data alone.",
+        "first, but the test set is balanced. With x frozen, the loss is the plain "
+        "cross-entropy.",
+        "MB",
     )
 
 
@@ -164,8 +186,7 @@ def fleet_in_words(comparison: Comparison) -> str:
     e = comparison.experiment
     widths, counts = np.unique(np.resize(e.capacities, e.nodes), return_counts=True)
     fleet = ", ".join(f"{n} of {w:g}" for w, n in zip(widths, counts, strict=True))
-    ring = "; C²DFB has full models, on a ring" * ("c2dfb" in e.methods)
-    return f"Clients by capacity: {fleet}{ring}."
+    return f"Clients by capacity: {fleet}."
 
 
 def _small_clients(comparison: Comparison, name: str) -> Claim:
@@ -208,23 +229,8 @@ def _savings(rows: list[dict[str, Any]]) -> Claim:
         "A small client sends and computes a fraction of what a full one does",
         max(sent, computed) < 50 if min(sent, computed) > 0 else None,
         f"In {_NAMES[row['method']]}, capacity {row['capacity']:g} takes {sent:.0f} % "
-        f"of the bytes and {computed:.0f} % of the operations. Required: below 50 %.",
-    )
-
-
-def _costs_table(rows: list[dict[str, Any]]) -> Table:
-    def cells(row: dict[str, Any]) -> Iterator[str]:
-        yield from (_NAMES[row["method"]], f"{row['capacity']:g}")
-        for cost, unit in ("bytes", 1e3), ("operations", 1e6):
-            yield from (f"{row[cost] / unit:.1f}", f"{_share(rows, row, cost):.0f}")
-
-    header = ["method", "capacity", "kB", "bytes (%)", "MFLOP", "operations (%)"]
-    return Table(
-        "Cost of a client",
-        "A round of the few-shot task with one client and one local step. Bytes cross "
-        "in both directions. Operations are XLA's count for the program before "
-        "optimization, and include the server's update at full width.",
-        [header, *(list(cells(row)) for row in rows)],
+        f"of the bytes and {computed:.0f} % of the operations that XLA counts in a "
+        "round of few-shot learning. Required: below 50 %.",
     )
 
 
@@ -232,8 +238,7 @@ PAPER = Paper(
     "rabo",
     "RABO and RAFBO on Omniglot and long-tailed MNIST",
     "Li et al., Distributed Bilevel Optimization with Dual Pruning for "
-    "Resource-limited Clients, arXiv:2512.24667. Methods and settings are our "
-    "formulation, and no number here is the paper's",
+    "Resource-limited Clients, arXiv:2512.24667",
     _parts,
     _report,
 )

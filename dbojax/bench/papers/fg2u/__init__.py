@@ -12,7 +12,17 @@ import numpy as np
 from dbojax.bench import figures, statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.fg2u import _measurements
-from dbojax.bench.papers.paper import LEGEND, Claim, Difference, Figure, Measurement, Paper, Reported, Size, Table
+from dbojax.bench.papers.paper import (
+    LEGEND,
+    Claim,
+    Difference,
+    Figure,
+    Measurement,
+    Paper,
+    Reported,
+    Size,
+    Table,
+)
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import all_of, higher, reaches
 
@@ -20,15 +30,20 @@ __all__ = ["PAPER"]
 
 _SCORE, _ERROR = "test_accuracy", "coefficient_error"
 _SHORT_UNROLL = 6  # what reverse mode could afford in the paper
-_LONGER = 12  # steps of the Hessian-free estimator in about the time of one of (FG)²U
+_LONGER = 16  # steps of the Hessian-free estimator in about the time of one of (FG)²U
 _LOWEST = 2e-4  # coefficient, so that no difference quotient meets a negative one
 
 # Rates of Adam, stored for the default size.
 _RATES = {
     "token_weights": {"fg2u": 0.0316, "nested": 0.0316},
-    "short_unroll": {"unrolled": 0.01},
-    "images": {"fg2u": 0.01, "truncated": 0.01, "hessian_free": 0.01, "nested": 0.01},
-    "images_time": {"hessian_free": 0.01},
+    "short_unroll": {"unrolled": 0.0316},
+    "condensation": {
+        "fg2u": 0.01,
+        "truncated": 0.01,
+        "hessian_free": 0.01,
+        "nested": 0.01,
+    },
+    "condensation_time": {"hessian_free": 0.01},
 }
 
 
@@ -48,7 +63,9 @@ _EQUATIONS = {
 }
 
 
-def _adam(size: Size, rates: tuple[float, ...], seeds: int = 5, **fields: Any) -> Experiment:
+def _adam(
+    size: Size, rates: tuple[float, ...], seeds: int = 5, **fields: Any
+) -> Experiment:
     """Return an experiment on one node whose rate decays, with the best of `rates`."""
     rates = rates[-1:] if size == "short" else rates
     keywords = fields.pop("keywords") | ({} if rates[1:] else {"upper_step": rates[0]})
@@ -80,7 +97,8 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
     )
     depths = [6, 96] if size == "short" else [6, 48, 384]
     memory = {"width": width, "directions": directions, "depths": depths}
-    depth, directions, rate = (100, 512, 0.01) if full else (30, 32, 0.2)
+    # The paper has 512 directions for the 7840 entries of x, and we 32 for 490.
+    depth, directions, rate = (100, 512, 0.01) if full else (30, 32, 0.5)
     inner = {"inner_steps": depth, "lower_step": rate, "lowest": 0, "highest": 1}
     images = _adam(
         size,
@@ -88,25 +106,16 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         title="Data condensation",
         task=f"distillation:scoring_steps={10 * depth}:scoring_rate={rate}",
         data="mnist",
-        side=None if full else 14,
+        side=None if full else 7,
         model="cnn:128:128:128" if full else "mlp:16",
         partition="iid",
         methods=("fg2u", "truncated", "hessian_free", "nested"),
         keywords=inner | {"directions": directions, "chunk": 32},
         batch_size=256,
-        steps={"short": 100, "default": 400, "full": 10_000}[size],
+        steps={"short": 200, "default": 4000, "full": 10_000}[size],
         evaluations=1,
         jobs=1,  # a claim compares seconds
     )
-    # The paper has 512 directions for 7840 entries of x, and 10 000 steps.
-    small = dataclasses.replace(
-        images,
-        task=f"distillation:scoring_steps=200:scoring_rate={rate}",
-        side=7,
-        keywords={**images.keywords, "inner_steps": 20},
-        steps=10_000,
-    )
-    small = small if size == "default" else images
     parts: dict[str, Experiment | Measurement] = {
         "token_weights": tokens,
         "short_unroll": dataclasses.replace(
@@ -118,9 +127,13 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         ),
         "memory": Measurement(_measurements.memory, memory),
         "condensation": images,
-        "condensation_time": _longer(images),
-        "images": small,
-        "images_time": _longer(small),
+        "condensation_time": dataclasses.replace(
+            images,
+            title="Data condensation with more steps",
+            methods=("hessian_free",),
+            keywords=_without(images.keywords),
+            steps=_LONGER * images.steps,
+        ),
     }
     for name, rates in _RATES.items() if size == "default" else ():
         parts[name] = _stored(parts[name], rates)
@@ -142,17 +155,6 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
     return parts
 
 
-def _longer(images: Experiment) -> Experiment:
-    """Give the Hessian-free estimator about the time of (FG)²U."""
-    return dataclasses.replace(
-        images,
-        title="Data condensation with more steps",
-        methods=("hessian_free",),
-        keywords=_without(images.keywords),
-        steps=_LONGER * images.steps,
-    )
-
-
 def _stored(part: Any, rates: Mapping[str, float]) -> Experiment:
     """Replace the grid by rates from a search. The inner rate belongs to the task."""
     keywords = dict(part.keywords)
@@ -161,7 +163,7 @@ def _stored(part: Any, rates: Mapping[str, float]) -> Experiment:
         part,
         keywords=keywords,
         grid={"lower_step": [inner]},
-        tune=4,
+        tune=5 if part.data == "mnist" else 4,
         step_sizes={name: (rate, inner) for name, rate in rates.items()},
     )
 
@@ -173,11 +175,13 @@ def _without(keywords: Mapping[str, Any]) -> dict[str, Any]:
 
 def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     yield Difference(
-        "The paper adapts GPT-2 to real texts; our small language model reads generated "
-        "biographies. Condensation has the solvers of the authors' code, and, but for "
-        "`--short`, the paper's directions per entry of x and its 10 000 steps. The paper "
-        "has a convolutional network, 28 × 28 pixels and 100 inner steps. Its PDE runs "
-        "take 5000 steps, from starts in wider intervals."
+        "The estimator was compared with the paper's equations 4 and 7 to 10, and with "
+        "the authors' code; as there, tangents use the Jacobians before each inner "
+        "step. The paper adapts GPT-2 to real texts; our small language model reads "
+        "generated biographies. Condensation has the authors' solvers, and the paper's "
+        "directions per entry of x, 512 for 7840. The paper has a convolutional "
+        "network, 28 × 28 pixels, 100 inner and 10 000 outer steps. Its PDE runs take "
+        "5000 steps, from starts in wider intervals."
     )
     yield Figure(
         "fg2u",
@@ -185,12 +189,12 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         [
             partial(figures.draw, results["token_weights"], cost="step"),
             partial(_draw_memory, results["memory"]),
-            partial(_draw_images, results["images"]),
+            partial(_draw_images, results["condensation"]),
         ],
     )
     yield _memory(results["memory"])
     yield from _tokens(results["token_weights"], results["short_unroll"])
-    yield from _condensation(results["images"], results["images_time"])
+    yield from _condensation(results["condensation"], results["condensation_time"])
     yield from _equations(results)
 
 
@@ -303,5 +307,4 @@ PAPER = Paper(
     "Optimization, arXiv:2406.14095",
     _parts,
     _report,
-    optional=("condensation", "condensation_time"),  # with fewer directions and steps
 )
