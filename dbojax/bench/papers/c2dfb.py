@@ -31,12 +31,30 @@ _SCORE = "test_accuracy"
 _METHODS = "c2dfb", "ma_dsbo", "mdbo"
 _LEARNED = 0.2  # accuracy on 20 Newsgroups, four times that of a guess
 
-# Of x, y and z (`linear_step`), stored for the default size.
+# Of x, y and z (`linear_step`), stored for the default size. MDBO has no z.
 _MNIST_STEPS = {
     "c2dfb": (0.1, 0.01, 0.01),
+    "ma_dsbo": (3.16, 0.1, 0.01),
+    "mdbo": (0.001, 0.316),
+    "frozen c2dfb": (0.0, 0.1, 0.316),
+    "frozen ma_dsbo": (0.0, 0.1, 0.1),
+    "frozen mdbo": (0.0, 3.16),
 }
 _FEW_POSTS_STEPS = {
-    "c2dfb": (1000.0, 100.0, 100.0),
+    "c2dfb": (316.0, 100.0, 100.0),
+    "ma_dsbo": (1000.0, 100.0, 10.0),
+    "mdbo": (3160.0, 100.0),
+    "frozen c2dfb": (0.0, 100.0, 100.0),
+}
+
+_DENSE_X = "x and its tracker are sent uncompressed, and are most of C²DFB's bytes."
+_INNER_ROUNDS = "MDBO has no inner rounds to pay for."
+# What happens if a rival's stored step sizes, at the edge of stability, are reduced.
+_STABLE = {
+    ("representation", "ma_dsbo"): "With a third of its step of z, no seed of MA-DSBO "
+    f"diverges, and it still needs fewer bytes than C²DFB. {_DENSE_X}",
+    ("word_coefficients", "mdbo"): "With a third of its step of x, no seed of MDBO "
+    f"diverges, and it still needs fewer bytes than C²DFB. {_INNER_ROUNDS}",
 }
 
 # Optional parts try our adaptive form, untuned, on other data, graphs and partitions.
@@ -139,20 +157,21 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         "Our formulation follows the paper's abstract, with the inner rounds of BEER's "
         "code. We have compared neither its listing nor its code. Sizes and criteria "
         "are ours. C²DFB is scored at z, since its y also trains on the validation "
-        "data. Only `--full` judges all of 20 Newsgroups, where a step takes too long "
-        "for tuning on two cores."
+        "data. Only the full size judges all of 20 Newsgroups, whose steps are too "
+        "slow for tuning on two cores."
     )
     yield Figure(
         "c2dfb",
         "Accuracy of the nodes' own models: median and range of the seeds.",
         [functools.partial(figures.draw, each) for each in (mnist, *posts)],
     )
-    yield _fewer_bytes(mnist, 0.8, "MNIST_CAUSE")
+    yield _fewer_bytes(mnist, 0.8, _DENSE_X)
     remark = (
         "The backbone is x, and the linear head is y. Gain: over the same method with "
-        f"x frozen. {LEGEND}"
+        "x frozen. MDBO inverts each node's own Hessian, which is biased on non-IID "
+        f"data. {LEGEND}"
     )
-    yield Table.brief(mnist, remark, "gain", "MB")
+    yield _table(mnist, remark, "gain", "MB")
     for comparison in posts:
         yield from _newsgroups(comparison)
 
@@ -183,14 +202,24 @@ def _fewer_bytes(comparison: Comparison, target: float, cause: str) -> Claim:
 def _newsgroups(comparison: Comparison) -> Iterator[Claim | Table]:
     ends = (statistics.final(comparison.outcome(name), _SCORE) for name in _METHODS)
     target = max(_LEARNED, round(0.95 * min(each.mean() for each in ends), 2))
-    yield _fewer_bytes(comparison, target, "FEW_CAUSE")
+    yield _fewer_bytes(comparison, target, _INNER_ROUNDS)
     ours, control = map(comparison.outcome, ("c2dfb", "frozen c2dfb"))
     statement = f"Tuning x gains accuracy over frozen x ({comparison.title})"
     yield higher(statement, ours, control, by=0.01, least=_LEARNED)
     remark = "x is one regularization strength per word."
     if comparison.experiment.decoys:
         remark += " Decoys are the words of a random other post."
-    yield Table.brief(comparison, remark, "MB")
+    yield _table(comparison, remark, "MB")
+
+
+def _table(comparison: Comparison, remark: str, *columns: str) -> Table:
+    """Return the brief table, with the cause if stored step sizes diverge."""
+    for each in comparison.outcomes:
+        if statistics.failures(each, _SCORE) and not each.trials:
+            remark += (
+                f" {_STABLE.get((str(comparison.experiment.task), each.name), '')}"
+            )
+    return Table.brief(comparison, remark, *columns)
 
 
 PAPER = Paper(

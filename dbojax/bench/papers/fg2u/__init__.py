@@ -39,11 +39,11 @@ _RATES = {
     "short_unroll": {"unrolled": 0.0316},
     "condensation": {
         "fg2u": 0.01,
-        "truncated": 0.01,
-        "hessian_free": 0.01,
-        "nested": 0.01,
+        "truncated": 0.1,
+        "hessian_free": 0.1,
+        "nested": 0.1,
     },
-    "condensation_time": {"hessian_free": 0.01},
+    "condensation_time": {"hessian_free": 0.0316},
 }
 
 
@@ -218,7 +218,9 @@ def _tokens(long: Comparison, short: Comparison) -> Iterator[Claim | Table]:
     statement = "A long unroll with (FG)²U beats a short one with reverse mode"
     claim = higher(statement, ours, short.outcomes[0], every_seed=True, least=0.4)
     reached = statistics.shown(statistics.final(exact, _SCORE), _SCORE)
-    yield claim._replace(cause=f"Exact gradients of the long unroll reach {reached}.")
+    yield claim._replace(
+        cause=f"Its directions are noisy; exact gradients reach {reached}."
+    )
     remark = (
         "The model takes a gradient step on each biography, and then answers cloze "
         f"questions; x weights the tokens. {LEGEND}"
@@ -239,11 +241,18 @@ def _condensation(images: Comparison, longer: Comparison) -> Iterator[Claim | Ta
     ours, truncated, free, exact = images.outcomes
     reached = statistics.shown(statistics.final(exact, _SCORE), _SCORE)
     cause = f"Its directions are noisy; exact gradients reach {reached}."
-    yield all_of(
+    claim = all_of(
         "Condensation: (FG)²U beats biased hypergradients at equal steps",
         (higher("", ours, rival, least=0.5) for rival in (truncated, free)),
         cause,
     )
+    rows = ours, truncated, free
+    ends = (
+        f"{o.title}: {statistics.shown(statistics.final(o, _SCORE), _SCORE)}"
+        for o in rows
+    )
+    evidence = f"{'; '.join(ends)}. Required: the best mean."
+    yield statistics.reworded(claim, evidence, rows, _SCORE)
     [rival] = longer.outcomes
     statement = "Condensation: (FG)²U beats biased hypergradients at equal time"
     claim = higher(statement, ours, rival, least=0.5)
