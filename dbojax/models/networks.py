@@ -7,6 +7,7 @@ otherwise a last dense layer, named ``"head"``, returns logits.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -100,7 +101,7 @@ class ResNet(nn.Module):
     blocks: int = 1
     classes: int | None = None
     image_shape: Sequence[int] | None = None
-    batch_norm: bool = False
+    batch_norm: bool = dataclasses.field(default=False, kw_only=True)
 
     @nn.compact
     def __call__(self, inputs: jax.Array) -> jax.Array:

@@ -104,7 +104,7 @@ def test_only_a_resnet_with_batch_normalization_couples_its_images(batch_norm, k
     module = dbo.models.ResNet((2, 4), batch_norm=batch_norm)
     backbone = dbo.tasks.representation.as_backbone(module, (4, 4, 1))
     params, apply = backbone.init(key), jax.jit(backbone.features)
-    images = np.random.default_rng(0).normal(size=(6, 16))
+    images = np.random.default_rng(0).normal(size=(6, 4, 4, 1))
     features = apply(params, images)
     beside_others = apply(params, np.concatenate([images[:1], images[1:] + 1]))
     assert np.allclose(beside_others[0], features[0]) != batch_norm

@@ -47,7 +47,10 @@ _FEW_POSTS_STEPS = {
     "frozen c2dfb": (0.0, 100.0, 100.0),
 }
 
-_DENSE_X = "x and its tracker are sent uncompressed, and are most of C²DFB's bytes."
+_DENSE_X = (
+    "C²DFB needs more steps, and most of its bytes are x and its tracker, which are "
+    "not compressed."
+)
 _INNER_ROUNDS = "MDBO has no inner rounds to pay for."
 # What happens if a rival's stored step sizes, at the edge of stability, are reduced.
 _STABLE = {
