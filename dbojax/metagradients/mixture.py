@@ -93,8 +93,7 @@ def mixture(
     r"""Optimize the mixture weights of data sources for a target data set.
 
     One gradient through a short training run gives the sensitivity of the target loss
-    to all mixture weights. A few gradients find weights about as good as those of a
-    regression on hundreds of runs.
+    to all mixture weights, where a regression needs more runs than there are sources.
 
     With the derivative :math:`s_i` of the loss with respect to :math:`\log p_i`, the
     weights :math:`p` follow the exponentiated gradient step
@@ -102,7 +101,8 @@ def mixture(
     .. math:: p_i \leftarrow p_i \exp(-c\, s_i / \sqrt{p_i}) / Z,
 
     where c sets the KL divergence of the new weights from the old ones to 0.5. If the
-    loss does not decrease, c is reduced.
+    loss does not decrease, c is reduced. No weight grows so far that a run would take
+    more than four epochs over its source.
 
     Individual weights are not identifiable: one of two identical sources may get all
     of their weight. The value of a source that resembles no other is underestimated.
@@ -411,7 +411,7 @@ def _warnings(result: Mixture, rows: int) -> list[str]:
     if not result.loss < result.before:
         notes.append(
             "Warning: the held-out target loss did not decrease. Use more target "
-            "examples."
+            f"examples, or larger sources: none gets more than {_REPEATS} epochs."
         )
     if rows < _ROWS:
         notes.append(
