@@ -114,6 +114,7 @@ def test_only_a_resnet_with_batch_normalization_couples_its_images(batch_norm, k
         assert len(convolutions) == 6
         assert all("kernel" in name for name in convolutions)
         scaled = jax.tree.map(
-            lambda a: a * np.arange(2, 2 + a.shape[-1]) if a.ndim == 4 else a, params
+            lambda a: a * np.arange(2, 2 + a.shape[-1]) if a.ndim == 4 else a,
+            jax.device_get(params),
         )
         np.testing.assert_allclose(apply(scaled, images), features, atol=1e-3)
