@@ -12,7 +12,17 @@ import numpy as np
 from dbojax.bench import figures, statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.fg2u import _measurements
-from dbojax.bench.papers.paper import Claim, Figure, Measurement, Paper, Size, Table
+from dbojax.bench.papers.paper import (
+    LEGEND,
+    Claim,
+    Difference,
+    Figure,
+    Measurement,
+    Paper,
+    Reported,
+    Size,
+    Table,
+)
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import all_of, higher, reaches
 
@@ -20,8 +30,21 @@ __all__ = ["PAPER"]
 
 _SCORE, _ERROR = "test_accuracy", "coefficient_error"
 _SHORT_UNROLL = 6  # what reverse mode could afford in the paper
-_LONGER = 12  # steps of the Hessian-free estimator in about the time of one of (FG)²U
+_LONGER = 16  # steps of the Hessian-free estimator in about the time of one of (FG)²U
 _LOWEST = 2e-4  # coefficient, so that no difference quotient meets a negative one
+
+# Rates of Adam, stored for the default size.
+_RATES = {
+    "token_weights": {"fg2u": 0.0316, "nested": 0.0316},
+    "short_unroll": {"unrolled": 0.0316},
+    "condensation": {
+        "fg2u": 0.01,
+        "truncated": 0.1,
+        "hessian_free": 0.1,
+        "nested": 0.1,
+    },
+    "condensation_time": {"hessian_free": 0.0316},
+}
 
 
 class _Equation(NamedTuple):
@@ -40,14 +63,16 @@ _EQUATIONS = {
 }
 
 
-def _adam(size: Size, rates: tuple[float, ...], **fields: Any) -> Experiment:
+def _adam(
+    size: Size, rates: tuple[float, ...], seeds: int = 5, **fields: Any
+) -> Experiment:
     """Return an experiment on one node whose rate decays, with the best of `rates`."""
     rates = rates[-1:] if size == "short" else rates
     keywords = fields.pop("keywords") | ({} if rates[1:] else {"upper_step": rates[0]})
     return Experiment(
         nodes=1,
         schedule="linear",
-        seeds=1 if size == "short" else 3,
+        seeds=1 if size == "short" else seeds,
         keywords=keywords,
         grid={"upper_step": rates} if rates[1:] else {},
         tune=len(rates) if rates[1:] else None,
@@ -72,7 +97,8 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
     )
     depths = [6, 96] if size == "short" else [6, 48, 384]
     memory = {"width": width, "directions": directions, "depths": depths}
-    depth, directions, rate = (100, 512, 0.01) if full else (30, 32, 0.2)
+    # The paper has 512 directions for the 7840 entries of x, and we 32 for 490.
+    depth, directions, rate = (100, 512, 0.01) if full else (30, 32, 0.5)
     inner = {"inner_steps": depth, "lower_step": rate, "lowest": 0, "highest": 1}
     images = _adam(
         size,
@@ -80,13 +106,13 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         title="Data condensation",
         task=f"distillation:scoring_steps={10 * depth}:scoring_rate={rate}",
         data="mnist",
-        side=None if full else 14,
+        side=None if full else 7,
         model="cnn:128:128:128" if full else "mlp:16",
         partition="iid",
         methods=("fg2u", "truncated", "hessian_free", "nested"),
         keywords=inner | {"directions": directions, "chunk": 32},
         batch_size=256,
-        steps={"short": 100, "default": 400, "full": 10_000}[size],
+        steps={"short": 200, "default": 4000, "full": 10_000}[size],
         evaluations=1,
         jobs=1,  # a claim compares seconds
     )
@@ -109,12 +135,15 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
             steps=_LONGER * images.steps,
         ),
     }
+    for name, rates in _RATES.items() if size == "default" else ():
+        parts[name] = _stored(parts[name], rates)
     for name in ["allen_cahn"] if size == "short" else _EQUATIONS:
         label, highest, rate, _ = _EQUATIONS[name]
         bounds = {"lowest": _LOWEST, "highest": highest}
         parts[name] = equation = _adam(
             size,
             (rate,),
+            seeds=6,  # twice each of its three starts
             title=label,
             task=f"pde:equation={name}",
             methods=("fg2u_zo",),
@@ -126,46 +155,58 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
     return parts
 
 
+def _stored(part: Any, rates: Mapping[str, float]) -> Experiment:
+    """Replace the grid by rates from a search. The inner rate belongs to the task."""
+    keywords = dict(part.keywords)
+    inner = keywords.pop("lower_step")
+    return dataclasses.replace(
+        part,
+        keywords=keywords,
+        grid={"lower_step": [inner]},
+        tune=5 if part.data == "mnist" else 4,
+        step_sizes={name: (rate, inner) for name, rate in rates.items()},
+    )
+
+
 def _without(keywords: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keywords that an estimator without random directions has."""
     return {k: v for k, v in keywords.items() if k not in ("directions", "chunk")}
 
 
-def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
+def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
+    yield Difference(
+        "The estimator was compared with the paper's equations 4 and 7 to 10, and with "
+        "the authors' code; as there, tangents use the Jacobians before each inner "
+        "step. The paper adapts GPT-2 to real texts; our small language model reads "
+        "generated biographies. Condensation has the authors' solvers, and the paper's "
+        "directions per entry of x, 512 for 7840. The paper has a convolutional "
+        "network, 28 × 28 pixels, 100 inner and 10 000 outer steps. Its PDE runs take "
+        "5000 steps, from starts in wider intervals."
+    )
     yield Figure(
         "fg2u",
-        "Accuracy with learned token weights, memory of their hypergradient, and "
-        "condensed images.",
+        "Token weights, the memory of their hypergradient, and condensed images.",
         [
             partial(figures.draw, results["token_weights"], cost="step"),
             partial(_draw_memory, results["memory"]),
             partial(_draw_images, results["condensation"]),
         ],
     )
-    yield from _memory(results["memory"])
+    yield _memory(results["memory"])
     yield from _tokens(results["token_weights"], results["short_unroll"])
     yield from _condensation(results["condensation"], results["condensation_time"])
     yield from _equations(results)
 
 
-def _memory(used: Mapping[str, Any]) -> Iterator[Claim | Table]:
+def _memory(used: Mapping[str, Any]) -> Claim:
     rows, (first, *_, last) = used["rows"], used["depths"]
     ours, reverse = rows[_measurements.FG2U], rows[_measurements.REVERSE]
-    yield Claim(
+    return Claim(
         "The memory of (FG)²U does not grow with the unroll",
         # A compiler that reports no growth for reverse mode reports nothing.
         max(ours) <= 1.01 * ours[0] if reverse[-1] > reverse[0] > 0 else None,
         f"{ours[0]:.2f} MiB at T = {first} and {ours[-1]:.2f} at T = {last}; reverse "
         f"mode takes {reverse[0]:.2f} and {reverse[-1]:.2f}. Required: within 1 %.",
-    )
-    yield Table(
-        "Memory over the unroll length",
-        "MiB of temporary buffers in the compiled hypergradient of the token weights, "
-        f"with {used['directions']} directions and 48 questions for every T.",
-        [
-            ["estimator", *(f"T = {depth}" for depth in used["depths"])],
-            *([name, *(f"{m:.2f}" for m in row)] for name, row in rows.items()),
-        ],
     )
 
 
@@ -177,66 +218,77 @@ def _tokens(long: Comparison, short: Comparison) -> Iterator[Claim | Table]:
     statement = "A long unroll with (FG)²U beats a short one with reverse mode"
     claim = higher(statement, ours, short.outcomes[0], every_seed=True, least=0.4)
     reached = statistics.shown(statistics.final(exact, _SCORE), _SCORE)
-    yield claim._replace(cause=f"Exact gradients of the long unroll reach {reached}.")
-    unread = statistics.shown(statistics.final(ours, "unread_accuracy"), _SCORE)
-    yield Table.of(
-        long,
-        "A small language model reads generated biographies, with one gradient step "
-        "for each, and then answers two cloze questions about each; without reading it "
-        f"gets {unread} right. x weights the tokens, and 2 of a document's 30 are "
-        "answers. All weights get the best of 11 inner step sizes on validation "
-        "streams.",
+    yield claim._replace(
+        cause=f"Its directions are noisy; exact gradients reach {reached}."
     )
-    yield Table.of(short, "The scores are those of the long streams.")
+    remark = (
+        "The model takes a gradient step on each biography, and then answers cloze "
+        f"questions; x weights the tokens. {LEGEND}"
+    )
+    yield _with_row(Table.brief(long, remark), short, f"{_SHORT_UNROLL} inner steps")
+
+
+def _with_row(table: Table, other: Comparison, change: str) -> Table:
+    """Add the row of an experiment that differs in one respect."""
+    header, (title, *cells) = Table.brief(other).cells
+    row = dict(zip(header, [f"{title}, {change}", *cells], strict=True))
+    names = list(dict.fromkeys([*table.cells[0], *header]))
+    old = [[*each, *[""] * (len(names) - len(each))] for each in table.cells[1:]]
+    return table._replace(cells=[names, *old, [row.get(name, "") for name in names]])
 
 
 def _condensation(images: Comparison, longer: Comparison) -> Iterator[Claim | Table]:
     ours, truncated, free, exact = images.outcomes
     reached = statistics.shown(statistics.final(exact, _SCORE), _SCORE)
-    cause = f"(FG)²U has too few directions; exact gradients reach {reached}."
-    yield all_of(
+    cause = f"Its directions are noisy; exact gradients reach {reached}."
+    claim = all_of(
         "Condensation: (FG)²U beats biased hypergradients at equal steps",
         (higher("", ours, rival, least=0.5) for rival in (truncated, free)),
         cause,
     )
+    rows = ours, truncated, free
+    ends = (
+        f"{o.title}: {statistics.shown(statistics.final(o, _SCORE), _SCORE)}"
+        for o in rows
+    )
+    evidence = f"{'; '.join(ends)}. Required: the best mean."
+    yield statistics.reworded(claim, evidence, rows, _SCORE)
     [rival] = longer.outcomes
     statement = "Condensation: (FG)²U beats biased hypergradients at equal time"
     claim = higher(statement, ours, rival, least=0.5)
     yield statistics.at_equal(claim._replace(cause=cause), ours, rival, "seconds")
     real = statistics.shown(statistics.final(ours, "real_accuracy"), _SCORE)
-    yield Table.of(
-        images,
-        "x is one image for each class. Each step trains a new network on them, and "
-        "the score is that of 5 new networks that train 10 times as long. Random real "
-        f"images reach {real}.",
+    remark = (
+        "x is one image for each class. The score is that of 5 new networks that train "
+        f"10 times as long; real images reach {real}."
     )
-    yield Table.of(longer)
+    steps = f"{longer.experiment.steps} steps"
+    yield _with_row(Table.brief(images, remark), longer, steps)
 
 
 def _equations(results: Mapping[str, Any]) -> Iterator[Claim | Table]:
-    cells = [["equation", "(FG)²U-ZO", "worst start", "published", "Gauss-Newton"]]
+    cells = [["equation", "(FG)²U-ZO", "published", "Gauss-Newton"]]
     claims, steps = [], 0
     for name, (label, _, _, error) in _EQUATIONS.items():
         if name in results:
             [ours], steps = results[name].outcomes, results[name].experiment.steps
-            claims.append(reaches(label, ours, _ERROR, target=sum(error)))
-            errors, newton = statistics.final(ours, _ERROR), results[f"{name}_newton"]
-            worst = statistics.number(statistics.worst(ours, _ERROR))
-            row = statistics.spread(errors), worst, "{} ± {}".format(*error)
-            cells.append([label, *row, statistics.spread(newton)])
-    yield all_of(
+            claim = reaches(label, ours, _ERROR, target=sum(error))
+            errors = statistics.spread(statistics.final(ours, _ERROR))
+            claims.append(statistics.reworded(claim, f"{errors} %.", [ours], _ERROR))
+            newton = statistics.number(max(results[f"{name}_newton"]))
+            cells.append([label, errors, "{} ± {}".format(*error), newton])
+    claim = all_of(
         "(FG)²U finds the coefficient of a PDE through a numerical solver",
         claims,
         f"This run has {steps} steps, and the paper 5000.",
     )
+    required = "Required: the published mean error plus one deviation."
+    yield claim._replace(evidence=f"{claim.evidence} {required}")
     yield Table(
         "Coefficients of partial differential equations",
-        "Relative error of the coefficient in percent; the claim requires the "
-        "published mean plus one deviation. The 64 observations come from a grid twice "
-        f"as fine as the spectral solver's. (FG)²U-ZO takes {steps} steps of Adam at "
-        "the published rates, each with a difference quotient of two solves. The paper "
-        "takes 5000 steps, from starts in wider intervals. Gauss-Newton takes "
-        f"{_measurements.NEWTON_STEPS} steps, and needs a differentiable solver.",
+        f"Error in percent after {steps} steps of Adam at the published rates. "
+        f"Gauss-Newton takes {_measurements.NEWTON_STEPS} steps, and needs a "
+        "differentiable solver; its column has the worst start.",
         cells,
     )
 
