@@ -51,4 +51,4 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.network.wire --steps
 	$(RUN) benchmarks.tuning
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper || exit 1; \
-		cp results/$$paper/*.md results/$$paper/*.png benchmarks/results/; done
+		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done
