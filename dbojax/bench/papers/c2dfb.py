@@ -105,9 +105,8 @@ def _parts(size: Size) -> dict[str, Experiment]:
     if size == "default":
         brief = {"partition": "iid", "seeds": 1, "steps": 5, "evaluations": 5}
         words = _given(posts, "c2dfb_adaptive", (2.0, 0.5), "first", **brief)
-        return {"mnist": mnist, "few-posts": few, "all-words": words} | _variations(
-            size
-        )
+        parts = {"mnist": mnist, "few-posts": few, "all-words": words}
+        return parts | _variations(size)
     larger = {"side": None, "samples": None, "model": "mlp:96:64", "batch_size": 64}
     words = dataclasses.replace(posts, steps=100, **tuned)
     return {  # tuned by the run
@@ -219,9 +218,8 @@ def _table(comparison: Comparison, remark: str, *columns: str) -> Table:
     """Return the brief table, with the cause if stored step sizes diverge."""
     for each in comparison.outcomes:
         if statistics.failures(each, _SCORE) and not each.trials:
-            remark += (
-                f" {_STABLE.get((str(comparison.experiment.task), each.name), '')}"
-            )
+            cause = _STABLE.get((str(comparison.experiment.task), each.name), "")
+            remark += f" {cause}"
     return Table.brief(comparison, remark, *columns)
 
 

@@ -17,9 +17,8 @@ __all__ = ["DESCRIPTION", "add_arguments", "main"]
 
 DESCRIPTION = (
     "Run the experiments of a paper on its data, with its baselines, and compute a "
-    "verdict for each of its claims. On two CPU cores the default size takes at most "
-    "15 minutes, and that of plus about 30. A killed run resumes when it is started "
-    "again."
+    "verdict for each of its claims. On two CPU cores a paper's default size takes at "
+    "most 15 minutes; plus takes longer. A killed run resumes when it is started again."
 )
 
 
