@@ -253,7 +253,7 @@ def imaml(rng):
 
 
 def elastic_net(rng):
-    """QB3/sparse-ho, plot_held_out_enet: logs of (0.3, 0.1) alpha_max; |y| smoothed."""
+    """QB3/sparse-ho, plot_held_out_enet: logs of (0.3, 0.1) alpha_max; smooth |y|."""
     data = split(rng, *datasets.make_regression(160, 100, noise=1, random_state=42), 4)
     largest = np.abs(np.einsum("nsd,ns->d", *data[1])).max() / 80
 

@@ -1,0 +1,206 @@
+"""Evaluate F(x) by Newton's method in y, as a state machine.
+
+`question` returns what a state needs to know, and `advance` takes the mean answer.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+from dbojax.solver import _linear
+from dbojax.solver._lbfgs import dot, norm
+from dbojax.solver._linear import Linear
+from dbojax.solver._questions import Question, Values, Vector
+
+# Phases in which a solve has ended.
+SOLVED = "solved"
+NOT_FINITE = "not finite"
+UNBOUNDED = "unbounded"  # `evidence` is the last g
+NOT_SMOOTH = "not smooth"  # `evidence` is the secant curvature over that of H
+UNCONVERGED = "unconverged"  # `evidence` is the Newton decrement
+
+_EQUILIBRATIONS = 4  # rounds before the first products
+_RUNAWAY = 30  # full Newton steps in a row whose decrement does not shrink
+# Relative residuals of the step and of z, and the most rounds that they may take.
+_TIGHT = (1e-2, 1e-3), 100
+_LOOSE = (0.3, 0.1), 20
+
+
+class Settings(NamedTuple):
+    """What does not change during a run."""
+
+    hessian: bool  # whether the nodes send whole Hessians
+    eps: float  # machine epsilon of the nodes
+
+
+class Accuracy(NamedTuple):
+    """When a solve ends."""
+
+    absolute: float  # error of f
+    relative: float = 0.0  # the same, as a fraction of the change of f in this solve
+    exact: bool = False  # whether the linear systems are solved tightly
+    iterations: int = 100  # Newton steps, at most
+
+
+class Lower(NamedTuple):
+    """State of a solve at one x."""
+
+    x: Vector
+    y: Vector  # has the smallest g so far
+    values: Values  # at y, without the curvature
+    linear: Linear
+    accuracy: Accuracy
+    phase: str = "values"  # the name of the next question, or how the solve ended
+    warmup: int = 0  # remaining rounds that only equilibrate H
+    size: float = 0.0  # of the Newton step that is tried; 0 for the initial y
+    iteration: int = 0
+    first: float = math.nan  # f at the initial y
+    decrement: float = math.inf  # of the last Newton step, ∇g · step
+    surprise: float = math.inf  # second-order change of f along that step
+    runaway: int = 0
+    error: float = math.inf  # estimate of |f(x, y) - F(x)|
+    evidence: float = 0.0  # of a failure
+
+    @property
+    def running(self) -> bool:
+        """Whether there is a next question."""
+        return self.phase in ("values", "products")
+
+    @property
+    def z(self) -> Vector:
+        """The solution of H z = ∇f."""
+        return self.linear.solutions[1]
+
+    @property
+    def value(self) -> float:
+        """F(x), to second order in the error of y."""
+        return self.values.f - dot(self.z, self.values.g_y)
+
+    def rounding(self, eps: float) -> float:
+        """Return the error of F that is due to rounding f and y."""
+        return 4 * eps * (abs(self.values.f) + norm(self.values.f_y * self.y))
+
+
+def init(settings: Settings, x: Vector, y: Vector, accuracy: Accuracy) -> Lower:
+    """Begin a first solve."""
+    zero = 0 * y
+    values = Values(math.nan, math.nan, zero, zero, None)
+    linear = _linear.init(zero, settings.hessian)
+    warmup = 0 if settings.hessian else _EQUILIBRATIONS
+    return Lower(x, y, values, linear, accuracy, warmup=warmup)
+
+
+def restart(state: Lower, x: Vector, y: Vector, accuracy: Accuracy) -> Lower:
+    """Begin another solve, with the preconditioner and the z of the last one."""
+    return Lower(x, y, state.values, state.linear, accuracy)
+
+
+def question(settings: Settings, state: Lower) -> Question:
+    """Return the next question of a running solve."""
+    if state.phase == "products":
+        return Question("products", state.x, state.y, state.linear.directions)
+    scale = () if settings.hessian else (state.linear.scale,)
+    return Question("values", state.x, _trial(state), scale)
+
+
+def advance(settings: Settings, state: Lower, answer: Any) -> Lower:
+    """Return the state after the answer to its question."""
+    if state.phase == "products":
+        if not finite(*answer):
+            return state._replace(phase=NOT_FINITE)
+        linear = _linear.advance(state.linear, state.values, answer, settings.eps)
+        return _decide(settings, state._replace(linear=linear))
+    if state.size:
+        return _search(settings, state, answer)
+    if not finite(*answer):
+        return state._replace(phase=NOT_FINITE)
+    if state.warmup:
+        linear = _linear.equilibrated(state.linear, answer.curvature)
+        return state._replace(linear=linear, warmup=state.warmup - 1)
+    return _solve(settings, state._replace(first=answer.f), answer)
+
+
+def finite(*values: Any) -> bool:
+    """Return whether all numbers and vectors are finite."""
+    return all(
+        math.isfinite(v if isinstance(v, float) else abs(v).max()) for v in values
+    )
+
+
+def _trial(state: Lower) -> Vector:
+    return state.y - state.size * state.linear.solutions[0] if state.size else state.y
+
+
+def _solve(settings: Settings, state: Lower, values: Values) -> Lower:
+    """Begin the linear systems at a new y."""
+    state = state._replace(values=values._replace(curvature=None))
+    if settings.hessian:
+        linear = _linear.direct(state.linear, values, settings.eps)
+        return _decide(settings, state._replace(linear=linear))
+    linear = _linear.begin(_linear.equilibrated(state.linear, values.curvature), values)
+    return state._replace(linear=linear, phase="products")
+
+
+def _decide(settings: Settings, state: Lower) -> Lower:
+    """Continue the linear systems, end the solve, or try a Newton step."""
+    values, linear, accuracy = state.values, state.linear, state.accuracy
+    decrement = abs(dot(values.g_y, linear.solutions[0]))
+    # Cauchy-Schwarz bounds the change of f to first order. That bound is blind where
+    # ∇f = 0, so the last step must have shown the curvature of f, too.
+    error = math.sqrt(decrement * abs(dot(values.f_y, state.z)))
+    if decrement and state.iteration:
+        error += state.surprise * decrement / state.decrement
+    tolerance = accuracy.absolute + accuracy.relative * abs(values.f - state.first)
+    tolerance = max(tolerance, state.rounding(settings.eps))
+    converging = state.iteration and decrement < state.decrement / 2
+    rounded = state.decrement / 4 <= decrement <= _rounding(settings, state)
+    solved = not decrement or rounded or (converging and error <= tolerance)
+
+    wanted, most = _TIGHT if accuracy.exact else _LOOSE
+    unsolved = linear.errors[0] > wanted[0] or (solved and linear.errors[1] > wanted[1])
+    if unsolved and not linear.exhausted and linear.rounds < most:
+        return state
+    if solved:
+        return state._replace(phase=SOLVED, error=error)
+    steady = state.size == 1 and decrement > 0.9 * state.decrement
+    runaway = state.runaway + 1 if steady else 0
+    if runaway >= _RUNAWAY:
+        return state._replace(phase=UNBOUNDED, evidence=values.g)
+    if state.iteration >= accuracy.iterations:
+        return state._replace(phase=UNCONVERGED, evidence=decrement)
+    return state._replace(
+        phase="values", size=1.0, decrement=decrement, runaway=runaway
+    )
+
+
+def _rounding(settings: Settings, state: Lower) -> float:
+    """Return the change of g that may be due to rounding g and y."""
+    moved = 100 * settings.eps * norm(state.y / state.linear.scale)
+    return 10 * settings.eps * abs(state.values.g) + moved * moved
+
+
+def _search(settings: Settings, state: Lower, new: Values) -> Lower:
+    """Accept the step of y, or backtrack."""
+    old, step, noise = (
+        state.values,
+        state.linear.solutions[0],
+        _rounding(settings, state),
+    )
+    if new.g == -math.inf:
+        return state._replace(phase=UNBOUNDED, evidence=old.g)
+    expected, fall, good = state.size * state.decrement, old.g - new.g, finite(*new)
+    turn = dot(old.g_y - new.g_y, step) / state.decrement  # 1 at the line's minimum
+    # Where rounding hides the decrease of g, its directional derivative still shows it.
+    hidden = expected <= noise and (turn < 1.8 or state.decrement <= noise)
+    if good and (fall >= 0.1 * expected or (hidden and fall >= -noise)):
+        surprise = abs(dot(new.f_y - old.f_y, step)) / state.size
+        moved = {"y": _trial(state), "iteration": state.iteration + 1}
+        return _solve(settings, state._replace(surprise=surprise, **moved), new)
+    if expected <= noise / 10 or state.size < 1e-30:
+        phase = NOT_SMOOTH if good else NOT_FINITE
+        if good and state.decrement <= 100 * noise:
+            return state._replace(phase=SOLVED, error=abs(dot(old.f_y, step)))
+        return state._replace(phase=phase, evidence=turn / state.size)
+    parabola = expected / (2 * (expected - fall)) if good else 0.0
+    return state._replace(size=state.size * min(max(parabola, 0.1), 0.5))

@@ -1,0 +1,262 @@
+"""The server of Newton's method: projected L-BFGS in x, as a state machine.
+
+The server sees nothing but means over the nodes. `update` is a pure function from a
+state and an answer to the next state and question, and `dbo.save` can store the state.
+So the same server runs on stacked data, on a mesh, and with real clients::
+
+    state = init(settings, x, y)
+    asked = question(settings, state)
+    while asked:
+        state, asked = update(settings, state, mean_answer(asked))
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dbojax.solver import _lbfgs, _lower
+from dbojax.solver._lbfgs import Pairs, dot, norm
+from dbojax.solver._lower import Accuracy, Lower
+from dbojax.solver._questions import Question, Vector
+
+# Phases in which a run has ended.
+CONVERGED = "converged"  # or no step lowers F
+RUNAWAY = "runaway"
+FAILED = "failed"  # at the start; the lower solve has the cause
+
+_PAIRS = 30
+_ACCURACY = 0.3  # error of f at a trial, relative to the expected decrease of F
+_FAR = 1e9  # units that x must move to count as running away
+
+
+class Settings(NamedTuple):
+    """What does not change during a run."""
+
+    lower: _lower.Settings
+    low: Vector  # bounds of x
+    high: Vector
+    origin: Vector  # x0
+    unit: Vector  # steps and gradients of x are in these units
+    rtol: float  # progress at which the run ends, relative to the decrease of F
+    exact: bool = False  # whether all linear systems are solved tightly
+
+
+class Point(NamedTuple):
+    """An iterate."""
+
+    x: Vector
+    y: Vector
+    gradient: Vector
+    value: float = math.nan  # F(x)
+    error: float = math.inf  # of f(x, y)
+    rounding: float = 0.0  # of F
+    exact: bool = False  # whether solving again would not help
+
+
+class Obstacle(NamedTuple):
+    """The last trial that could not be evaluated, unless F rose before it."""
+
+    x: Vector
+    cause: str = ""  # phase of the lower solve
+    evidence: float = 0.0
+    expected: float = 0.0  # the largest decrease of F that such a trial promised
+
+
+class State(NamedTuple):
+    """State of the server between two rounds."""
+
+    point: Point  # the latest iterate
+    lower: Lower  # at a trial, or at the iterate itself
+    pairs: Pairs
+    direction: Vector
+    obstacle: Obstacle
+    phase: str = "lower"  # "hypergradient", or how the run ended
+    size: float = 0.0  # of the trial step; 0 while the iterate itself is evaluated
+    radius: float = 0.5  # of the trust region, in the maximum norm
+    iteration: int = 0
+    first: float = math.nan  # F(x0)
+    gains: tuple[float, ...] = (math.inf,) * 10  # decreases of F in the latest steps
+    promise: float = 0.0  # largest decrease that the parabola of a rejected step had
+
+
+def init(settings: Settings, x: Vector, y: Vector) -> State:
+    """Return the state before the first round."""
+    accuracy = Accuracy(0.0, 0.1, settings.exact)
+    return around(_lower.init(settings.lower, x, y, accuracy))
+
+
+def around(lower: Lower) -> State:
+    """Return the state of a run that begins with this lower solve."""
+    x, zero = lower.x, 0 * lower.x
+    pairs = Pairs(((zero, zero),) * _PAIRS)
+    phase = "lower" if lower.running else "hypergradient"
+    return State(Point(x, lower.y, zero), lower, pairs, zero, Obstacle(x), phase)
+
+
+def solution(state: State) -> tuple[Vector, Vector]:
+    """Return the best x and y so far."""
+    return state.point.x, state.point.y if state.size else state.lower.y
+
+
+def question(settings: Settings, state: State) -> Question | None:
+    """Return what the server asks next; None if the run has ended."""
+    lower = state.lower
+    if state.phase == "hypergradient":
+        return Question("hypergradient", lower.x, lower.y, (lower.z,))
+    return _lower.question(settings.lower, lower) if state.phase == "lower" else None
+
+
+@np.errstate(all="ignore")  # a trial may overflow; it is then rejected
+def update(
+    settings: Settings, state: State, answer: Any
+) -> tuple[State, Question | None]:
+    """Take the mean answer to the last question; return the state and the next one."""
+    if state.phase == "hypergradient":
+        state = _accept(settings, state, settings.unit * answer)
+    else:
+        state = state._replace(
+            lower=_lower.advance(settings.lower, state.lower, answer)
+        )
+        if not state.lower.running:
+            state = _judge(settings, state)
+    return state, question(settings, state)
+
+
+def _expected(settings: Settings, point: Point, x: Vector) -> float:
+    """Return the decrease of F from a point to x, to first order."""
+    return abs(dot(point.gradient, (x - point.x) / settings.unit))
+
+
+def _judge(settings: Settings, state: State) -> State:
+    """After a lower solve, ask for the hypergradient or reject the trial."""
+    point, lower = state.point, state.lower
+    expected = _expected(settings, point, lower.x)
+    if lower.phase != _lower.SOLVED:
+        if not state.size:
+            return state._replace(phase=FAILED)
+        largest = max(expected, state.obstacle.expected)
+        obstacle = Obstacle(lower.x, lower.phase, lower.evidence, largest)
+        return _backtrack(settings, state._replace(obstacle=obstacle))
+    gain = point.value - lower.value
+    # Below the rounding of F, only its gradient can guide the steps.
+    hidden = max(expected, -gain) <= point.rounding
+    if not state.size or gain > 1e-4 * expected or hidden:
+        return state._replace(phase="hypergradient")
+    promise = max(state.promise, expected * expected / (4 * (expected - gain) or 1))
+    return _backtrack(
+        settings, state._replace(promise=promise, obstacle=Obstacle(lower.x))
+    )
+
+
+def _accept(settings: Settings, state: State, gradient: Vector) -> State:
+    """Make the point of the lower solve the iterate, and plan the next step."""
+    old, lower, eps = state.point, state.lower, settings.lower.eps
+    if not _lower.finite(gradient):
+        return _judge(
+            settings, state._replace(lower=lower._replace(phase=_lower.NOT_FINITE))
+        )
+    rounding = lower.rounding(eps) + 4 * eps * norm(gradient * lower.x / settings.unit)
+    if lower.error > lower.accuracy.absolute and not lower.accuracy.relative:
+        rounding += lower.error  # the solve ended at the rounding of g
+    exact = lower.accuracy.exact and not state.size
+    new = Point(lower.x, lower.y, gradient, lower.value, lower.error, rounding, exact)
+    state = state._replace(point=new)
+    if not state.size:
+        first = state.first if state.iteration else new.value
+        return _plan(settings, state._replace(first=first))
+    s, t = (new.x - old.x) / settings.unit, gradient - old.gradient
+    state = state._replace(
+        pairs=state.pairs.add(s, t) if dot(s, t) > 0 else state.pairs._replace(used=0),
+        radius=max(state.radius * state.size, 2 * float(abs(s).max())),
+        iteration=state.iteration + 1,
+        gains=(*state.gains[1:], old.value - new.value),
+        size=0.0,
+    )
+    return (
+        state._replace(phase=RUNAWAY)
+        if _runs_away(settings, state)
+        else _plan(settings, state)
+    )
+
+
+def _runs_away(settings: Settings, state: State) -> bool:
+    """Return whether x or F has left the range in which its start is visible."""
+    distance = abs((state.point.x - settings.origin) / settings.unit).max()
+    overflows = state.point.value < -(abs(state.first) + 1e-30) / settings.lower.eps**2
+    return bool(distance > _FAR or (overflows and state.first and state.iteration > 5))
+
+
+def _plan(settings: Settings, state: State) -> State:
+    """Choose a direction, or end the run."""
+    point = state.point
+    direction, predicted = _direction(settings, state)
+    small = _negligible(settings, state)
+    slow = max(sum(state.gains[-5:]), predicted) <= small
+    if slow or sum(state.gains) <= point.rounding or not norm(direction):
+        return (
+            state._replace(phase=CONVERGED) if point.exact else _refine(settings, state)
+        )
+    state = state._replace(direction=direction)
+    expected = _expected(settings, point, _trial(settings, state, 1.0))
+    if point.error > max(3 * expected, point.rounding) and not point.exact:
+        return _refine(settings, state, _ACCURACY * expected)
+    return _try(settings, state, 1.0)
+
+
+def _negligible(settings: Settings, state: State) -> float:
+    decrease = state.first - state.point.value
+    return max(settings.rtol * decrease, state.point.rounding)
+
+
+def _direction(settings: Settings, state: State) -> tuple[Vector, float]:
+    """Return the L-BFGS step of the free entries, and the decrease that it predicts."""
+    x, gradient = state.point.x, state.point.gradient
+    active = (x <= settings.low) & (gradient > 0) | (x >= settings.high) & (
+        gradient < 0
+    )
+    gradient = gradient * ~active
+    pairs = [(s * ~active, t * ~active) for s, t in state.pairs.latest()]
+    pairs = [_lbfgs.normalized(s, t) for s, t in pairs if dot(s, t) > 0]
+    if not pairs:
+        return -state.radius * (gradient / (float(abs(gradient).max()) or 1)), math.inf
+    step = _lbfgs.inverse(pairs, 1 / dot(pairs[-1][1], pairs[-1][1]), gradient)
+    longest = max(float(abs(step).max()), state.radius)
+    return -state.radius / longest * step, dot(gradient, step)
+
+
+def _trial(settings: Settings, state: State, size: float) -> Vector:
+    x = state.point.x + size * settings.unit * state.direction
+    return x.clip(settings.low, settings.high)
+
+
+def _try(settings: Settings, state: State, size: float) -> State:
+    """Begin the lower solve at a trial, as accurately as its comparison needs."""
+    x = _trial(settings, state, size)
+    tolerance = _ACCURACY * _expected(settings, state.point, x)
+    accuracy = Accuracy(tolerance, exact=settings.exact, iterations=25)
+    lower = _lower.restart(state.lower, x, state.point.y, accuracy)
+    return state._replace(lower=lower, phase="lower", size=size)
+
+
+def _backtrack(settings: Settings, state: State) -> State:
+    """Shorten the step; if that does not help, doubt the iterate, then the pairs."""
+    point, size = state.point, state.size / 4
+    if size < 0.1 and not point.exact:
+        return _refine(settings, state._replace(radius=state.radius * size))
+    if size < 1e-3 and state.pairs.used:
+        return _plan(settings, state._replace(pairs=state.pairs._replace(used=0)))
+    if size < 1e-9:
+        return state._replace(phase=CONVERGED)
+    return _try(settings, state, size)
+
+
+def _refine(settings: Settings, state: State, tolerance: float | None = None) -> State:
+    """Evaluate the iterate again; by default, as accurately as the run could need."""
+    accuracy = Accuracy(0.1 * _negligible(settings, state), exact=True)
+    if tolerance is not None and not settings.exact:
+        accuracy = Accuracy(tolerance)
+    lower = _lower.restart(state.lower, state.point.x, state.point.y, accuracy)
+    return state._replace(lower=lower, phase="lower", size=0.0)

@@ -1,0 +1,142 @@
+"""The questions that a server asks the nodes. Each mean of answers is one round."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from dbojax import _precision, _trees, nodes
+from dbojax._tracing import cache as programs
+from dbojax.base import Problem, Traffic, Tree, by_level
+
+# A flat vector at the server: short ones in NumPy's float64, long ones on the devices.
+Vector = Any
+
+_LONG = 2**16  # entries of the longest vector that the host holds
+_PROBES = 8  # one for each bit of a byte
+
+
+class Question(NamedTuple):
+    """A method of `Node`, and its arguments. Nodes keep no state."""
+
+    name: str
+    x: Vector
+    y: Vector
+    vectors: tuple[Vector, ...] = ()  # like y
+
+
+class Values(NamedTuple):
+    """Both objectives, their gradients in y, and the curvature of g."""
+
+    f: Any
+    g: Any
+    f_y: Vector
+    g_y: Vector
+    curvature: Vector  # upper triangle of the Hessian H, or estimates of its row norms
+
+
+def held(vector: Any) -> Vector:
+    """Return a flat array in the form in which the server holds it."""
+    return jnp.asarray(vector) if vector.size > _LONG else np.asarray(vector, float)
+
+
+def flat(tree: Tree) -> Vector:
+    """Return the leaves of a tree as one vector of the server."""
+    if _trees.size(tree) > _LONG:
+        return _trees.ravel(tree)
+    return held(np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(tree)]))
+
+
+def tree_of(vector: Vector, like: Tree) -> Tree:
+    """Undo `flat`."""
+    return jax.device_put(_trees.unravel(vector, like))
+
+
+class Node(NamedTuple):
+    """The answers of one node, as functions of its batch and of flat vectors."""
+
+    problem: Problem
+    x: Tree  # gives shapes and dtypes
+    y: Tree
+
+    def f(self, batch, x, y):
+        """Return the upper objective."""
+        x, y = _trees.unravel(x, self.x), _trees.unravel(y, self.y)
+        return self.problem.upper(x, y, by_level(batch)[0])
+
+    def g(self, batch, x, y):
+        """Return the lower objective."""
+        x, y = _trees.unravel(x, self.x), _trees.unravel(y, self.y)
+        return self.problem.lower(x, y, by_level(batch)[1])
+
+    def values(self, batch, x, y, scale=None) -> Values:
+        """Return values with H; given a scale S, with the row norms of S H S."""
+        f, f_y = jax.value_and_grad(self.f, 2)(batch, x, y)
+        lower = functools.partial(jax.value_and_grad(self.g, 2), batch, x)
+        (g, g_y), tangents = jax.linearize(lower, y)
+        if scale is None:
+            hessian = jax.vmap(tangents)(jnp.eye(y.size, dtype=y.dtype))[1]
+            return Values(f, g, f_y, g_y, hessian[np.triu_indices(y.size)])
+        bits = jnp.asarray(
+            np.random.default_rng(0).integers(256, size=y.size, dtype="u1")
+        )
+
+        def add(norms, bit):
+            probe = jnp.where(bits & bit, scale, -scale)
+            return norms + abs(scale * tangents(probe)[1]) / _PROBES, None
+
+        each = 2 ** np.arange(_PROBES, dtype="u1")
+        return Values(f, g, f_y, g_y, jax.lax.scan(add, jnp.zeros_like(y), each)[0])
+
+    def products(self, batch, x, y, *vectors):
+        """Return the products of H with some vectors."""
+        gradient = functools.partial(jax.grad(self.g, 2), batch, x)
+        return tuple(map(jax.linearize(gradient, y)[1], vectors))
+
+    def hypergradient(self, batch, x, y, z):
+        """Return the gradient in x of f - z · ∇g."""
+
+        def lagrangian(x):
+            along = jax.jvp(functools.partial(self.g, batch, x), (y,), (z,))[1]
+            return self.f(batch, x, y) - along
+
+        return jax.grad(lagrangian)(x)
+
+
+class Nodes:
+    """Nodes whose data are stacked, on one device or on a mesh."""
+
+    def __init__(self, node: Node, data: Tree):
+        self.data, self.count = data, nodes.count(data)
+        self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
+        self.programs = {
+            name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
+            for name in ("values", "products", "hypergradient")
+        }
+
+    def ask(self, question: Question) -> tuple[Any, Traffic]:
+        """Return the mean of the nodes' answers, and the bytes of this round."""
+        sent = self._message(question)
+        answer = self.programs[question.name](self.data, *sent)
+        down, up = (sum(a.nbytes for a in jax.tree.leaves(t)) for t in (sent, answer))
+        answer = jax.tree.map(lambda a: held(a) if a.ndim else float(a), answer)
+        return answer, Traffic(up, self.count * (up + down), 1, down)
+
+    def _message(self, question: Question) -> list:
+        x, y = self.dtypes
+        others = question.y, *question.vectors
+        return [question.x.astype(x), *(vector.astype(y) for vector in others)]
+
+
+def _mean_of(answer):
+    """Turn ``answer(batch, *message)`` of one node into the mean over stacked data."""
+
+    def at_device(data, message):
+        return nodes.node_mean(_trees.by_row(lambda b: answer(b, *message), data))
+
+    on_devices = nodes.on_blocks(at_device, equal=True)
+    return lambda data, *message: on_devices(data, message=message)
