@@ -135,8 +135,7 @@ class Nodes:
 def _mean_of(answer):
     """Turn ``answer(batch, *message)`` of one node into the mean over stacked data."""
 
-    def at_device(data, message):
-        return nodes.node_mean(_trees.by_row(lambda b: answer(b, *message), data))
+    def mean(data, *message):
+        return nodes.node_mean(jax.vmap(lambda batch: answer(batch, *message))(data))
 
-    on_devices = nodes.on_blocks(at_device, equal=True)
-    return lambda data, *message: on_devices(data, message=message)
+    return mean
