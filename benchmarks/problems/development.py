@@ -266,7 +266,7 @@ def elastic_net(rng):
 
 
 def springs_si(rng):
-    """textbook (calibration in SI units): stiffness from 500 N/m, length from 0.02 m."""
+    """textbook (SI calibration): stiffness from 500 N/m, length from 0.02 m."""
     forces = np.array([2.0, 5.0, 10.0, 20.0])[:, None]  # a node pulls its own chain
     seen = np.cumsum(0.03 + forces / np.array([300, 800, 450]), 1)
     seen = seen[:, None] + 5e-4 * rng.normal(size=(4, 5, 3))
