@@ -1,6 +1,6 @@
 """Programs written against a release keep working.
 
-The releases are 0c96a62 (v0_1), 3b87925 (v0_2) and 2be1587 (v0_3).
+The releases are 0c96a62 (v0_1), 3b87925 (v0_2), 2be1587 (v0_3) and de3482c (v0_4).
 """
 
 import functools
@@ -17,7 +17,7 @@ from tests.compat import bench_program, program
 from tests.compat.interface import commands, described, names, parameters, words
 
 DATA = Path(__file__).parent
-RELEASES = "v0_1", "v0_2", "v0_3"
+RELEASES = "v0_1", "v0_2", "v0_3", "v0_4"
 # Its default showed a loss that methods lower without coming nearer to a solution.
 CORRECTED = {("v0_1", "dbojax.plots.curves"), ("v0_2", "dbojax.plots.curves")}
 
@@ -123,9 +123,10 @@ def test_commands_take_the_same_options(release):
         assert released <= set(today[command]), command
 
 
-def test_commands_take_the_same_names():
+@pytest.mark.parametrize("release", RELEASES[2:])
+def test_commands_take_the_same_names(release):
     today = names()
-    for place, released in recorded("v0_3")["names"].items():
+    for place, released in recorded(release)["names"].items():
         assert set(released) <= set(today[place]), place
 
 

@@ -1,8 +1,12 @@
-"""Output directories of 2be1587 (v0_3): their runs are kept, but computed again."""
+"""Output directories of 2be1587 (v0_3) and de3482c (v0_4).
+
+Their runs are kept, but computed again.
+"""
 
 import json
 import math
 import shutil
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -12,24 +16,27 @@ from dbojax import bench
 from dbojax.bench import papers
 from tests.compat import bench_program, outputs
 
+DATA = Path(__file__).parent
+RELEASES = "v0_3", "v0_4"
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 
-@pytest.fixture
-def top(tmp_path):
-    shutil.unpack_archive(Path(__file__).parent / "v0_3/outputs.zip", tmp_path)
+@pytest.fixture(params=RELEASES)
+def top(request, tmp_path):
+    shutil.unpack_archive(DATA / request.param / "outputs.zip", tmp_path)
     return tmp_path
 
 
 def poison(out):
     """Replace the scores of all stored runs; return the bytes of each file."""
-    files = sorted(out.rglob("finished/*"))
+    files = sorted(set(out.rglob("finished/*.json")) - set(out.rglob("files.json")))
     assert files
     for file in files:
         stored = json.loads(file.read_bytes())
-        for name, value in stored.items():
+        scores = stored.get("value", stored)
+        for name, value in scores.items():
             if name.endswith(("loss", "accuracy", "square")):
-                stored[name] = [POISON] * len(value) if type(value) is list else POISON
+                scores[name] = [POISON] * len(value) if type(value) is list else POISON
         file.write_text(json.dumps(stored), "utf-8")
         assert str(POISON) in file.read_text("utf-8")
     return {file: file.read_bytes() for file in files}
@@ -90,6 +97,8 @@ def test_a_paper_is_reproduced_in_its_output_directory(top):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", outputs.TASKS.split())
-def test_a_task_has_the_same_columns(task, top):
-    released = json.loads((top / "columns.json").read_text("utf-8"))[task]
-    assert set(released) <= set(outputs.columns(task, top))
+def test_a_task_has_the_same_columns(task, tmp_path):
+    today = set(outputs.columns(task, tmp_path))
+    for release in RELEASES:
+        with zipfile.ZipFile(DATA / release / "outputs.zip") as archive:
+            assert set(json.loads(archive.read("columns.json"))[task]) <= today

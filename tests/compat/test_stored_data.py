@@ -1,4 +1,4 @@
-"""Data stored by a release open whole: formats 1 (v0_1), 2 (v0_2) and 3 (v0_3)."""
+"""Data stored by a release open whole: formats 1 (v0_1) to 4 (v0_4)."""
 
 import gc
 import pickle
@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from tests.compat import ends, payloads, resumed, runs, sampled, saves, states
+from tests.compat import ends, payloads, plus, resumed, runs, sampled, saves, states
 
 DATA = Path(__file__).parent
 FINISHED = ".* holds a run that another version of dbojax finished"
@@ -233,6 +233,20 @@ def test_a_server_and_its_clients_continue(name, interrupted):
     assert [report.round for report in reports] == [2, 3]
     assert [report.counted for report in reports] == [(0, 1), (0, 1)]
     assert_agrees(end, whole[name])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", plus.FORMS)
+def test_a_half_finished_run_of_our_form_continues(name, tmp_path):
+    shutil.unpack_archive(DATA / "v0_4/plus.zip", tmp_path)
+    table = np.genfromtxt(tmp_path / name / "history.csv", delimiter=",", names=True)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "`communicate` sees no mesh")
+        end, history = plus.solve(name, checkpoint=tmp_path / name)
+    assert_agrees(end, pickle.loads((tmp_path / "whole").read_bytes())[name])
+    # Times show which steps were not repeated.
+    kept = slice(plus.LAST)
+    assert history["seconds"][kept].tolist() == table["seconds"][kept].tolist()
 
 
 @pytest.fixture(params=payloads.DTYPES)
