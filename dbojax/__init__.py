@@ -2,6 +2,10 @@
 
 __version__ = "0.5.0"
 
+from dbojax import _thread_pool
+
+_thread_pool.enlarge()
+
 from dbojax import (
     algorithms,
     base,

@@ -19,7 +19,7 @@ from jax.core import ShapedArray
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from dbojax import _check, _trees
+from dbojax import _check, _thread_pool, _trees
 from dbojax._tracing import jaxprs
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import Tree
@@ -68,6 +68,11 @@ class Program:
         JAX calls this only to compile the program.
         """
         check_repeats(self)
+        _thread_pool.warn_if_too_small(
+            equation.invars[0].aval.shape  # type: ignore[attr-defined]
+            for equation in jaxprs.equations(self.jaxpr)
+            if equation.primitive.name in _thread_pool.KERNELS
+        )
         call = jaxpr_as_fun(ClosedJaxpr(self.jaxpr, read))
         return jax.tree.unflatten(self.results, call(*jax.tree.leaves(args)))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -19,13 +19,17 @@ from jax.extend.core import (
 from dbojax.base import Tree
 
 
+def equations(program: Jaxpr) -> Iterator[JaxprEqn]:
+    """Yield the equations of a program, and those of all programs in it."""
+    for equation in program.eqns:
+        yield equation
+        for part in jaxprs_in_params(equation.params):
+            yield from equations(part)
+
+
 def contains(program: Jaxpr, name: str) -> bool:
     """Return whether a program has an operation whose name starts like this."""
-    return any(
-        equation.primitive.name.startswith(name)
-        or any(contains(part, name) for part in jaxprs_in_params(equation.params))
-        for equation in program.eqns
-    )
+    return any(each.primitive.name.startswith(name) for each in equations(program))
 
 
 def evaluate(
