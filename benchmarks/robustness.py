@@ -14,20 +14,13 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from dbojax import Algorithm, Problem
-from dbojax.bench import (
-    METHODS,
-    Experiment,
-    Method,
-    Setting,
-    command,
-    statistics,
-    workers,
-)
-from dbojax.bench.entries import Entry
+from dbojax.bench import METHODS, Experiment, Method, Setting, command, statistics
+from dbojax.bench.engine import workers
+from dbojax.bench.engine.programs import Run
+from dbojax.bench.engine.training import Trainer
 from dbojax.bench.papers.plus import settings
-from dbojax.bench.programs import Run
+from dbojax.bench.registry.entries import Entry
 from dbojax.bench.results import Outcome
-from dbojax.bench.training import Trainer
 
 FORMS = "ef_soba_plus", "c2dfb_plus"
 TASKS = settings.TASKS | {

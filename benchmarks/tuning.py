@@ -16,9 +16,9 @@ import numpy as np
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
 from dbojax.bench import Experiment, statistics
+from dbojax.bench.engine.programs import Run
+from dbojax.bench.engine.training import Trainer
 from dbojax.bench.papers.plus.settings import ridge
-from dbojax.bench.programs import Run
-from dbojax.bench.training import Trainer
 
 SEEDS = 8
 # An experiment, and the first and last half decade of its upper and lower step sizes.

@@ -11,8 +11,8 @@ import jax.numpy as jnp
 
 import dbojax as dbo
 from benchmarks.performance.accelerator_cases import Program, copied
-from dbojax.bench.entries import Entry, entries_of
-from dbojax.bench.training import Run, Trainer
+from dbojax.bench.engine.training import Run, Trainer
+from dbojax.bench.registry.entries import Entry, entries_of
 
 
 def program(experiment: dbo.bench.Experiment, entry: Entry, mesh, params) -> Program:

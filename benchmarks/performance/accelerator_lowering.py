@@ -21,8 +21,8 @@ import scipy.sparse
 
 import dbojax as dbo
 from dbojax.bench import Experiment, papers, running, sweeps
-from dbojax.bench.entries import Entry, entries_of
-from dbojax.bench.training import Run, Trainer
+from dbojax.bench.engine.training import Run, Trainer
+from dbojax.bench.registry.entries import Entry, entries_of
 from dbojax.data import catalog
 from dbojax.data.formats import Labeled
 

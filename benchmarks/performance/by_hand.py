@@ -22,7 +22,7 @@ import optax
 from jax.flatten_util import ravel_pytree
 
 from dbojax import bench, data
-from dbojax.bench import examples
+from dbojax.bench.registry import datasets
 
 NODES, BATCH, HIDDEN, CHUNK, CHUNKS, SEEDS = 10, 64, 64, 20, 20, 3
 TRIES = 1_000_000  # the first seed of the tuning
@@ -109,7 +109,7 @@ def run(method: str, sizes: list[float], seed: int, shards: data.Shards) -> Any:
 def main() -> None:
     out, rows = Path(sys.argv[1]), {}
     [experiment] = bench.read(out / "experiment.toml")
-    train, test, *_ = examples.read(experiment)[0]
+    train, test, *_ = datasets.read(experiment)[0]
     by_label = functools.partial(data.split_by_label, h=0.8)
     split = functools.partial(data.distribute, train, NODES, by_label)
     shards = functools.cache(lambda seed: split((0.5, 0.5, 0), seed, test))

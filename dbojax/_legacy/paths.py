@@ -11,6 +11,27 @@ from types import CodeType, ModuleType
 from typing import Any
 
 MOVED = {
+    "dbojax.bench.clients": "dbojax.bench.report.clients",
+    "dbojax.bench.components": "dbojax.bench.registry.components",
+    "dbojax.bench.entries": "dbojax.bench.registry.entries",
+    "dbojax.bench.example_texts": "dbojax.bench.sources.example_texts",
+    "dbojax.bench.examples": "dbojax.bench.registry.datasets",
+    "dbojax.bench.families": "dbojax.bench.registry.tasks",
+    "dbojax.bench.figures": "dbojax.bench.report.figures",
+    "dbojax.bench.formats": "dbojax.bench.report.formats",
+    "dbojax.bench.methods": "dbojax.bench.registry.methods",
+    "dbojax.bench.page": "dbojax.bench.report.page",
+    "dbojax.bench.problems": "dbojax.bench.registry.problems",
+    "dbojax.bench.programs": "dbojax.bench.engine.programs",
+    "dbojax.bench.scheduling": "dbojax.bench.engine.scheduling",
+    "dbojax.bench.scoring": "dbojax.bench.engine.scoring",
+    "dbojax.bench.sources_command": "dbojax.bench.sources.command",
+    "dbojax.bench.stacking": "dbojax.bench.engine.stacking",
+    "dbojax.bench.store": "dbojax.bench.engine.store",
+    "dbojax.bench.tables": "dbojax.bench.report.tables",
+    "dbojax.bench.training": "dbojax.bench.engine.training",
+    "dbojax.bench.unfinished": "dbojax.bench.engine.unfinished",
+    "dbojax.bench.workers": "dbojax.bench.engine.workers",
     "dbojax.citing": "dbojax._citing",
     "dbojax.demos.language_model": "dbojax.models.causal_lm",
     "dbojax.demos.reading": "dbojax.data.text_files",
@@ -57,6 +78,7 @@ MOVED = {
 
 # `import dbojax` does not load these: they need extras, or run as scripts.
 _ON_DEMAND = "dbojax.demos.", "dbojax.machines", "dbojax.which_"
+_ON_DEMAND += "dbojax.bench.sources_command", "dbojax.bench.example_texts"
 
 
 class _Importer(importlib.abc.MetaPathFinder, importlib.abc.Loader):

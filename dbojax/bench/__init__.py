@@ -3,8 +3,8 @@
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.experiment_files import read
-from dbojax.bench.methods import METHODS, Method, Setting
 from dbojax.bench.presets import SYSTEMS
+from dbojax.bench.registry.methods import METHODS, Method, Setting
 from dbojax.bench.results import Comparison, Outcome, Results
 from dbojax.bench.running import run
 

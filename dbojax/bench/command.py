@@ -13,18 +13,13 @@ from typing import Any
 import jax
 
 from dbojax import _check, data
-from dbojax.bench import (
-    components,
-    families,
-    formats,
-    presets,
-    report,
-    running,
-    sources_command,
-)
+from dbojax.bench import _names, presets, report, running
 from dbojax.bench.experiment import Experiment, options
 from dbojax.bench.experiment_files import read
-from dbojax.bench.methods import METHODS
+from dbojax.bench.registry import components, tasks
+from dbojax.bench.registry.methods import METHODS
+from dbojax.bench.report import formats
+from dbojax.bench.sources import command as sources_command
 from dbojax.data import downloads
 
 DESCRIPTION = (
@@ -86,7 +81,7 @@ def _lists(flag: str, texts: list[str]) -> dict[str, list[Any]]:
         name = name.strip().replace("-", "_")
         _check.that(values, f"Write `--{flag} NAME=A,B`, got {text!r}.")
         _check.that(name not in found, f"`--{flag}` names `{name}` twice.")
-        parse = str if kinds.get(name) is str else components.value_of
+        parse = str if kinds.get(name) is str else _names.value_of
         found[name] = _parser_of([parse])(values)
     return found
 
@@ -102,7 +97,7 @@ def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
     elif given.keys() <= _BUDGET:
         experiments = presets.SYSTEMS
     else:
-        family = families.TASKS.get(given.get("task", "").partition(":")[0])
+        family = tasks.TASKS.get(given.get("task", "").partition(":")[0])
         experiments = [Experiment(**family.flags) if family else Experiment()]
     return [dataclasses.replace(each, **given) for each in experiments]
 
@@ -110,7 +105,7 @@ def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
 def main(flags: argparse.Namespace) -> int:
     """Run the command, and return its exit status."""
     if flags.list:
-        print(_names())
+        print(_listed())
         return 0
     cache_compilations()
     gc.set_threshold(100_000)  # tracing makes many objects; this saves a tenth of it
@@ -133,7 +128,7 @@ def cache_compilations() -> None:
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
 
 
-def _names() -> str:
+def _listed() -> str:
     def forms(known: dict[str, Any], given: int = 0) -> list[str]:
         return [components.usage(name, make, given) for name, make in known.items()]
 
@@ -145,9 +140,9 @@ def _names() -> str:
         ]
 
     groups = {
-        "tasks": [*families.TASKS, sources_command.NAME],
+        "tasks": [*tasks.TASKS, sources_command.NAME],
         "data sets": data.names(),
-        "models": forms(families.MODELS, 1),
+        "models": forms(tasks.MODELS, 1),
         "methods over a graph (default compressor)": methods("graph"),
         "methods with a server": methods("server"),
         "federated methods": methods("clients"),

@@ -7,14 +7,22 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from dbojax import _check
-from dbojax.bench import components, presets, store, tuning
-from dbojax.bench.entries import STEPS, Entry, check_steps, entries_of, keywords_of
+from dbojax.bench import presets, tuning
+from dbojax.bench._outcomes import Comparison, Outcome, Trial
+from dbojax.bench.engine import store
+from dbojax.bench.engine.programs import Run
+from dbojax.bench.engine.scheduling import Row, Scheduler
+from dbojax.bench.engine.training import Trainer
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.families import Family
-from dbojax.bench.programs import Run
-from dbojax.bench.results import Comparison, Outcome, Trial
-from dbojax.bench.scheduling import Row, Scheduler
-from dbojax.bench.training import Trainer
+from dbojax.bench.registry import components
+from dbojax.bench.registry.entries import (
+    STEPS,
+    Entry,
+    check_steps,
+    entries_of,
+    keywords_of,
+)
+from dbojax.bench.registry.tasks import Family
 
 # Fields that choose runs, or that a row's name and its traced program cover.
 _CHOOSING = "title", "methods", "compressor", "seeds", "controls", "goal", "keywords"

@@ -12,8 +12,8 @@ import numpy as np
 
 from dbojax import _check
 from dbojax.base import Algorithm, Compressor
-from dbojax.bench import components
-from dbojax.bench.methods import SCHEDULES, Method
+from dbojax.bench import _names
+from dbojax.bench._method import SCHEDULES, Method
 from dbojax.data import Dataset, Partition
 from dbojax.tasks import Task
 
@@ -192,14 +192,14 @@ def _plain(value: Any, kind: str) -> Any:
         return items if kind == "methods" else type(value)(items)
     if isinstance(value, range | np.ndarray) and np.ndim(value) == 1:
         return np.asarray(value).tolist()
-    return components.name_of(value, kind)
+    return _names.name_of(value, kind)
 
 
 def _check_option(field: dataclasses.Field, value: Any) -> None:
     name, kind = field.name, field.metadata["kind"]
     items, kind = (value, kind[0]) if isinstance(kind, list) else ([value], kind)
     for item in items:
-        if isinstance(item, components.Named):
+        if isinstance(item, _names.Named):
             item = item.value
         if isinstance(item, field.metadata["objects"]):
             continue

@@ -13,13 +13,14 @@ from typing import Any
 import jax
 
 from dbojax import _check, _progress
-from dbojax.bench import directory, problems, report, statistics, sweeps
+from dbojax.bench import directory, report, statistics, sweeps
 from dbojax.bench.comparing import Job, groups_of
+from dbojax.bench.engine.scheduling import Scheduler
+from dbojax.bench.engine.store import Store
+from dbojax.bench.engine.training import Trainer
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.registry import problems
 from dbojax.bench.results import Comparison, Results
-from dbojax.bench.scheduling import Scheduler
-from dbojax.bench.store import Store
-from dbojax.bench.training import Trainer
 
 
 def run(
@@ -74,7 +75,7 @@ def _run(
         if text and progress:
             print(text, end="\n\n", flush=True)
     plans = [plan for job in every for plan in job.plans.values()]
-    names = report.files(
+    names = report.names(
         any(e.sweep for e in experiments), any(p.is_tuned for p in plans)
     )
     # The scheduler ends first, so that no run is stored after the lock is gone.

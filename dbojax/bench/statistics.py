@@ -10,15 +10,12 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from dbojax.runner.history import mean_and_std
-
-if TYPE_CHECKING:
-    from dbojax.bench.results import Outcome
 
 __all__ = [
     "Claim",
@@ -43,6 +40,20 @@ _UNITS = {
 }
 
 
+class _Outcome(Protocol):
+    """The members of a :class:`~dbojax.bench.Outcome` that statistics read."""
+
+    @property
+    def title(self) -> str: ...
+    @property
+    def curves(self) -> Sequence[Mapping[str, list[Any]]]: ...
+    @property
+    def untrained(self) -> Sequence[Mapping[str, Any]]: ...
+    @property
+    def maximize(self) -> Mapping[str, bool]: ...
+    def column(self, name: str) -> np.ndarray: ...
+
+
 class Claim(NamedTuple):
     """A statement, and the verdict that the runs give."""
 
@@ -59,7 +70,7 @@ class Claim(NamedTuple):
         return "reproduced" if self.held else "not reproduced"
 
 
-def sign(outcome: Outcome, score: str) -> int:
+def sign(outcome: _Outcome, score: str) -> int:
     """Return 1 if more of a score is better, and -1 otherwise.
 
     The task states it; otherwise the last word of the name decides.
@@ -73,7 +84,7 @@ def is_percent(score: str) -> bool:
     return score.endswith("accuracy")
 
 
-def untrained(outcome: Outcome, score: str) -> np.ndarray:
+def untrained(outcome: _Outcome, score: str) -> np.ndarray:
     """Return each seed's score before the first step; the worst one if unknown."""
     if outcome.untrained:
         return np.array([scores[score] for scores in outcome.untrained], float)
@@ -81,7 +92,7 @@ def untrained(outcome: Outcome, score: str) -> np.ndarray:
     return np.full(len(outcome.curves), worst)
 
 
-def diverged(outcome: Outcome, score: str = "validation_loss") -> np.ndarray:
+def diverged(outcome: _Outcome, score: str = "validation_loss") -> np.ndarray:
     """Return for each seed whether this score or the validation loss is not finite."""
     ends = [
         (curve[score][-1], curve["validation_loss"][-1]) for curve in outcome.curves
@@ -89,7 +100,7 @@ def diverged(outcome: Outcome, score: str = "validation_loss") -> np.ndarray:
     return np.array([not np.isfinite(pair).all() for pair in ends])
 
 
-def collapsed(outcome: Outcome, score: str) -> np.ndarray:
+def collapsed(outcome: _Outcome, score: str) -> np.ndarray:
     """Return for each seed whether it stayed finite, and did not learn."""
     start = untrained(outcome, score)
     room = 1 - start if is_percent(score) else np.abs(start)
@@ -98,19 +109,19 @@ def collapsed(outcome: Outcome, score: str) -> np.ndarray:
     return (progress <= _MARGIN * room) & np.isfinite(start) & ~diverged(outcome, score)
 
 
-def final(outcome: Outcome, score: str, last: int = 1) -> np.ndarray:
+def final(outcome: _Outcome, score: str, last: int = 1) -> np.ndarray:
     """Return each seed's score at the end, as the mean of the ``last`` evaluations."""
     ends = [np.mean(curve[score][-last:]) for curve in outcome.curves]
     return np.where(diverged(outcome, score), untrained(outcome, score), ends)
 
 
-def over_time(outcome: Outcome, score: str) -> np.ndarray:
+def over_time(outcome: _Outcome, score: str) -> np.ndarray:
     """Return a score as ``(evaluations, seeds)``, also after a seed diverged."""
     values = outcome.column(score)
     return np.where(np.isnan(values), untrained(outcome, score)[None], values)
 
 
-def spent(outcome: Outcome, cost: str = "total_megabytes") -> float:
+def spent(outcome: _Outcome, cost: str = "total_megabytes") -> float:
     """Return the cost of a run: the median over the seeds that went furthest."""
     longest = max(len(curve[cost]) for curve in outcome.curves)
     ends = [curve[cost][-1] for curve in outcome.curves if len(curve[cost]) == longest]
@@ -118,7 +129,7 @@ def spent(outcome: Outcome, cost: str = "total_megabytes") -> float:
 
 
 def cost_to(
-    outcome: Outcome, score: str, target: float, cost: str = "total_megabytes"
+    outcome: _Outcome, score: str, target: float, cost: str = "total_megabytes"
 ) -> np.ndarray:
     """Return each seed's cost until it first reaches a target; inf if it never does.
 
@@ -135,7 +146,7 @@ def median(values: np.ndarray) -> float:
     return float(np.median(values))
 
 
-def at_start(outcome: Outcome, title: str) -> Outcome:
+def at_start(outcome: Any, title: str) -> Any:
     """Return the untrained models of a method's seeds as a rival."""
     curves = [
         {name: [value] for name, value in own.items()} for own in outcome.untrained
@@ -143,19 +154,19 @@ def at_start(outcome: Outcome, title: str) -> Outcome:
     return dataclasses.replace(outcome, title=title, curves=curves, untrained=[])
 
 
-def gain(outcome: Outcome, control: Outcome, score: str) -> np.ndarray:
+def gain(outcome: _Outcome, control: _Outcome, score: str) -> np.ndarray:
     """Return by how much each seed is better than its control; positive is better."""
     with np.errstate(invalid="ignore"):
         return sign(outcome, score) * (final(outcome, score) - final(control, score))
 
 
-def worst(outcome: Outcome, score: str) -> float:
+def worst(outcome: _Outcome, score: str) -> float:
     """Return the final score of the worst seed."""
     direction = sign(outcome, score)
     return float(direction * np.min(direction * final(outcome, score)))
 
 
-def near_best(outcomes: Iterable[Outcome], score: str) -> float | None:
+def near_best(outcomes: Iterable[_Outcome], score: str) -> float | None:
     """Return 98 % of the best mean accuracy, or of the best progress in another score.
 
     Returns None if no method has learned.
@@ -171,7 +182,7 @@ def near_best(outcomes: Iterable[Outcome], score: str) -> float | None:
     return max(targets, key=math.prod)[1] if targets else None
 
 
-def failures(outcome: Outcome, score: str) -> str:
+def failures(outcome: _Outcome, score: str) -> str:
     """Count the broken seeds in words; the text is empty if there are none."""
     counts = {
         "diverged": diverged(outcome, score),
@@ -213,8 +224,8 @@ def shown(values: np.ndarray | float, score: str) -> str:
 
 def higher(
     statement: str,
-    ours: Outcome,
-    rival: Outcome,
+    ours: _Outcome,
+    rival: _Outcome,
     score: str = "test_accuracy",
     *,
     by: float = 0.0,
@@ -280,8 +291,8 @@ def higher(
 
 def within(
     statement: str,
-    ours: Outcome,
-    rival: Outcome,
+    ours: _Outcome,
+    rival: _Outcome,
     score: str = "test_accuracy",
     *,
     margin: float,
@@ -297,8 +308,8 @@ def within(
 
 def cheaper(
     statement: str,
-    ours: Outcome,
-    rival: Outcome,
+    ours: _Outcome,
+    rival: _Outcome,
     score: str = "test_accuracy",
     *,
     target: float,
@@ -325,7 +336,7 @@ def cheaper(
 
 def reaches(
     statement: str,
-    ours: Outcome,
+    ours: _Outcome,
     score: str = "test_accuracy",
     *,
     target: float,
@@ -342,7 +353,7 @@ def reaches(
     return _judged(Claim(statement, held, evidence), ours, None, score)
 
 
-def at_equal(claim: Claim, ours: Outcome, rival: Outcome, cost: str) -> Claim:
+def at_equal(claim: Claim, ours: _Outcome, rival: _Outcome, cost: str) -> Claim:
     """Make a claim inconclusive if its winner has spent half as much again."""
     own, theirs = spent(ours, cost), spent(rival, cost)
     winner, loser = (own, theirs) if claim.held else (theirs, own)
@@ -352,14 +363,14 @@ def at_equal(claim: Claim, ours: Outcome, rival: Outcome, cost: str) -> Claim:
 
 
 def reworded(
-    claim: Claim, evidence: str, outcomes: Iterable[Outcome], score: str
+    claim: Claim, evidence: str, outcomes: Iterable[_Outcome], score: str
 ) -> Claim:
     """Replace the evidence of a claim, but still name the broken runs behind it."""
     broken = (f" With {o.title}, {f}." for o in outcomes if (f := failures(o, score)))
     return claim._replace(evidence=evidence + "".join(broken))
 
 
-def _judged(claim: Claim, ours: Outcome, rival: Outcome | None, score: str) -> Claim:
+def _judged(claim: Claim, ours: _Outcome, rival: _Outcome | None, score: str) -> Claim:
     """Overrule a verdict that rests on broken runs."""
     for outcome, held in (rival, None), (ours, False):
         if outcome is not None and (broken := failures(outcome, score)):

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from dbojax import _check
-from dbojax.bench import components
+from dbojax.bench import _names
 from dbojax.bench.experiment import Experiment, options
 
 # These options change what is compared or shown, and not the setting of a comparison.
@@ -43,13 +43,13 @@ def _named(kind: str, values: Any, is_option: bool) -> list[tuple[Any, Any]]:
     for number, (name, value) in enumerate(zip(names, values, strict=False), 1):
         value = value.item() if isinstance(value, np.generic) else value
         if isinstance(value, int | float | str | None):
-            plain = components.name_of(value) if isinstance(value, str) else value
+            plain = _names.name_of(value) if isinstance(value, str) else value
             pairs.append((plain if name is None else name, value))
         elif kind == "capacities":
             pairs.append((name or ", ".join(map(str, value)), value))
         else:
             name = f"{kind} {number}" if name is None else name
-            named = components.Named(str(name), value) if is_option else value
+            named = _names.Named(str(name), value) if is_option else value
             pairs.append((name, named))
     shown = [name for name, _ in pairs]
     _check.that(len(set(shown)) == len(shown), f"`sweep` repeats a value of `{kind}`.")

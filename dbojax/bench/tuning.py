@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax.bench.results import Curve
+from dbojax.bench._outcomes import Curve
 
 SEED = 1_000_000  # of the first tries; tables use the seeds 0, 1, ...
 USUAL = 30  # runs of a search for two step sizes, for the estimate of the time left

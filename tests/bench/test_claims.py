@@ -8,10 +8,11 @@ from typing import get_args
 import pytest
 
 from dbojax import algorithms, federated, optim
-from dbojax.bench import Comparison, Experiment, figures, sweeps
-from dbojax.bench.entries import entries_of
+from dbojax.bench import Comparison, Experiment, sweeps
 from dbojax.bench.papers import PAPERS, Claim, Difference, Figure
 from dbojax.bench.papers.paper import Size
+from dbojax.bench.registry.entries import entries_of
+from dbojax.bench.report import figures
 from tests.bench import toys
 
 # By task: the main score, and its value before training, after a little, and at best.

@@ -5,7 +5,9 @@ import numpy as np
 import pytest
 
 from dbojax import cli
-from dbojax.bench import Experiment, clients, problems
+from dbojax.bench import Experiment
+from dbojax.bench._outcomes import ROWS, SCORES
+from dbojax.bench.registry import problems
 
 # Only the site c<1> has the class "yes", and no feature tells.
 SITES = {"a": ["no"] * 30, "b": ["no"] * 15, "c<1>": ["yes"] * 10}
@@ -24,7 +26,7 @@ def test_each_node_is_scored_by_its_own_model_on_its_own_rows(file, tmp_path):
         e = Experiment(data=file, label="y", partition="column:site", **options)
         y = jnp.array([[[1.0, 0]], [[0, 1]], [[0, 1]]])  # no, yes, yes
         found = problems.Problems(e).scorer(0)(jnp.zeros((3, 1)), y)
-        return [np.asarray(found[k]).tolist() for k in (clients.SCORES, clients.ROWS)]
+        return [np.asarray(found[k]).tolist() for k in (SCORES, ROWS)]
 
     task, test = {"task": "word_coefficients"}, tmp_path / "test.csv"  # not scaled
     assert scores(**task) == [[1, 0, 1], [6, 3, 2]]

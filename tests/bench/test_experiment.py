@@ -7,8 +7,8 @@ import pytest
 
 from dbojax import bench, cli
 from dbojax.bench import Experiment, command, experiment_files, presets
-from dbojax.bench.entries import entries_of
-from dbojax.bench.problems import Problems
+from dbojax.bench.registry.entries import entries_of
+from dbojax.bench.registry.problems import Problems
 
 
 def test_flags_override_a_file_that_was_written_from_experiments(tmp_path, monkeypatch):

@@ -12,7 +12,8 @@ from PIL import Image
 from scipy.special import expit
 
 from dbojax import algorithms, data
-from dbojax.bench import Experiment, papers, training
+from dbojax.bench import Experiment, papers
+from dbojax.bench.engine import training
 from dbojax.bench.papers import csoba_quadratics, rabo
 from dbojax.bench.papers.fg2u import _measurements
 from dbojax.data import downloads

@@ -12,7 +12,8 @@ import subprocess
 import pytest
 
 from dbojax import bench
-from dbojax.bench import directory, figures, formats, report, tables
+from dbojax.bench import directory, report
+from dbojax.bench.report import figures, formats, tables
 from tests.bench.toys import outcome
 
 NAME, NAN = "=1+$x_1$ </script><b>& 5%", math.nan
@@ -90,7 +91,7 @@ def test_latex_tables_fit_the_text_block(size, tmp_path):
 @pytest.mark.slow
 def test_names_stay_text_in_all_files(out):
     assert {path.name for path in out.iterdir()} == {
-        *report.files(False, False),
+        *report.names(False, False),
         "finished",
     }
     with open(out / "results.csv", encoding="utf-8", newline="") as file:

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from dbojax import cli
-from dbojax.bench import Experiment, command, figures, papers
+from dbojax.bench import Experiment, command, papers
 from dbojax.bench.papers import (
     Claim,
     Difference,
@@ -18,6 +18,7 @@ from dbojax.bench.papers import (
     Table,
     reproducing,
 )
+from dbojax.bench.report import figures
 from dbojax.data import catalog
 from tests.bench import toys
 

@@ -14,16 +14,10 @@ import pytest
 
 import dbojax as dbo
 from dbojax import bench, cli
-from dbojax.bench import (
-    Experiment,
-    command,
-    experiment_files,
-    families,
-    scoring,
-    statistics,
-    training,
-)
-from dbojax.bench.programs import Run
+from dbojax.bench import Experiment, command, experiment_files, statistics
+from dbojax.bench.engine import scoring, training
+from dbojax.bench.engine.programs import Run
+from dbojax.bench.registry import tasks
 from tests.bench import toys
 
 OWN = """
@@ -238,9 +232,7 @@ def test_a_table_with_a_real_target_and_a_known_solution(tmp_path, monkeypatch, 
 
 
 def test_every_task_factory_can_enter():
-    builds = {
-        getattr(f.build, "func", f.build).__name__ for f in families.TASKS.values()
-    }
+    builds = {getattr(f.build, "func", f.build).__name__ for f in tasks.TASKS.values()}
     functions = {
         n for n in dbo.tasks.__all__ if inspect.isfunction(getattr(dbo.tasks, n))
     }

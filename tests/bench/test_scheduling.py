@@ -13,9 +13,10 @@ import pytest
 
 import dbojax as dbo
 from dbojax import bench
-from dbojax.bench import problems, stacking, workers
-from dbojax.bench.programs import Run
-from dbojax.bench.training import Trainer
+from dbojax.bench.engine import stacking, workers
+from dbojax.bench.engine.programs import Run
+from dbojax.bench.engine.training import Trainer
+from dbojax.bench.registry import problems
 from tests.bench import toys
 
 SIZES = {"upper_step": 0.5, "linear_step": 0.01}

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax.bench import example_texts, sources
+from dbojax.bench import sources
+from dbojax.bench.sources import example_texts
 from dbojax.cli import main
 from dbojax.compressors.direct import message_bytes
 from dbojax.models import causal_lm

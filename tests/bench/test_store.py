@@ -9,8 +9,9 @@ import jax
 import pytest
 
 from dbojax import bench, cli
-from dbojax.bench import command, directory, report, store, unfinished
-from dbojax.bench.training import Trainer
+from dbojax.bench import command, directory, report
+from dbojax.bench.engine import store, unfinished
+from dbojax.bench.engine.training import Trainer
 from tests.bench import toys
 
 METHOD = """

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from dbojax.bench import figures, statistics
+from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import (
     LEGEND,
@@ -22,6 +22,7 @@ from dbojax.bench.papers.paper import (
     Table,
     stored_steps,
 )
+from dbojax.bench.report import figures
 from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, cheaper, higher
 

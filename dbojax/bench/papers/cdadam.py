@@ -10,9 +10,8 @@ from typing import Any
 
 from dbojax import compressors, optim
 from dbojax.base import Compressor
-from dbojax.bench import figures, statistics
+from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.methods import Method, minimizing
 from dbojax.bench.papers.paper import (
     LEGEND,
     Claim,
@@ -23,6 +22,8 @@ from dbojax.bench.papers.paper import (
     Size,
     Table,
 )
+from dbojax.bench.registry.methods import Method, minimizing
+from dbojax.bench.report import figures
 from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, cheaper, higher, within
 

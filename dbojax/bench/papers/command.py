@@ -9,9 +9,11 @@ import sys
 from pathlib import Path
 
 from dbojax import _check, _text
-from dbojax.bench import command, components, formats
+from dbojax.bench import command
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import PAPERS, Paper, Table, reproducing
+from dbojax.bench.registry import components
+from dbojax.bench.report import formats
 
 __all__ = ["DESCRIPTION", "add_arguments", "main"]
 

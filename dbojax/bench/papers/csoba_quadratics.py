@@ -12,7 +12,7 @@ from dbojax import algorithms, oracles
 from dbojax.base import Algorithm, Oracle
 from dbojax.bench import running, statistics
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.methods import Method, Setting
+from dbojax.bench.registry.methods import Method, Setting
 from dbojax.bench.results import Comparison, Outcome
 
 __all__ = ["floors", "steps_to_target"]

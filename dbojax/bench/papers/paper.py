@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
-from dbojax.bench import tables
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.report import tables
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import Claim
 

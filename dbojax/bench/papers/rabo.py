@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from dbojax import federated, nodes
-from dbojax.bench import figures, statistics
+from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import (
     LEGEND,
@@ -25,7 +25,8 @@ from dbojax.bench.papers.paper import (
     Table,
     stored_steps,
 )
-from dbojax.bench.problems import Problems
+from dbojax.bench.registry.problems import Problems
+from dbojax.bench.report import figures
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import higher
 

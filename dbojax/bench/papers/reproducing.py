@@ -15,7 +15,8 @@ import jax
 
 from dbojax import _check, data
 from dbojax._tracing import fingerprint
-from dbojax.bench import comparing, directory, problems, report, running, store, sweeps
+from dbojax.bench import comparing, directory, report, running, sweeps
+from dbojax.bench.engine import store
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import reproduction
 from dbojax.bench.papers.paper import (
@@ -28,6 +29,7 @@ from dbojax.bench.papers.paper import (
     Table,
 )
 from dbojax.bench.papers.reproduction import Reproduction
+from dbojax.bench.registry import problems
 from dbojax.data import catalog
 
 __all__ = ["compile_part", "reproduce", "run_part"]

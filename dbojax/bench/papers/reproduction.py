@@ -6,8 +6,9 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from dbojax.bench import directory, figures, formats, report, tables
+from dbojax.bench import directory, report
 from dbojax.bench.papers.paper import Claim, Figure, Paper, Size, Table
+from dbojax.bench.report import figures, formats, tables
 
 __all__ = ["Reproduction"]
 

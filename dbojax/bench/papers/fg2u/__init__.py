@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax.bench import figures, statistics
+from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.fg2u import _measurements
 from dbojax.bench.papers.paper import (
@@ -23,6 +23,7 @@ from dbojax.bench.papers.paper import (
     Size,
     Table,
 )
+from dbojax.bench.report import figures
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import all_of, higher, reaches
 

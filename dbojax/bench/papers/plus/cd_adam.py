@@ -11,9 +11,9 @@ import optax
 from dbojax import channels, optim
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.methods import minimizing
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
+from dbojax.bench.registry.methods import minimizing
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import all_of, reaches, within
 from dbojax.tasks._characters import characters

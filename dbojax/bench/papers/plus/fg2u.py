@@ -13,7 +13,7 @@ from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
-from dbojax.bench.problems import Problems
+from dbojax.bench.registry.problems import Problems
 from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, higher
 

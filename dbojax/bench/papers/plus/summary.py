@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from dbojax.bench import statistics, tables
+from dbojax.bench import statistics
 from dbojax.bench.papers.paper import Claim
+from dbojax.bench.report import tables
 from dbojax.bench.results import Comparison, Outcome
 
 __all__ = ["cells", "saves", "tally"]

@@ -11,11 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from dbojax.bench import clients, formats, statistics, tables
-from dbojax.bench.results import COSTS, Comparison, Outcome, Results
+from dbojax.bench import statistics
+from dbojax.bench._outcomes import COSTS, Comparison, Outcome, Tables
+from dbojax.bench.report import clients, formats, tables
 
 
-def render(results: Results, footer: str) -> str:
+def render(results: Tables, footer: str) -> str:
     """Return the page. Its script draws the curves from the embedded numbers."""
     data = {"costs": COSTS, "comparisons": list(map(_numbers, results.comparisons))}
     parts = {
@@ -24,7 +25,7 @@ def render(results: Results, footer: str) -> str:
         # "</script>" in a label would end the element.
         "data": json.dumps(data, allow_nan=False).replace("<", "\\u003c"),
     }
-    template = importlib.resources.files("dbojax.bench").joinpath("page.html")
+    template = importlib.resources.files("dbojax.bench.report").joinpath("page.html")
     return re.sub(r"{{(\w+)}}", lambda m: parts[m[1]], template.read_text("utf-8"))
 
 

@@ -11,11 +11,11 @@ from typing import Any
 
 from dbojax import _check
 from dbojax.base import Compressor
-from dbojax.bench import components, problems
+from dbojax.bench import _names
+from dbojax.bench._method import STEPS, Method, contraction
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.methods import METHODS, Method
-
-STEPS = "upper_step", "lower_step", "linear_step"  # traced; other keywords are static
+from dbojax.bench.registry import components, problems
+from dbojax.bench.registry.methods import METHODS
 
 # A plus sign in a file's path or in an exponent does not begin the compressor.
 _WITH_COMPRESSOR = re.compile(
@@ -46,7 +46,7 @@ class Entry:
     @property
     def title(self) -> str:
         """The name in tables and figures."""
-        return self._called(components.in_words(self.compression), " ")
+        return self._called(_names.in_words(self.compression), " ")
 
     def _called(self, compression: str, equals: str) -> str:
         parts = [self.method.label, *self.written.replace("=", equals).split(":")[1:]]
@@ -74,8 +74,8 @@ class Entry:
         name = self.compression.partition(":")[0]
         if self.compressor is None or name == "ternary":
             return 1.0
-        sparse = name in components.SPARSIFIERS
-        if delta := sparse and components.contraction(self.compressor).delta:
+        sparse = name in _names.SPARSIFIERS
+        if delta := sparse and contraction(self.compressor).delta:
             return min(0.3, 1.5 * delta(size))  # delta is the share that is sent
         return 0.3
 
@@ -98,19 +98,19 @@ def entries_of(experiment: Experiment) -> list[Entry]:
     _check.that(
         e.graph is None or any(entry.method.network == "graph" for entry in entries),
         f"{entries[0].name} uses a server, not a graph. Leave out `graph`, or choose "
-        f"from {_names(network='graph')}.",
+        f"from {_methods(network='graph')}.",
     )
     for entry in entries:
         _check.that(
             recipe.family.bilevel or not entry.method.bilevel,
             f"{entry.name} is a bilevel method, and the task {recipe.name} has one "
-            f"level. Choose from {_names(bilevel=False)}, or another task.",
+            f"level. Choose from {_methods(bilevel=False)}, or another task.",
         )
         _check.that(
             not (e.schedule and entry.method.relative and entry.method.tuned),
             f"{entry.name} sets its own step sizes over time. Leave out `schedule`.",
         )
-    common = components.name_of(e.compressor or "none", "compressor")
+    common = _names.name_of(e.compressor or "none", "compressor")
     _check.that(
         e.compressor is None or common in (entry.compression for entry in entries),
         f"No method here uses `compressor`. Write e.g. ma_dsbo+{common} to compress a "
@@ -153,12 +153,12 @@ def _entry(given: Any, experiment: Experiment) -> Entry:
     components.check_keywords(f"The method {name}", keywords, known)
     _check.that(
         method.compresses or not own,
-        f"{source} takes no compressor. These do: {_names(compresses=True)}.",
+        f"{source} takes no compressor. These do: {_methods(compresses=True)}.",
     )
     common = experiment.compressor if method.compressor else None
     compression = own or common or method.compressor or "none"
     compressor = components.make("compressor", components.COMPRESSORS, compression)
-    compression = components.name_of(compression, "compressor")
+    compression = _names.name_of(compression, "compressor")
     _check.that(
         isinstance(compressor, Compressor | None),
         f"{compression} must return a `dbojax.Compressor`.",
@@ -166,7 +166,7 @@ def _entry(given: Any, experiment: Experiment) -> Entry:
     name = given if isinstance(given, str) else method.label
     shared = {k: v for k, v in experiment.keywords.items() if k in known}
     check_steps(name, shared | keywords)
-    written = components.written(keywords)
+    written = _names.written(keywords)
     return Entry(
         name, method, compression, compressor, shared | keywords, written, code
     )
@@ -179,7 +179,7 @@ def check_steps(method: str, keywords: Mapping[str, Any]) -> None:
         _check.that(good, f"`{key}` of {method} must be a number >= 0, got {value!r}.")
 
 
-def _names(**properties: object) -> str:
+def _methods(**properties: object) -> str:
     """List the methods of the package that have these properties."""
     wanted = properties.items()
     return ", ".join(name for name, m in METHODS.items() if wanted <= vars(m).items())

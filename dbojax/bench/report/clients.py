@@ -1,45 +1,17 @@
-"""The score of each natural client, and the table that shows it."""
+"""The table of the natural clients and their scores."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import jax
-import jax.numpy as jnp
 import numpy as np
 
-from dbojax.base import Tree
-from dbojax.bench import statistics, tables
-from dbojax.bench.results import Comparison, Outcome, usual_score
-from dbojax.data import Samples, Source
-from dbojax.tasks import Task
+from dbojax.bench import statistics
+from dbojax.bench._outcomes import ROWS, SCORES, Comparison, Outcome
+from dbojax.bench.report import tables
 
-SCORES = "node_scores"  # in a curve: the main score of each node, on its own test rows
-ROWS = "node_test_rows"  # the number of these rows
 _MOST_CLASSES = 8  # with a column each; of more, a node shows its largest ones
-
-
-def scored(task: Task, source: Source) -> Task:
-    """Return a task that also scores on each node's test rows, if it has such rows."""
-    own, rows = task.score, task.test
-    if own is None or not isinstance(rows, Samples) or rows.ids is None:
-        return task
-    clients: Any = source.clients
-    tested = clients if source.test is None else source.test_clients
-    masks = np.asarray(rows.mask)[None].repeat(task.n, 0)
-    if tested is not None:
-        masks &= np.unique(clients)[:, None] == tested[np.asarray(rows.ids)][None]
-
-    def score(x: Tree, y: Tree, batch: Tree, test: Tree) -> dict[str, jax.Array]:
-        rows, masks = test
-        scores = own(x, y, batch, rows)
-        name = task.main_score or usual_score(list(scores))
-        # Only the mask is mapped, so the model's outputs are computed once.
-        each = jax.vmap(lambda mask: own(x, y, batch, rows._replace(mask=mask))[name])
-        return scores | {SCORES: each(masks), ROWS: masks.sum(1, float)}
-
-    return task._replace(score=score, test=(rows, jnp.asarray(masks)))
 
 
 def captioned(group: Sequence[Comparison]) -> Iterator[tuple[str, tables.Cells]]:

@@ -14,7 +14,7 @@ from jax.sharding import Mesh
 
 from dbojax import _trees
 from dbojax.base import Tree
-from dbojax.bench import workers
+from dbojax.bench.engine import workers
 
 _MAKING = threading.Lock()
 

@@ -20,7 +20,7 @@ from dbojax.base import (
     Channel,
     Compressor,
 )
-from dbojax.bench.methods._setting import Method, Setting
+from dbojax.bench._method import Method, Setting
 from dbojax.optim.cd_adam import decay
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from dbojax import _check, data
-from dbojax.bench import components
+from dbojax.bench._outcomes import Clients
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.registry import components
 from dbojax.data import Dataset, Source, loading
 
 # The options that `read` uses.
@@ -24,16 +25,6 @@ OPTIONS = (
     "features",
     "decoys",
 )
-
-
-class Clients(NamedTuple):
-    """The nodes that the data define."""
-
-    names: list[str]
-    sizes: list[int]  # rows of each, in all parts of the training file
-    classes: list[str]  # none for a real-valued target
-    means: list[list[float]]  # of each node: its shares of the classes, or its target
-    have_tests: bool  # False if a test file does not tell the clients of its rows
 
 
 def clients_of(source: Source) -> Clients:

@@ -17,7 +17,7 @@ from dbojax.base import (
     Algorithm,
     Tree,
 )
-from dbojax.bench.methods._setting import Method, Setting
+from dbojax.bench._method import Method, Setting
 
 _LOCAL_STEPS = 5
 _RULES = "staggered", "static", "random_units", "magnitude"

@@ -20,7 +20,7 @@ from dbojax.base import (
     Hypergradient,
     Problem,
 )
-from dbojax.bench.methods._setting import Method, Setting
+from dbojax.bench._method import Method, Setting
 from dbojax.hypergradients.inner import Inner
 
 

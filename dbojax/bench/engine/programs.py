@@ -14,8 +14,7 @@ from jax.sharding import Mesh
 from dbojax import _check, _trees, nodes
 from dbojax._tracing import cache, fingerprint, jaxprs
 from dbojax.base import Algorithm, Calls, Problem, State, Tree
-from dbojax.bench.entries import STEPS, Entry
-from dbojax.bench.methods import Setting
+from dbojax.bench._method import STEPS, Method, Setting
 from dbojax.runner import batches as batching
 
 
@@ -76,12 +75,12 @@ class Program:
 
     def __init__(
         self,
-        entry: Entry,
+        method: Method,
         setting: Callable[..., Setting],
         keywords: dict[str, Any],
         sizes: int,
     ):
-        self._build = functools.partial(_build, entry, setting, keywords)
+        self._build = functools.partial(_build, method, setting, keywords)
         self._setting = setting(upper_step=None, lower_step=None)
         self._example = self._build(jnp.asarray(np.full(sizes, 0.1)))
         self.init, self.step = jax.jit(self._init), jax.jit(self._step)
@@ -146,12 +145,12 @@ def drawing(batches: Tree | Callable, steps: int, mesh: Mesh | None) -> Traced:
 
 
 def _build(
-    entry: Entry, setting: Callable[..., Setting], keywords: dict, sizes: jax.Array
+    method: Method, setting: Callable[..., Setting], keywords: dict, sizes: jax.Array
 ) -> Algorithm:
     given = setting(upper_step=sizes[0], lower_step=sizes[1])
     if len(sizes) == len(STEPS):
         keywords = keywords | {"linear_step": given.scheduled(sizes[2])}
-    algorithm = entry.method.build(given, **keywords)
+    algorithm = method.build(given, **keywords)
     _check.that(isinstance(algorithm, Algorithm), "Return a `dbojax.Algorithm`.")
     return algorithm
 

@@ -6,9 +6,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dbojax import _check, _text
-from dbojax.bench import clients, experiment_files, figures, formats, page, tables
+from dbojax.bench import experiment_files
+from dbojax.bench._outcomes import Comparison, Tables
 from dbojax.bench.directory import Directory
-from dbojax.bench.results import Comparison, Results
+from dbojax.bench.report import clients, figures, formats, page, tables
 
 _FIGURES = "curves", "sweep", "tuning"
 _TEXTS = "results.csv", "tuning.csv", "summary.md", "summary.tex", "report.html"
@@ -25,13 +26,13 @@ def require() -> None:
         _check.require(module, "The report", "bench")
 
 
-def files(swept: bool, tuned: bool) -> list[str]:
+def names(swept: bool, tuned: bool) -> list[str]:
     """Return the files of a benchmark with or without a sweep and tuning."""
     absent = ("sweep.p",) * (not swept) + ("tuning.p",) * (not tuned)
     return [name for name in FILES if not name.startswith(absent)]
 
 
-def write(results: Results, out: Directory) -> None:
+def write(results: Tables, out: Directory) -> None:
     """Write tables, figures, the HTML report and the experiments that repeat them."""
     experiments = [group[0].sweep or group[0].experiment for group in results.groups()]
     contents: dict[str, str | bytes] = {
@@ -55,7 +56,7 @@ def write(results: Results, out: Directory) -> None:
 _TRIED = ["experiment", "method", "upper_step", "lower_step", "validation_loss"]
 
 
-def _trials(results: Results) -> Iterable[dict[str, Any]]:
+def _trials(results: Tables) -> Iterable[dict[str, Any]]:
     for comparison in results.comparisons:
         for outcome in comparison.outcomes:
             for (sizes, loss), more in zip(outcome.trials, outcome.tried, strict=False):
@@ -69,14 +70,14 @@ def _csv(rows: Iterable[Mapping[str, Any]], first: list[str]) -> bytes:
     return _text.csv_bytes([header, *(map(row.get, header) for row in rows)])
 
 
-def figure(results: Results, name: str) -> Any:
+def figure(results: Tables, name: str) -> Any:
     """Return one of the figures."""
     panels = figures.panels(results, name)
     _check.that(panels, f"These results have no {name} to draw.")
     return figures.sheet(panels)
 
 
-def as_text(results: Results) -> str:
+def as_text(results: Tables) -> str:
     """Return all tables for the terminal, and the number of runs."""
     parts, legends = [], {}
     for group in results.groups():
@@ -94,7 +95,7 @@ def as_text(results: Results) -> str:
     )
 
 
-def as_markdown(results: Results) -> str:
+def as_markdown(results: Tables) -> str:
     """Return all tables in Markdown."""
     parts = []
     for group in results.groups():
@@ -106,12 +107,12 @@ def as_markdown(results: Results) -> str:
     return "\n\n".join([*parts, footer(results.environment)]) + "\n"
 
 
-def as_html(results: Results) -> str:
+def as_html(results: Tables) -> str:
     """Return all tables for a notebook."""
     return "\n".join(page.section(group, False) for group in results.groups())
 
 
-def as_latex(results: Results) -> str:
+def as_latex(results: Tables) -> str:
     """Return all tables in LaTeX, with their definitions in the captions."""
     captioned = (
         (

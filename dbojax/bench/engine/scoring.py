@@ -12,10 +12,10 @@ import numpy as np
 from dbojax import _check, nodes
 from dbojax._tracing import cache
 from dbojax.base import Tree
-from dbojax.bench import clients, workers
-from dbojax.bench.programs import Traced
-from dbojax.bench.results import usual_score
-from dbojax.bench.stacking import Stack, on_one_device
+from dbojax.bench._outcomes import SCORES, usual_score
+from dbojax.bench.engine import workers
+from dbojax.bench.engine.programs import Traced
+from dbojax.bench.engine.stacking import Stack, on_one_device
 from dbojax.tasks import Task
 from dbojax.tasks.task import upper_losses
 
@@ -100,8 +100,8 @@ class Scorer:
             return {
                 name: means[name] for name in ("validation_loss", task.tuning_score)
             }
-        if clients.SCORES in each and rows > 1:  # a node's model on its own test rows
-            means[clients.SCORES] = jnp.diagonal(each[clients.SCORES][:rows])
+        if SCORES in each and rows > 1:  # a node's model on its own test rows
+            means[SCORES] = jnp.diagonal(each[SCORES][:rows])
         of_mean = {name: each[name][-1] for name in each} if with_mean else means
         return means | {
             f"mean_model_{k}": v for k, v in of_mean.items() if not jnp.ndim(v)

@@ -16,19 +16,12 @@ import numpy as np
 
 from dbojax import _check, compressors, data, mixing, topology
 from dbojax.base import Compressor
+from dbojax.bench._names import IN_FILE, SPARSIFIERS, Named, name_of, value_of
 from dbojax.mixing import Mix
 
-_IN_FILE = re.compile(r"(?P<path>.+?\.py):(?P<name>\w+)(:(?P<arguments>.*))?")
-_WORDS = {"true": True, "false": False, "none": None}
 # Annotations of the arguments that a text can give.
 _PLAIN = re.compile(r"\b(float|int|bool|str|StepSize|Step|Any)\b")
 
-SPARSIFIERS = {
-    "top_k": compressors.top_k,
-    "block_top_k": compressors.block_top_k,
-    "random_k": compressors.random_k,
-    "random_block": compressors.random_block,
-}
 COMPRESSORS: dict[str, Callable[..., Compressor | None]] = {
     "none": lambda: None,
     **SPARSIFIERS,
@@ -61,13 +54,6 @@ PARTITIONS: dict[str, Callable[..., data.Partition]] = {
 }
 
 
-class Named(NamedTuple):
-    """An object with its name in tables and figures."""
-
-    name: str
-    value: Any
-
-
 class Found(NamedTuple):
     """A component, and what its text says about it."""
 
@@ -78,54 +64,12 @@ class Found(NamedTuple):
     code: str = ""  # digest of a user's file, as it was executed
 
 
-def name_of(given: Any, kind: str = "component") -> str:
-    """Return the text of a component without the path of a file, or name an object."""
-    if isinstance(given, str):
-        match = _IN_FILE.fullmatch(given)
-        return given[match.start("name") :] if match else given
-    if isinstance(given, functools.partial):
-        return name_of(given.func, kind) + written(given.keywords)
-    if isinstance(given, Named | data.Dataset):
-        return given.name
-    if inspect.isfunction(given):
-        return f"own {kind}" if given.__name__ == "<lambda>" else given.__name__
-    return type(given).__name__ if kind == "model" else f"own {kind}"
-
-
-def written(keywords: Mapping[str, Any]) -> str:
-    """Write keywords as they follow a name; objects among them are left out."""
-    plain = (k for k, v in keywords.items() if isinstance(v, int | float | str | None))
-    return "".join(f":{name}={keywords[name]}" for name in plain)
-
-
-def in_words(text: str) -> str:
-    """Write a compressor for readers: ``top_k:0.2`` becomes ``top 20 %``."""
-    name, _, size = text.partition(":")
-    if name == "blockwise":
-        return text.replace(":", " ").replace("=true", "")
-    amount = value_of(size)
-    if name not in SPARSIFIERS or not isinstance(amount, int | float):
-        return text
-    shown = amount if isinstance(amount, int) else f"{100 * amount:g} %"
-    return f"{name.removesuffix('_k').replace('_', ' ')} {shown}"
-
-
-def value_of(word: str) -> Any:
-    """Return the number, the truth value or the text that a word is."""
-    for kind in int, float:
-        try:
-            return kind(word)
-        except ValueError:
-            continue
-    return _WORDS.get(word.lower(), word)
-
-
 def look_up(kind: str, known: Mapping[str, Any], given: Any) -> Found:
     """Return the component that a text names; an object stands for itself."""
     if not isinstance(given, str):
         value = given.value if isinstance(given, Named) else given
         return Found(name_of(given, kind), value, [], {})
-    if match := _IN_FILE.fullmatch(given):
+    if match := IN_FILE.fullmatch(given):
         names, code = _execute(Path(match["path"]).expanduser())
         name, arguments = match["name"], match["arguments"]
         _check.that(name in names, f"{match['path']} does not define `{name}`.")
@@ -221,16 +165,6 @@ def usage(name: str, function: Callable, given: int = 0) -> str:
         elif each.kind is not each.KEYWORD_ONLY:
             name += argument if each.default is each.empty else f"[{argument}]"
     return name
-
-
-def contraction(compressor: Compressor) -> Compressor:
-    """Return the compressor, scaled to a contraction if it is unbiased."""
-    _check.that(
-        compressor.delta or compressor.omega,
-        "This method needs a compressor that declares `delta` or `omega`, e.g. "
-        "`blockwise` without `unbiased`.",
-    )
-    return compressor if compressor.delta else compressors.scaled(compressor)
 
 
 def _execute(path: Path) -> tuple[dict[str, Any], str]:

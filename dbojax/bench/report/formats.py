@@ -8,7 +8,7 @@ import string
 import textwrap
 
 from dbojax._text import for_terminal
-from dbojax.bench.tables import NOTES, Cells
+from dbojax.bench.report.tables import NOTES, Cells
 
 _LATEX = {character: "\\" + character for character in "#$%&_{}"} | {
     "\\": r"\textbackslash{}",

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from dbojax.bench import components, statistics
-from dbojax.bench.results import Comparison, Outcome
+from dbojax.bench import _names, statistics
+from dbojax.bench._outcomes import Comparison, Outcome
 
 Cells = list[list[str]]  # the header, then one row for each method
 
@@ -31,9 +31,7 @@ def caption(*comparisons: Comparison) -> str:
             # "graph own graph" would say it twice.
             value
             if value == f"own {name}" and name != "model"
-            else form.format(
-                components.name_of(value) if isinstance(value, str) else value
-            )
+            else form.format(_names.name_of(value) if isinstance(value, str) else value)
             for name, form in forms.items()
             if (value := given.get(name))
         ]
@@ -116,7 +114,7 @@ def cells(*comparisons: Comparison) -> Cells:
     for outcomes in zip(*(each.outcomes for each in comparisons), strict=True):
         for comparison, outcome in zip(comparisons, outcomes, strict=True):
             swept = {
-                name.replace("_", " "): components.in_words(str(value))
+                name.replace("_", " "): _names.in_words(str(value))
                 for name, value in comparison.swept.items()
                 if name != "compressor"  # the method's title has it
             }

@@ -12,9 +12,12 @@ import numpy as np
 
 from dbojax import _check, data, nodes
 from dbojax.base import Problem, Tree
-from dbojax.bench import clients, components, examples, scoring, tuning, workers
+from dbojax.bench import tuning
+from dbojax.bench._outcomes import Clients
+from dbojax.bench.engine import scoring, workers
 from dbojax.bench.experiment import NODES, Experiment
-from dbojax.bench.families import MODELS, TASKS, Family
+from dbojax.bench.registry import clients, components, datasets
+from dbojax.bench.registry.tasks import MODELS, TASKS, Family
 from dbojax.data import Dataset, Shards
 from dbojax.tasks import Task, representation
 
@@ -96,14 +99,14 @@ def recipe_of(experiment: Experiment) -> Recipe:
 def _data_options(experiment: Experiment) -> list[str]:
     """Return the options for data that do not have their defaults."""
     given, defaults = experiment.as_dict(), Experiment().as_dict()
-    names = *examples.OPTIONS, "partition"
+    names = *datasets.OPTIONS, "partition"
     return [name for name in names if given.get(name) != defaults.get(name)]
 
 
 def source_of(experiment: Experiment) -> tuple[Any, ...]:
     """Return what determines the tasks of an experiment; equal ones are shared."""
     names = (
-        *examples.OPTIONS,
+        *datasets.OPTIONS,
         "task",
         "model",
         "nodes",
@@ -131,9 +134,9 @@ class Problems:
         self.test: Dataset | None = None
         self.used_data, shape = False, ()
         self.report = ""  # on what was read from a user's files
-        self.clients: examples.Clients | None = None  # if the data define the nodes
+        self.clients: Clients | None = None  # if the data define the nodes
         if self.recipe.takes_data:
-            self._source, shape, self.report = examples.read(e)
+            self._source, shape, self.report = datasets.read(e)
             self.train, self.test = self._source.train, self._source.test
             self.partition = self._partition(e)
             # A user's function may ignore the default shards; `_build` looks for them.
@@ -205,14 +208,14 @@ class Problems:
 
     def _partition(self, e: Experiment) -> data.Partition:
         """Return the partition; natural clients need none, and set the nodes."""
-        if not examples.natural_clients(e):
+        if not datasets.natural_clients(e):
             return components.make("partition", components.PARTITIONS, e.partition)
         _check.that(
             not self.family.by_class,
             f"The task {self.recipe.name} deals out classes, so it takes no partition "
             f"{e.partition}.",
         )
-        self.clients = examples.clients_of(self._source)
+        self.clients = datasets.clients_of(self._source)
         count = len(self.clients.names)
         _check.that(
             self.nodes in (NODES, count),

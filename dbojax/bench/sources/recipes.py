@@ -1,4 +1,4 @@
-"""Source weighting at a budget of bytes, and its dense baselines."""
+"""The methods of source weighting, and their training."""
 
 from __future__ import annotations
 
@@ -22,8 +22,6 @@ from dbojax.data import samplers
 from dbojax.runner import run
 from dbojax.strategies import allreduce
 from dbojax.tasks import Task
-
-__all__ = ["METHODS", "Recipe", "Trained", "Training", "train", "within_budget"]
 
 _PENALTY = 10.0
 _MOMENTUM = 0.5  # of Adam; with 0.9 the dense baselines end worse in 240 steps

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 import jax
 
 from dbojax import _progress, _text, _trees
-from dbojax.bench import workers
-from dbojax.bench.entries import Entry
-from dbojax.bench.programs import Run
-from dbojax.bench.results import Curve
-from dbojax.bench.store import Key, Store
-from dbojax.bench.training import Trainer
+from dbojax.bench._outcomes import Curve
+from dbojax.bench.engine import workers
+from dbojax.bench.engine.programs import Run
+from dbojax.bench.engine.store import Key, Store
+from dbojax.bench.engine.training import Trainer
+from dbojax.bench.registry.entries import Entry
 
 _GUESSES = 8  # runs of a search at once: one, and most of its neighbors
 

@@ -13,8 +13,8 @@ from dbojax import (
 from dbojax.base import (
     Algorithm,
 )
-from dbojax.bench.components import contraction
-from dbojax.bench.methods._setting import Method, Setting, untuned
+from dbojax.bench._method import Method, Setting, contraction
+from dbojax.bench.registry.methods._plus import untuned
 
 
 def _c2dfb(s: Setting, **keywords: Any) -> Algorithm:

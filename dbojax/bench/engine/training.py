@@ -18,13 +18,14 @@ import optax
 from dbojax import _check, _trees
 from dbojax._tracing import fingerprint
 from dbojax.base import State, Tree
-from dbojax.bench import components, programs, scoring, stacking, unfinished, workers
-from dbojax.bench.entries import STEPS, Entry, entries_of
+from dbojax.bench._method import Setting
+from dbojax.bench._outcomes import Curve
+from dbojax.bench.engine import programs, scoring, stacking, unfinished, workers
+from dbojax.bench.engine.programs import Program, Run, Traced
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.methods import Setting
-from dbojax.bench.problems import Problems
-from dbojax.bench.programs import Program, Run, Traced
-from dbojax.bench.results import Curve
+from dbojax.bench.registry import components
+from dbojax.bench.registry.entries import STEPS, Entry, entries_of
+from dbojax.bench.registry.problems import Problems
 from dbojax.runner import batches as batching
 from dbojax.runner.loop import take_step
 from dbojax.tasks import Task
@@ -119,7 +120,7 @@ class Trainer:
                 clip=self.problems.family.clip,
                 inner=task.inner,
             )
-            program = Program(entry, setting, keywords, len(run.sizes))
+            program = Program(entry.method, setting, keywords, len(run.sizes))
             self._programs[key] = program
             self._first.setdefault(kind, program)
             return program

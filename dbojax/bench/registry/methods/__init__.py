@@ -1,14 +1,14 @@
 """The methods of the package by name, each built from a `Setting`."""
 
-from dbojax.bench.methods import (
+from dbojax.bench._method import SCHEDULES, Method, Setting
+from dbojax.bench.registry.methods import (
     _decentralized,
     _federated,
     _server,
     _single_level,
     _unrolled,
 )
-from dbojax.bench.methods._setting import SCHEDULES, Method, Setting
-from dbojax.bench.methods._single_level import amsgrad, minimizing
+from dbojax.bench.registry.methods._single_level import amsgrad, minimizing
 
 __all__ = ["METHODS", "SCHEDULES", "Method", "Setting", "amsgrad", "minimizing"]
 

@@ -17,17 +17,11 @@ import jax
 import numpy as np
 
 from dbojax import _check, _text, nodes, runner, tasks
-from dbojax.bench import (
-    components,
-    directory,
-    example_texts,
-    experiment,
-    figures,
-    formats,
-    sources,
-    store,
-    tables,
-)
+from dbojax.bench import directory, experiment
+from dbojax.bench.engine import store
+from dbojax.bench.registry import components
+from dbojax.bench.report import figures, formats, tables
+from dbojax.bench.sources import example_texts, recipes
 from dbojax.checkpoint import run_directory
 from dbojax.data import corpora
 from dbojax.models import causal_lm
@@ -66,7 +60,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         f"--task {NAME}",
         "Fine-tune a language model with LoRA on one source of text per node, and "
         "learn the sources' weights. Without --sources, the texts come from installed "
-        f"packages. Methods: {', '.join(sources.METHODS)}. It also takes "
+        f"packages. Methods: {', '.join(recipes.METHODS)}. It also takes "
         + ", ".join(f"{_flag(k)} {_shown(v)}" for k, v in _SHARED.items() if v)
         + ", shown with their defaults, and --test with other texts of the target "
         "(default: half of --target).",
@@ -106,25 +100,25 @@ def main(flags: argparse.Namespace) -> int:
     directory.Directory(out).check(files)
     texts, validation, test = _texts(options)
     graph = components.make("graph", components.GRAPHS, options.graph, len(texts))
-    training = sources.Training(
+    training = recipes.Training(
         graph, options.steps, options.batch_size, options.local_steps, options.budget
     )
     task = _task(options, texts, validation, test)
-    recipes = {
-        name: sources.METHODS[name](task, training, options.learning_rate)
+    chosen = {
+        name: recipes.METHODS[name](task, training, options.learning_rate)
         for name in options.methods
     }
     mesh, results = nodes.mesh(task.n), {}
     identity = _identity(options, task, mesh.size)
-    checkpoints = {name: out / _RUNS / f"{name}-{identity}" for name in recipes}
+    checkpoints = {name: out / _RUNS / f"{name}-{identity}" for name in chosen}
     with directory.claimed(out, files) as claimed:
         assert claimed is not None
         for path in checkpoints.values() if flags.fresh else ():
             with run_directory.opened(path, resume=False):
                 pass  # opening deletes the checkpoints
-        for name, recipe in recipes.items():
+        for name, recipe in chosen.items():
             print(f"Training {name}", file=sys.stderr)
-            results[name] = sources.train(
+            results[name] = recipes.train(
                 task,
                 training,
                 recipe,
@@ -155,8 +149,8 @@ def _options(flags: argparse.Namespace) -> SimpleNamespace:
         good = not isinstance(default, int | float) or 0 < value < math.inf
         _check.that(good, f"{_flag(name)} must be positive, got {value}.")
     _check.that(
-        options.methods and set(options.methods) <= set(sources.METHODS),
-        f"--methods must be among {list(sources.METHODS)}, got {options.methods}.",
+        options.methods and set(options.methods) <= set(recipes.METHODS),
+        f"--methods must be among {list(recipes.METHODS)}, got {options.methods}.",
     )
     _check.that(
         options.steps % options.local_steps == 0,
@@ -237,7 +231,7 @@ def _identity(options: Any, task: tasks.Task, devices: int) -> str:
 
 
 def _losses(
-    before: Mapping[str, Any], results: Mapping[str, sources.Trained]
+    before: Mapping[str, Any], results: Mapping[str, recipes.Trained]
 ) -> tables.Cells:
     def row(name: str, link_bytes: float, losses: Mapping[str, Any]) -> list[str]:
         scores = (losses[f"{each}_loss"] for each in ("validation", "test"))
@@ -250,7 +244,7 @@ def _losses(
     ]
 
 
-def _weights(names: list[str], results: Mapping[str, sources.Trained]) -> tables.Cells:
+def _weights(names: list[str], results: Mapping[str, recipes.Trained]) -> tables.Cells:
     rows = [
         [name, *(f"{100 * each.weights[-1, i]:.2f}" for each in results.values())]
         for i, name in enumerate(names)
@@ -261,7 +255,7 @@ def _weights(names: list[str], results: Mapping[str, sources.Trained]) -> tables
 def _write(
     out: directory.Directory,
     names: list[str],
-    results: Mapping[str, sources.Trained],
+    results: Mapping[str, recipes.Trained],
     cells: Sequence[tables.Cells],
 ) -> None:
     """Write the tables, the weights over time, their figure, and the adapters."""
@@ -286,13 +280,13 @@ def _write(
         out.write(_adapter_file(method), buffer.getvalue())
 
 
-def _draw_losses(results: Mapping[str, sources.Trained], ax: Any) -> None:
+def _draw_losses(results: Mapping[str, recipes.Trained], ax: Any) -> None:
     for (name, each), marker in zip(results.items(), "osD^", strict=False):
         point = each.link_bytes / 1e6, each.losses["test_loss"]
         ax.plot(*point, marker, color="0.2", label=name)
     ax.set(xscale="log", xlabel="MB per link", ylabel="test loss")
 
 
-def _draw_weights(names: list[str], method: str, run: sources.Trained, ax: Any) -> None:
+def _draw_weights(names: list[str], method: str, run: recipes.Trained, ax: Any) -> None:
     ax.semilogy(run.steps, run.weights, label=list(map(_text.for_figure, names)))
     ax.set(xlabel="step", ylabel="weight", title=method)

@@ -24,11 +24,12 @@ from dbojax.base import (
     Problem,
     Tree,
 )
-from dbojax.bench.components import contraction
 from dbojax.data import samplers
 from dbojax.hypergradients.inner import Inner
 from dbojax.mixing import Mix
 from dbojax.tasks import Task
+
+STEPS = "upper_step", "lower_step", "linear_step"  # traced; other keywords are static
 
 # (initial value, steps) -> a schedule that ends at zero
 SCHEDULES: dict[str, Callable[[Any, int], optax.Schedule]] = {
@@ -116,18 +117,11 @@ class Method:
         return task.sampler(batch_size)
 
 
-def untuned(
-    label: str, factory: Callable[..., Algorithm], network: Literal["graph", "server"]
-) -> Method:
-    """Return a "+" form that needs only the number of steps."""
-
-    def build(s: Setting, **keywords: Any) -> Algorithm:
-        given: Any = s.compressor and contraction(s.compressor)
-        if s.compressor is compressors.blockwise():  # then that of x is not rotated
-            given = "blockwise"
-        place = {"graph": s.mix} if network == "graph" else {}
-        return factory(s.problem, s.steps, **{"compressor": given} | place | keywords)
-
-    return Method(
-        label, build, network, "blockwise", relative=True, tuned=(), factory=factory
+def contraction(compressor: Compressor) -> Compressor:
+    """Return the compressor, scaled to a contraction if it is unbiased."""
+    _check.that(
+        compressor.delta or compressor.omega,
+        "This method needs a compressor that declares `delta` or `omega`, e.g. "
+        "`blockwise` without `unbiased`.",
     )
+    return compressor if compressor.delta else compressors.scaled(compressor)

@@ -15,7 +15,8 @@ from dbojax.base import (
     Algorithm,
     by_level,
 )
-from dbojax.bench.methods._setting import Method, Setting, untuned
+from dbojax.bench._method import Method, Setting
+from dbojax.bench.registry.methods._plus import untuned
 
 
 def _uploading(

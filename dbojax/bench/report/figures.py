@@ -13,8 +13,9 @@ import numpy as np
 
 from dbojax import _check, _trees, plots
 from dbojax._text import for_figure
-from dbojax.bench import components, statistics, tables
-from dbojax.bench.results import COSTS, Comparison, Outcome, Results
+from dbojax.bench import _names, statistics
+from dbojax.bench._outcomes import COSTS, Comparison, Outcome, Tables
+from dbojax.bench.report import tables
 
 Panel = Callable[[Any], object]  # draws on matplotlib axes
 
@@ -66,7 +67,7 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
         _band(ax, places[order], np.array(rows)[order], label, style)
     if is_numeric and 0 < 10 * places.min() <= places.max():
         ax.set_xscale("log")
-    names = [for_figure(components.in_words(str(value))) for value in values]
+    names = [for_figure(_names.in_words(str(value))) for value in values]
     slanted = {"rotation": 30, "ha": "right"} if sum(map(len, names)) > 36 else {}
     ax.set_xticks(places, names, **slanted)
     ax.set_xticks([], minor=True)
@@ -112,7 +113,7 @@ def draw_tuning(comparison: Comparison, ax: Any) -> None:
             _logarithmic(ax, "y")
 
 
-def panels(results: Results, name: str) -> list[Panel]:
+def panels(results: Tables, name: str) -> list[Panel]:
     """Return the panels of the figure ``curves``, ``sweep`` or ``tuning``, if any."""
     comparisons = results.comparisons
     if name == "curves":

@@ -1,0 +1,197 @@
+"""The measurements of a benchmark: those of a method, a table, and all tables."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dbojax.bench import _names, statistics
+from dbojax.bench.experiment import Experiment
+
+StepSizes = tuple[float, float]  # upper, lower
+# The columns of one run, with a row per evaluation. A score may be a nested list.
+Curve = dict[str, list[Any]]
+
+# The columns that are no scores, with their titles.
+COSTS = {
+    "total_megabytes": "MB over all links, both ways",
+    "megabytes": "MB from a node over one link",
+    "step": "steps",
+    "rounds": "communication rounds",
+    "gradients": "gradients per node",
+    "products": "Hessian-vector products per node",
+    "tangents": "Jacobian-vector products per node",
+    "seconds": "time (s)",
+}
+SCORES = "node_scores"  # in a curve: the main score of each node, on its own test rows
+ROWS = "node_test_rows"  # the number of these rows
+
+
+def usual_score(names: Sequence[str]) -> str:
+    """Return the main score of a task that names none."""
+    tests = [name for name in names if name.startswith("test_")]
+    return (
+        "test_accuracy" if "test_accuracy" in tests else [*tests, "validation_loss"][0]
+    )
+
+
+class Trial(NamedTuple):
+    """One run of the tuning."""
+
+    step_sizes: StepSizes
+    loss: float  # on validation data; infinite if the run diverged
+
+
+@dataclasses.dataclass(frozen=True)
+class Outcome:
+    """The runs of one method.
+
+    :mod:`dbojax.bench.statistics` reduces them without leaving out a seed.
+    """
+
+    name: str  # as the experiment has it
+    label: str  # in the column `method`
+    control: bool  # whether x was frozen
+    step_sizes: StepSizes
+    trials: list[Trial]  # empty if the step sizes were given or stored
+    curves: list[Curve]  # by seed; one that diverged ends there
+    # By seed, the scores before the first step.
+    untrained: list[dict[str, Any]] = dataclasses.field(default_factory=list)
+    # For each trial, the number of its seed as `seed`, and further searched values.
+    tried: list[dict[str, Any]] = dataclasses.field(default_factory=list)
+    # Further values that the tuning chose.
+    keywords: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    # The scores whose direction the task states: whether more is better.
+    maximize: Mapping[str, bool] = dataclasses.field(default_factory=dict)
+    notes: tuple[str, ...] = ()  # for its row, e.g. that the tuning ended at an edge
+    title: str = ""  # in tables and figures; by default the label
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "title", self.title or self.label)
+
+    @property
+    def finished(self) -> list[Curve]:
+        """The curves that did not diverge."""
+        return list(itertools.compress(self.curves, ~statistics.diverged(self)))
+
+    def column(self, name: str) -> np.ndarray:
+        """Return a column as ``(evaluations, seeds)``; NaN after a run diverged."""
+        rows = max(len(curve[name]) for curve in self.curves)
+        values = np.full((rows, len(self.curves)), np.nan)
+        for seed, curve in enumerate(self.curves):
+            values[: len(curve[name]), seed] = curve[name]
+        return np.where(np.isfinite(values), values, np.nan)
+
+    def final(self, name: str) -> np.ndarray:
+        """Return the last value of each run that did not diverge."""
+        return np.array([curve[name][-1] for curve in self.finished])
+
+    def cost_to(self, score: str, target: float, cost: str = "megabytes") -> float:
+        """Return the cost until the median seed reaches a target, or inf."""
+        return statistics.median(statistics.cost_to(self, score, target, cost))
+
+    def mean(self, name: str) -> float:
+        """Return the mean last value of the runs that did not diverge, or NaN."""
+        return float(self.final(name).mean()) if self.finished else math.nan
+
+
+class Clients(NamedTuple):
+    """The nodes that the data define."""
+
+    names: list[str]
+    sizes: list[int]  # rows of each, in all parts of the training file
+    classes: list[str]  # none for a real-valued target
+    means: list[list[float]]  # of each node: its shares of the classes, or its target
+    have_tests: bool  # False if a test file does not tell the clients of its rows
+
+
+@dataclasses.dataclass(frozen=True)
+class Comparison:
+    """The outcomes of one experiment, or of one point of a sweep."""
+
+    experiment: Experiment
+    dataset: str  # the name of the copy that was read; empty if the task has its own
+    tuning: str  # where the step sizes come from, in words
+    outcomes: list[Outcome]
+    main_score: str | None = None  # as the task names it
+    goal: float | None = None  # a target that is given, or that a sweep shares
+    sweep: Experiment | None = None  # the experiment whose sweep this is a point of
+    swept: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    difference: str = ""  # from other experiments with the same title
+    remarks: tuple[str, ...] = ()  # sentences for the caption
+    shared: bool = False  # whether other work ran beside a run, and changed `seconds`
+    clients: Clients | None = None  # if the data define the nodes
+
+    def outcome(self, name: str) -> Outcome:
+        """Return a method's outcome; the control's name is ``frozen <method>``."""
+        return {outcome.name: outcome for outcome in self.outcomes}[name]
+
+    @property
+    def heading(self) -> str:
+        """The title without the swept values."""
+        e = self.sweep or self.experiment
+        task = "task" if "task" in e.sweep else _names.name_of(e.task, "task")
+        where = f" on {self.dataset}" if self.dataset and "data" not in e.sweep else ""
+        return (e.title or task + where) + f" ({self.difference})" * bool(
+            self.difference
+        )
+
+    @property
+    def title(self) -> str:
+        """The heading of its table and figure."""
+        values = (
+            _names.in_words(str(value))
+            if name in ("compressor", "graph", "task", "data", "model", "partition")
+            else f"{name.replace('_', ' ')} {value}"
+            for name, value in self.swept.items()
+        )
+        return ", ".join([self.heading, *values])
+
+    @property
+    def scores(self) -> list[str]:
+        """The names of the task's scores that are numbers."""
+        curve = self.outcomes[0].curves[0]
+        return [n for n in curve if n not in COSTS and not np.ndim(curve[n][0])]
+
+    @property
+    def score(self) -> str:
+        """The main score: the task's, ``test_accuracy``, or the first on test data."""
+        return self.main_score or usual_score(self.scores)
+
+    @property
+    def target(self) -> float | None:
+        """The goal, or 98 % of the best final accuracy or of the best progress."""
+        if self.goal is not None:
+            return self.goal
+        return statistics.near_best(self.outcomes, self.score)
+
+
+@dataclasses.dataclass(frozen=True)
+class Tables:
+    """The comparisons of a benchmark, and the versions and devices that made them."""
+
+    comparisons: list[Comparison]
+    environment: dict[str, str]
+    computed: int = 0  # runs, those of the tuning included
+    reused: int = 0  # runs that were stored, or that an earlier row had
+
+    def groups(self) -> list[list[Comparison]]:
+        """Return the comparisons of each table; the points of a sweep share one."""
+        by_table = itertools.groupby(self.comparisons, lambda c: id(c.sweep or c))
+        return [list(group) for _, group in by_table]
+
+    def rows(self) -> Iterator[dict[str, Any]]:
+        """Yield one row for each method, seed and evaluation."""
+        for comparison in self.comparisons:
+            for outcome in comparison.outcomes:
+                who = {"experiment": comparison.title, "method": outcome.label}
+                for seed, curve in enumerate(outcome.curves):
+                    names = [n for n in curve if not np.ndim(curve[n][0])]
+                    for values in zip(*map(curve.__getitem__, names), strict=True):
+                        row = dict(zip(names, values, strict=True))
+                        yield who | {"seed": seed} | row | dict(comparison.swept)

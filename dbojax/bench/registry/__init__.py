@@ -1,0 +1,1 @@
+"""From names to tasks, data, methods, graphs and compressors. It is internal."""

@@ -1,0 +1,27 @@
+"""The builder of the "+" forms that have no step sizes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+from dbojax import compressors
+from dbojax.base import Algorithm
+from dbojax.bench._method import Method, Setting, contraction
+
+
+def untuned(
+    label: str, factory: Callable[..., Algorithm], network: Literal["graph", "server"]
+) -> Method:
+    """Return a "+" form that needs only the number of steps."""
+
+    def build(s: Setting, **keywords: Any) -> Algorithm:
+        given: Any = s.compressor and contraction(s.compressor)
+        if s.compressor is compressors.blockwise():  # then that of x is not rotated
+            given = "blockwise"
+        place = {"graph": s.mix} if network == "graph" else {}
+        return factory(s.problem, s.steps, **{"compressor": given} | place | keywords)
+
+    return Method(
+        label, build, network, "blockwise", relative=True, tuned=(), factory=factory
+    )
