@@ -1,6 +1,10 @@
 """Decentralized bilevel optimization with compressed communication, in JAX."""
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
+
+from dbojax import _thread_pool
+
+_thread_pool.enlarge()
 
 from dbojax import (
     algorithms,

@@ -1,0 +1,98 @@
+"""Federated methods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+import jax
+import numpy as np
+import optax
+
+from dbojax import (
+    _check,
+    federated,
+)
+from dbojax.base import (
+    Algorithm,
+    Tree,
+)
+from dbojax.bench._method import Method, Setting
+
+_LOCAL_STEPS = 5
+_RULES = "staggered", "static", "random_units", "magnitude"
+
+
+def _rule(given: Any) -> Any:
+    """Return the rule of the masks that a word names; an object stands for itself."""
+    if not isinstance(given, str):
+        return given
+    _check.that(given in _RULES, f"`rule` must be one of {_RULES}, got {given!r}.")
+    return getattr(federated, given)()
+
+
+def _rows_as_units(name: str, variable: Tree) -> Tree:
+    """Label a variable that is no network: clients hold rows of each leaf."""
+    leaves, structure = jax.tree.flatten(variable)
+    axes = (
+        [f"{name}{i}", *"_" * leaf.ndim][: leaf.ndim] for i, leaf in enumerate(leaves)
+    )
+    return structure.unflatten(map(" ".join, axes))
+
+
+def _federated(
+    label: str,
+    factory: Callable[..., Algorithm],
+    small: Literal["sub-models", "full size", "left out"] = "full size",
+) -> Method:
+    """Return a federated method; ``small`` is what clients of capacity below 1 do."""
+
+    def build(s: Setting, **keywords: Any) -> Algorithm:
+        x, y = optax.tree.zeros_like(s.shapes[:2])
+        labels = s.labels or (_rows_as_units("x", x), _rows_as_units("y", y))
+        capacities = np.ones(s.nodes) if small == "full size" else s.capacities
+        capable = {1.0: int(np.sum(capacities == 1))} if small == "left out" else None
+        defaults = {
+            "local_steps": _LOCAL_STEPS,
+            "clip": s.clip,
+            "extracted": s.labels is not None,  # otherwise masked, at full width
+        }
+        clients: dict[str, Any] = {"capacities": capacities, "participants": capable}
+        clients["rule"] = keywords.pop("rule", None)
+        if factory is federated.rafbo_plus:  # which chooses its own sub-models
+            clients |= {"labels": labels}
+        else:
+            fleet = federated.fleet(federated.layout(x, y, labels), **clients)
+            clients = {"channel": federated.channel(fleet)}
+        return factory(s.problem, **s.step_sizes, **clients | defaults | keywords)
+
+    def with_rule(s: Setting, rule: str | None = None, **keywords: Any) -> Algorithm:
+        return build(s, rule=_rule(rule), **keywords)
+
+    return Method(
+        label,
+        with_rule if small == "sub-models" else build,
+        "clients",
+        None,
+        compresses=False,
+        personal=factory is federated.rabo,
+        factory=factory,
+    )
+
+
+METHODS: dict[str, Method] = {
+    "rabo": _federated("RABO", federated.rabo, "sub-models"),
+    "rafbo": _federated("RAFBO", federated.rafbo, "sub-models"),
+    "rabo_full": _federated("RABO, full size", federated.rabo),
+    "rafbo_full": _federated("RAFBO, full size", federated.rafbo),
+    "rabo_capable": _federated("RABO, no small clients", federated.rabo, "left out"),
+    "rafbo_capable": _federated("RAFBO, no small clients", federated.rafbo, "left out"),
+    "rafbo_plus": _federated("RAFBO+", federated.rafbo_plus, "sub-models"),
+    "rafbo_plus_capable": _federated(
+        "RAFBO+, no small clients", federated.rafbo_plus, "left out"
+    ),
+    "simfbo": _federated("SimFBO", federated.simfbo),
+    "shrofbo": _federated("ShroFBO", federated.shrofbo),
+    "fedbio": _federated("FedBiO", federated.fedbio),
+    "fednest": _federated("FedNest", federated.fednest),
+}

@@ -1,0 +1,304 @@
+"""The task of each seed of an experiment."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Hashable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from dbojax import _check, data, nodes
+from dbojax.base import Problem, Tree
+from dbojax.bench import tuning
+from dbojax.bench._outcomes import Clients
+from dbojax.bench.engine import scoring, workers
+from dbojax.bench.experiment import NODES, Experiment
+from dbojax.bench.registry import clients, components, datasets
+from dbojax.bench.registry.tasks import MODELS, TASKS, Family
+from dbojax.data import Dataset, Shards
+from dbojax.tasks import Task, representation
+
+# Each seed's task holds a copy of the data. Beside those of the runs at work, the
+# tuning and the tables each keep three, or more if they are small.
+_KEPT, _KEPT_BYTES, _SMALL = 3, 2**29, 2**24
+_SUPPLIED = "seed", "n", "nodes", "backbone", "model"
+
+
+class Instance(NamedTuple):
+    """The task of one seed."""
+
+    task: Task
+    labels: tuple[Tree, Tree] | None  # sub-model labels of x and y
+
+
+class Recipe(NamedTuple):
+    """A kind of task with its keywords.
+
+    The function of a task gets the arguments that it has among ``seed``, ``n`` or
+    ``nodes``, ``model`` (a flax module) and ``backbone``. Any other first argument gets
+    the shards, unless its default is a number or a text.
+    """
+
+    name: str
+    family: Family
+    keywords: dict[str, Any]
+    code: str  # digest of a user's file
+
+    @property
+    def parameters(self) -> dict[str, inspect.Parameter]:
+        """The arguments of the task's function."""
+        return dict(inspect.signature(self.family.build).parameters)
+
+    @property
+    def takes_data(self) -> bool:
+        """True if the function gets the experiment's shards."""
+        return any(
+            name not in _SUPPLIED and not isinstance(each.default, int | float | str)
+            for name, each in list(self.parameters.items())[:1]
+        )
+
+    @property
+    def takes_model(self) -> bool:
+        """True if the function gets the experiment's model."""
+        return bool({"backbone", "model"} & self.parameters.keys())
+
+    @property
+    def known(self) -> list[str]:
+        """The keywords that an experiment can set."""
+        names = components.keywords_of(self.family.build, self.takes_data)
+        return [name for name in names if name not in _SUPPLIED]
+
+
+def recipe_of(experiment: Experiment) -> Recipe:
+    """Return the experiment's kind of task."""
+    name, given, numbers, own, code = components.look_up("task", TASKS, experiment.task)
+    if isinstance(given, Task):
+        family = Family(lambda: given)
+    elif isinstance(given, Family):
+        family = given
+    else:
+        _check.that(callable(given), f"The task {name} must be a Task or a function.")
+        ours = (f for f in TASKS.values() if getattr(f.build, "func", f.build) is given)
+        family = next(ours, Family(given, shared=False))._replace(build=given)
+    recipe = Recipe(name, family, own, code)
+    advice = f"Write `name=value`; it has {', '.join(recipe.known) or 'no keywords'}."
+    _check.that(not numbers, f"The task {name} takes no bare numbers. {advice}")
+    components.check_keywords(f"The task {name}", own, recipe.known)
+    if not recipe.takes_model and experiment.model is not None:
+        names = [n for n, f in TASKS.items() if Recipe(n, f, {}, "").takes_model]
+        raise ValueError(f"The task {name} takes no `model`. These do: {names}.")
+    for option in () if recipe.takes_data else _data_options(experiment):
+        raise ValueError(f"The task {name} brings its own data. Leave out `{option}`.")
+    common = {k: v for k, v in experiment.keywords.items() if k in recipe.known}
+    return recipe._replace(keywords=common | own)
+
+
+def _data_options(experiment: Experiment) -> list[str]:
+    """Return the options for data that do not have their defaults."""
+    given, defaults = experiment.as_dict(), Experiment().as_dict()
+    names = *datasets.OPTIONS, "partition"
+    return [name for name in names if given.get(name) != defaults.get(name)]
+
+
+def source_of(experiment: Experiment) -> tuple[Any, ...]:
+    """Return what determines the tasks of an experiment; equal ones are shared."""
+    names = (
+        *datasets.OPTIONS,
+        "task",
+        "model",
+        "nodes",
+        "partition",
+        "precision",
+        "jobs",
+        "seeds",
+    )
+    values = [getattr(experiment, name) for name in names]
+    values += [*sum(recipe_of(experiment).keywords.items(), ())]
+    return tuple(v if isinstance(v, int | float | str) else id(v) for v in values)
+
+
+class Problems:
+    """The data of an experiment, and the tasks that the seeds make of them."""
+
+    def __init__(self, experiment: Experiment, on_devices: bool = True):
+        e, self.on_devices = experiment, on_devices
+        self._experiment = experiment
+        self.recipe = recipe_of(e)
+        self.family, self.nodes = self.recipe.family, e.nodes
+        if e.nodes == NODES and not isinstance(e.graph, str | None):
+            self.nodes = len(components.mixer(e.graph, NODES).neighbours)
+        self.train: Any = None
+        self.test: Dataset | None = None
+        self.used_data, shape = False, ()
+        self.report = ""  # on what was read from a user's files
+        self.clients: Clients | None = None  # if the data define the nodes
+        if self.recipe.takes_data:
+            self._source, shape, self.report = datasets.read(e)
+            self.train, self.test = self._source.train, self._source.test
+            self.partition = self._partition(e)
+            # A user's function may ignore the default shards; `_build` looks for them.
+            self.used_data = self.family.shared or bool(_data_options(e))
+        self._model = self._network(e, shape)
+        self._instances: dict[int, Instance] = {}  # the most recently used is last
+        self._derived: dict[int, dict[Hashable, Any]] = {}
+        self._problem = None
+        n = self.instance(0).task.n
+        _check.that(
+            n == self.nodes or e.nodes == NODES,
+            f"The task {self.recipe.name} has {n} nodes, and `nodes` is {e.nodes}.",
+        )
+        self.nodes = n
+
+    @property
+    def layout(self) -> workers.Layout:
+        """The threads and devices of the runs."""
+        return workers.layout_of(self._experiment, self.nodes)
+
+    @property
+    def mesh(self) -> jax.sharding.Mesh | None:
+        """The devices of the nodes; None for a single one."""
+        return self.layout.mesh if self.on_devices else None
+
+    @property
+    def dataset(self) -> str:
+        """The name of the data that the task used; empty if it has its own."""
+        return self.train.name if self.used_data else ""
+
+    def instance(self, seed: int) -> Instance:
+        """Return the task with this seed's split, partition and initial parameters."""
+        with workers.PYTHON:
+            if seed not in self._instances:
+                self._make_room(seed)
+                task, labels = self._build(seed)
+                if self.family.shared:  # so that all seeds and methods share a trace
+                    self._problem = self._problem or Problem(
+                        *map(jax.jit, task.problem)
+                    )
+                    task = task._replace(problem=self._problem)
+                self._instances[seed] = Instance(scoring.completed(task), labels)
+            self._instances[seed] = self._instances.pop(seed)
+            return self._instances[seed]
+
+    def derived(self, seed: int, name: Hashable, make: Callable[[Task], Any]) -> Any:
+        """Return ``make(task)``, which is kept as long as the seed's task is."""
+        with workers.PYTHON:
+            task, known = self.instance(seed).task, self._derived.setdefault(seed, {})
+            if name not in known:
+                known[name] = make(task)
+            return known[name]
+
+    def scorer(self, seed: int) -> scoring.Scorer:
+        """Return the scores of a seed; those of the tuning leave out the test data."""
+        tested = seed < tuning.SEED
+        return self.derived(seed, "scorer", lambda task: scoring.Scorer(task, tested))
+
+    def _make_room(self, new: int) -> None:
+        alike = [s for s in self._instances if (s < tuning.SEED) == (new < tuning.SEED)]
+        for seed in alike[: -self.layout.runs]:
+            held = [self._instances[each].task for each in alike]
+            arrays = jax.tree.leaves([(task.batch, task.test) for task in held])
+            size = sum(getattr(array, "nbytes", 0) for array in arrays)
+            if size > _KEPT_BYTES or (len(held) >= _KEPT and size > _SMALL):
+                alike.remove(seed)
+                del self._instances[seed]
+                self._derived.pop(seed, None)
+
+    def _partition(self, e: Experiment) -> data.Partition:
+        """Return the partition; natural clients need none, and set the nodes."""
+        if not datasets.natural_clients(e):
+            return components.make("partition", components.PARTITIONS, e.partition)
+        _check.that(
+            not self.family.by_class,
+            f"The task {self.recipe.name} deals out classes, so it takes no partition "
+            f"{e.partition}.",
+        )
+        self.clients = datasets.clients_of(self._source)
+        count = len(self.clients.names)
+        _check.that(
+            self.nodes in (NODES, count),
+            f"The partition {e.partition} has {count} nodes, not {self.nodes}. Leave "
+            "out `nodes`.",
+        )
+        self.nodes = count
+        return data.split_evenly
+
+    def _network(self, e: Experiment, shape: tuple[int, ...]) -> dict[str, Any]:
+        """Return the argument ``model`` or ``backbone`` of the task's function."""
+        parameters = self.recipe.parameters
+        name = "backbone" if "backbone" in parameters else "model"
+        if name not in parameters:
+            return {}
+        has_default = parameters[name].default is not inspect.Parameter.empty
+        if e.model is None and has_default and not self.family.shared:
+            return {}
+        module = components.make(
+            "model", MODELS, "mlp" if e.model is None else e.model, shape
+        )
+        if name == "model" or isinstance(module, representation.Backbone):
+            return {name: module}
+        if module is None:
+            message = "A linear `model` has no features to learn. Use `mlp`."
+            _check.that(self.family.model_in_y, message)
+            return {name: None}
+        _check.that(shape, "A task with its own data takes `model`, not `backbone`.")
+        return {name: representation.as_backbone(module, math.prod(shape))}
+
+    def _build(self, seed: int) -> Instance:
+        parameters, shards = self.recipe.parameters, []
+        if self.recipe.takes_data:
+            shards = [(self._classes if self.family.by_class else self._shards)(seed)]
+        offered = {"seed": seed, "n": self.nodes, "nodes": self.nodes}
+        arguments = {name: offered[name] for name in offered.keys() & parameters.keys()}
+        if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+            arguments["seed"] = seed
+        task = self.family.build(
+            *shards, **arguments, **self._model, **self.recipe.keywords
+        )
+        _check.that(
+            isinstance(task, Task),
+            f"The task {self.recipe.name} must return a `dbojax.tasks.Task`, e.g. from "
+            f"`dbojax.tasks.from_problem`; got {type(task).__name__}.",
+        )
+        held = set(map(id, jax.tree.leaves((task.batch, task.test))))
+        arrays = (leaf for leaf in jax.tree.leaves(shards) if hasattr(leaf, "shape"))
+        self.used_data |= any(id(array) in held for array in arrays)
+        if self.clients:
+            task = clients.scored(task, self._source)
+        labels = None
+        if (backbone := self._model.get("backbone")) is not None and self.family.shared:
+            labels = backbone.x, backbone.y
+            if self.family.model_in_y:
+                labels = None, {"backbone": backbone.x, "head": backbone.y}
+        return Instance(task, labels)
+
+    def _classes(self, seed: int) -> data.episodes.Classes:
+        classes = data.episodes.distribute(
+            self.train, self.nodes, self.partition, seed=seed
+        )
+        if self.mesh is None:
+            return classes
+        return classes._replace(train=nodes.place(classes.train, self.mesh, self.nodes))
+
+    def _shards(self, seed: int) -> Shards:
+        train, validation, test = self.family.fractions
+        if self.test is not None:  # the larger part gets these examples, or both do
+            share = (1 + np.sign(train - validation)) / 2
+            train, validation = train + share * test, validation + (1 - share) * test
+        fractions = round(train, 9), round(validation, 9), test * (self.test is None)
+        shards = data.distribute(
+            self.train,
+            self.nodes,
+            self.partition,
+            fractions,
+            seed,
+            self.test,
+            scaled=self.family.scaled,
+            clients=self._source.clients,
+        )
+        if self.mesh is None:
+            return shards
+        train, validation = nodes.place(shards[:2], self.mesh, self.nodes)
+        return shards._replace(train=train, validation=validation)

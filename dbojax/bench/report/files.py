@@ -1,0 +1,144 @@
+"""The files that a benchmark writes, and its output in the terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from dbojax import _check, _text
+from dbojax.bench import experiment_files
+from dbojax.bench._outcomes import Comparison, Tables
+from dbojax.bench.directory import Directory
+from dbojax.bench.report import clients, figures, formats, page, tables
+
+_FIGURES = "curves", "sweep", "tuning"
+_TEXTS = "results.csv", "tuning.csv", "summary.md", "summary.tex", "report.html"
+FILES = (
+    *_TEXTS,
+    *(f"{name}.{kind}" for name in _FIGURES for kind in ("png", "pdf")),
+    "experiment.toml",
+)
+
+
+def require() -> None:
+    """Check that the packages of a report are installed."""
+    for module in ("matplotlib", "tomli_w"):
+        _check.require(module, "The report", "bench")
+
+
+def names(swept: bool, tuned: bool) -> list[str]:
+    """Return the files of a benchmark with or without a sweep and tuning."""
+    absent = ("sweep.p",) * (not swept) + ("tuning.p",) * (not tuned)
+    return [name for name in FILES if not name.startswith(absent)]
+
+
+def write(results: Tables, out: Directory) -> None:
+    """Write tables, figures, the HTML report and the experiments that repeat them."""
+    experiments = [group[0].sweep or group[0].experiment for group in results.groups()]
+    contents: dict[str, str | bytes] = {
+        "results.csv": _csv(results.rows(), []),
+        "tuning.csv": _csv(_trials(results), _TRIED),
+        "summary.md": as_markdown(results),
+        "summary.tex": as_latex(results),
+        "report.html": page.render(results, footer(results.environment)),
+        "experiment.toml": experiment_files.dumps(experiments, results.environment),
+    }
+    for name in _FIGURES:
+        if panels := figures.panels(results, name):
+            contents |= figures.files(figures.sheet(panels), name)
+    for name in FILES:
+        if name in contents:
+            out.write(name, contents[name])
+        else:
+            out.withdraw(name)
+
+
+_TRIED = ["experiment", "method", "upper_step", "lower_step", "validation_loss"]
+
+
+def _trials(results: Tables) -> Iterable[dict[str, Any]]:
+    for comparison in results.comparisons:
+        for outcome in comparison.outcomes:
+            for (sizes, loss), more in zip(outcome.trials, outcome.tried, strict=False):
+                cells = comparison.title, outcome.label, *sizes, loss
+                yield dict(zip(_TRIED, cells, strict=True)) | more
+
+
+def _csv(rows: Iterable[Mapping[str, Any]], first: list[str]) -> bytes:
+    rows = list(rows)
+    header = list(dict.fromkeys([*first, *(name for row in rows for name in row)]))
+    return _text.csv_bytes([header, *(map(row.get, header) for row in rows)])
+
+
+def figure(results: Tables, name: str) -> Any:
+    """Return one of the figures."""
+    panels = figures.panels(results, name)
+    _check.that(panels, f"These results have no {name} to draw.")
+    return figures.sheet(panels)
+
+
+def as_text(results: Tables) -> str:
+    """Return all tables for the terminal, and the number of runs."""
+    parts, legends = [], {}
+    for group in results.groups():
+        caption = formats.paragraph(_captioned(group))
+        parts.append(
+            f"{caption}\n{formats.as_text(tables.briefly(tables.cells(*group)))}"
+        )
+        for caption, cells in clients.captioned(group):
+            parts.append(f"{formats.paragraph(caption)}\n{formats.as_text(cells)}")
+        legends |= dict.fromkeys(tables.legend(*group, brief=True)[:-1].split(". "))
+    counts = f"Runs: {results.computed} computed, {results.reused} reused."
+    legend = formats.paragraph(f"{'. '.join(legends)}.")
+    return "\n\n".join(
+        [*parts, legend, formats.paragraph(f"{counts} {footer(results.environment)}")]
+    )
+
+
+def as_markdown(results: Tables) -> str:
+    """Return all tables in Markdown."""
+    parts = []
+    for group in results.groups():
+        texts = group[0].heading, f"{tables.caption(*group)} {tables.legend(*group)}"
+        heading, caption = map(formats.in_markdown, texts)
+        parts += [f"## {heading}", caption, formats.as_markdown(tables.cells(*group))]
+        for caption, cells in clients.captioned(group):
+            parts += [formats.in_markdown(caption), formats.as_markdown(cells)]
+    return "\n\n".join([*parts, footer(results.environment)]) + "\n"
+
+
+def as_html(results: Tables) -> str:
+    """Return all tables for a notebook."""
+    return "\n".join(page.section(group, False) for group in results.groups())
+
+
+def as_latex(results: Tables) -> str:
+    """Return all tables in LaTeX, with their definitions in the captions."""
+    captioned = (
+        (
+            f"{_captioned(group)} {tables.legend(*group, brief=True)}",
+            tables.cells(*group),
+        )
+        for group in results.groups()
+    )
+    return latex_file(captioned, results.environment)
+
+
+def _captioned(group: list[Comparison]) -> str:
+    """Return a table's setting, after its heading unless that would repeat it."""
+    is_named = bool(group[0].experiment.title or group[0].difference)
+    return f"{group[0].heading}. " * is_named + tables.caption(*group)
+
+
+def latex_file(
+    captioned: Iterable[tuple[str, tables.Cells]], environment: Mapping[str, str]
+) -> str:
+    """Return tables with their captions in LaTeX."""
+    parts = [formats.as_latex(tables.briefly(cells), text) for text, cells in captioned]
+    comment = f"% Needs \\usepackage{{booktabs}}. {footer(environment)}"
+    return "\n\n".join([comment, *parts]) + "\n"
+
+
+def footer(environment: Mapping[str, str]) -> str:
+    """Name the versions and devices."""
+    return f"Measured with {', '.join(f'{k} {v}' for k, v in environment.items())}."

@@ -1,0 +1,64 @@
+"""The report as one HTML file that needs no network."""
+
+from __future__ import annotations
+
+import html
+import importlib.resources
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from dbojax.bench import statistics
+from dbojax.bench._outcomes import COSTS, Comparison, Outcome, Tables
+from dbojax.bench.report import clients, formats, tables
+
+
+def render(results: Tables, footer: str) -> str:
+    """Return the page. Its script draws the curves from the embedded numbers."""
+    data = {"costs": COSTS, "comparisons": list(map(_numbers, results.comparisons))}
+    parts = {
+        "sections": "\n".join(section(group, True) for group in results.groups()),
+        "footer": html.escape(footer),
+        # "</script>" in a label would end the element.
+        "data": json.dumps(data, allow_nan=False).replace("<", "\\u003c"),
+    }
+    template = importlib.resources.files("dbojax.bench.report").joinpath("page.html")
+    return re.sub(r"{{(\w+)}}", lambda m: parts[m[1]], template.read_text("utf-8"))
+
+
+def section(group: Sequence[Comparison], with_figures: bool) -> str:
+    """Return a table with its heading and caption, and a place for each figure."""
+    caption = f"{tables.caption(*group)} {tables.legend(*group)}"
+    places = (
+        f"<h3>{html.escape(each.title)}</h3>" * bool(each.swept) + "<figure></figure>\n"
+        for each in group
+        if with_figures
+    )
+    nodes = (
+        f"<p>{html.escape(text)}</p>\n{formats.as_html(cells)}"
+        for text, cells in clients.captioned(group)
+    )
+    return (
+        f"<section><h2>{html.escape(group[0].heading)}</h2>\n"
+        f"<p>{html.escape(caption)}</p>\n{''.join(places)}"
+        f"{formats.as_html(tables.cells(*group))}{''.join(nodes)}</section>"
+    )
+
+
+def _numbers(comparison: Comparison) -> dict[str, Any]:
+    def listed(outcome: Outcome, name: str) -> list[list[float]]:
+        is_cost = name in COSTS
+        column = (
+            outcome.column(name) if is_cost else statistics.over_time(outcome, name)
+        )
+        return [row[np.isfinite(row)].tolist() for row in column]
+
+    names = [*COSTS, *comparison.scores]
+    methods = [
+        {"label": each.title, "columns": {n: listed(each, n) for n in names}}
+        for each in comparison.outcomes
+    ]
+    return {"score": comparison.score, "scores": comparison.scores, "methods": methods}

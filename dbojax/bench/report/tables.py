@@ -1,0 +1,182 @@
+"""The table of a comparison or of a sweep: its caption and its cells."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+from dbojax.bench import _names, statistics
+from dbojax.bench._outcomes import Comparison, Outcome
+
+Cells = list[list[str]]  # the header, then one row for each method
+
+NOTES = "notes"  # the last column, if a row has any
+# Columns that the terminal and LaTeX leave out.
+_DETAILS = "mean model", "MB per link", "seconds", "step sizes", "tuning runs"
+
+
+def caption(*comparisons: Comparison) -> str:
+    """Describe the setting of a table, as far as its rows used and share it."""
+    first = comparisons[0]
+    e = first.experiment
+    given = {k: v for k, v in e.as_dict().items() if k not in first.swept}
+    if any(each.experiment.nodes != e.nodes for each in comparisons):
+        given.pop("nodes", None)  # natural clients set their own number
+    keywords = {
+        k: v for k, v in given.get("keywords", {}).items() if k not in first.swept
+    }
+
+    def said(**forms: str) -> list[str]:
+        return [
+            # "graph own graph" would say it twice.
+            value
+            if value == f"own {name}" and name != "model"
+            else form.format(_names.name_of(value) if isinstance(value, str) else value)
+            for name, form in forms.items()
+            if (value := given.get(name))
+        ]
+
+    what = said(task="task {}", model="with {}") or ["several tasks"]
+    nodes = "1 node" if e.nodes == 1 else "{} nodes"
+    where = said(nodes=nodes, graph="graph {}", gamma="consensus step {}")
+    if first.dataset:
+        what += [f"on {first.dataset}"] * ("data" in given)
+        limits = said(samples="{} examples", features="{} features")
+        limits += said(decoys="{} decoys of each", side="{0} × {0} pixels")
+        what += [f"({', '.join(limits)})"] * bool(limits)
+        where += said(partition="partition {}")
+    where += said(batch_size="batch size {}") if e.batch_size else ["full batches"]
+    where += (f"{name.replace('_', ' ')} {value}" for name, value in keywords.items())
+    length = said(steps="{} steps", schedule="{} decay", precision="{}")
+    length.append(f"{e.seeds} seed{'s' * (e.seeds > 1)}")
+    tunings = dict.fromkeys(each.tuning for each in comparisons)
+    parts = (
+        " ".join(what),
+        ", ".join(where),
+        ", ".join(length),
+        *_tuning(comparisons, [*tunings]),
+    )
+    text = "; ".join(parts)
+    remarks = dict.fromkeys(remark for each in comparisons for remark in each.remarks)
+    starts = {statistics.untrained(c.outcomes[0], c.score).mean() for c in comparisons}
+    if first.outcomes[0].untrained and len(starts) == 1:
+        start = statistics.shown(starts.pop(), first.score)
+        remarks[f"The untrained model scores {start}."] = None
+    return " ".join([f"{text[0].upper()}{text[1:]}.", *remarks])
+
+
+def _tuning(comparisons: Sequence[Comparison], origins: list[str]) -> Iterator[str]:
+    """Yield the origins of the step sizes; the word ``tuned`` gets its numbers."""
+    outcomes = (outcome for each in comparisons for outcome in each.outcomes)
+    counts = sorted({len(outcome.trials) for outcome in outcomes} - {0})
+    for origin in origins:
+        if origin.startswith("tuned") and counts:
+            runs = " to ".join(map(str, sorted({counts[0], counts[-1]})))
+            origin += f", with {runs} run{'s' * (runs != '1')} for each row"
+        yield origin
+
+
+def legend(*comparisons: Comparison, brief: bool = False) -> str:
+    """Define the columns of a table."""
+    score, [outcome, *_] = comparisons[0].score, comparisons[0].outcomes
+    header = (briefly if brief else list)(cells(*comparisons))[0]
+    better = "higher" if statistics.sign(outcome, score) > 0 else "lower"
+    over = ", mean ± standard deviation over the seeds" * (len(outcome.curves) > 1)
+    outcomes = [outcome for each in comparisons for outcome in each.outcomes]
+    broken = any(statistics.failures(outcome, score) for outcome in outcomes)
+    parts = {
+        f"Scores are those of the nodes' own models at the end{over}; {better} is "
+        "better.": True,
+        "Gain: over the same method with x frozen; positive is better.": "gain"
+        in header,
+        "MB: over all links, both ways.": True,
+        "MB to a score: until the median seed reaches it.": any(
+            name.startswith("MB to") for name in header
+        ),
+        "MB per link: what one node sends.": "MB per link" in header,
+        "Seconds exclude compilation.": "seconds" in header,
+        "They are not those of a run alone, which `--jobs 1` measures.": "seconds"
+        in header
+        and any(each.shared for each in comparisons),
+        "A diverged seed counts as the untrained model; a collapsed one ended no "
+        "better than that.": broken,
+    }
+    return " ".join(text for text, is_shown in parts.items() if is_shown)
+
+
+def cells(*comparisons: Comparison) -> Cells:
+    """Return the table of a comparison, or of all points of a sweep.
+
+    A row that a swept value does not change stands once, without that value.
+    """
+    rows: dict[str, dict[str, str]] = {}
+    # The rows of one method stand together.
+    for outcomes in zip(*(each.outcomes for each in comparisons), strict=True):
+        for comparison, outcome in zip(comparisons, outcomes, strict=True):
+            swept = {
+                name.replace("_", " "): _names.in_words(str(value))
+                for name, value in comparison.swept.items()
+                if name != "compressor"  # the method's title has it
+            }
+            row = {"method": outcome.title} | swept | _row(comparison, outcome)
+            same = rows.setdefault(repr((outcome.title, outcome.curves)), row)
+            same |= {name: "any" for name in swept if same[name] != row[name]}
+    names = next(iter(rows.values()))
+    header = [name for name in names if any(row[name] for row in rows.values())]
+    return [header, *([row[name] for name in header] for row in rows.values())]
+
+
+def briefly(table: Cells) -> Cells:
+    """Return a table of `cells` without the details; other tables stay as they are."""
+    kept = [name not in _DETAILS or "MB" not in table[0] for name in table[0]]
+    return [
+        [cell for cell, keep in zip(row, kept, strict=True) if keep] for row in table
+    ]
+
+
+def score_title(score: str) -> str:
+    """Return the name of a score in a header or on an axis."""
+    words = (
+        w.upper() if w in ("mse", "mae", "rmse", "auc") else w for w in score.split("_")
+    )
+    return " ".join(words) + " (%)" * statistics.is_percent(score)
+
+
+def scale_of(score: str) -> int:
+    """Return the factor with which a score is shown."""
+    return 100 if statistics.is_percent(score) else 1
+
+
+def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
+    score, target = comparison.score, comparison.target
+    scale, number = scale_of(score), statistics.number
+    ends, lost = statistics.final(outcome, score), statistics.diverged(outcome, score)
+    worst = (
+        "diverged" if lost.any() else number(scale * statistics.worst(outcome, score))
+    )
+    of_mean = scale * statistics.final(outcome, f"mean_model_{score}")
+    controls = [o for o in comparison.outcomes if o.name == f"frozen {outcome.name}"]
+    gains = (scale * statistics.gain(outcome, control, score) for control in controls)
+    row = {
+        score_title(score): "diverged"
+        if lost.all()
+        else statistics.spread(scale * ends),
+        "worst seed": worst * (len(ends) > 1),
+        "mean model": number(of_mean.mean()) * (not lost.all()),
+        "gain": "".join(statistics.spread(gain, signed=True) for gain in gains),
+        "MB": number(statistics.spent(outcome)),
+    }
+    if target is not None:
+        cost = statistics.median(statistics.cost_to(outcome, score, target))
+        reached = number(cost) if math.isfinite(cost) else "never"
+        row[f"MB to {statistics.shown(target, score)}"] = reached
+    sizes = [number(size) for size in outcome.step_sizes if size]
+    sizes += [f"{name} {value}" for name, value in outcome.keywords.items()]
+    notes = statistics.failures(outcome, score), *outcome.notes
+    return row | {
+        "MB per link": number(statistics.spent(outcome, "megabytes")),
+        "seconds": number(statistics.spent(outcome, "seconds")),
+        "step sizes": ", ".join(sizes),
+        "tuning runs": str(len(outcome.trials) or ""),
+        NOTES: "; ".join(filter(None, notes)),
+    }
