@@ -84,7 +84,16 @@ from dbojax.runner import (
     run,
 )
 from dbojax.runner.sweeps import sweep
-from dbojax.solver import Result, Shard, search, shards, smoothness, solve
+from dbojax.solver import (
+    Result,
+    Shard,
+    Solution,
+    minimize,
+    search,
+    shards,
+    smoothness,
+    solve,
+)
 
 # isort: split
 from dbojax._legacy import paths as _paths
@@ -109,6 +118,7 @@ __all__ = [
     "RoundProtocol",
     "Sampled",
     "Shard",
+    "Solution",
     "Stop",
     "Strategy",
     "Traffic",
@@ -134,6 +144,7 @@ __all__ = [
     "log_csv",
     "log_tensorboard",
     "mesh",
+    "minimize",
     "mixing",
     "mixture",
     "models",

@@ -13,6 +13,7 @@ import optax
 from dbojax import _check, _precision, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import Problem, Tree, by_level
+from dbojax.hypergradients._bounds import Bounds, blocked, box
 from dbojax.hypergradients.implicit import cg
 from dbojax.hypergradients.inner import minimum
 
@@ -28,7 +29,13 @@ class Optimality(NamedTuple):
 
 
 def optimality(
-    problem: Problem, x: Tree, y: Tree, data: Tree, steps: int = 30
+    problem: Problem,
+    x: Tree,
+    y: Tree,
+    data: Tree,
+    steps: int = 30,
+    *,
+    bounds: Bounds | None = None,
 ) -> Optimality:
     r"""Measure the local suboptimality of x, independently of the method.
 
@@ -47,6 +54,8 @@ def optimality(
         y: initial point of the lower-level solve.
         data: all data, stacked over the nodes.
         steps: maximum number of L-BFGS steps.
+        bounds: ``(low, high)`` of x, as in :func:`~dbojax.minimize`. x and all steps
+            are projected onto them.
 
     Returns:
         The loss, the gain, and whether both are reliable.
@@ -62,7 +71,8 @@ def optimality(
     x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
     _check.stacked(data, "data")
     measure = programs.jit(functools.partial(_measure, problem, steps))
-    return measure(x, y, _trees.arrays(data, "data"))
+    limits = None if bounds is None else box(bounds, x)
+    return measure(x, y, _trees.arrays(data, "data"), limits)
 
 
 @_precision.highest
@@ -96,7 +106,18 @@ _RATES = (3.0, 1.0, 0.3, 0.03, 0.0)
 
 
 @_precision.highest
-def _measure(problem: Problem, steps: int, x: Tree, y: Tree, data: Tree) -> Optimality:
+def _measure(
+    problem: Problem, steps: int, x: Tree, y: Tree, data: Tree, limits: Bounds | None
+) -> Optimality:
+    def projected(x):
+        return jax.tree.map(jnp.clip, x, *limits) if limits else x
+
+    def free(x, gradient):
+        return (
+            jax.tree.map(_unless_blocked, x, gradient, *limits) if limits else gradient
+        )
+
+    x = projected(x)
     estimator = cg(Problem(*(functools.partial(_pooled, f) for f in problem)), 1000)
     optimizer = optax.scale_by_lbfgs()
     y, loss, left, _ = at_solution(problem, data, x, y)
@@ -108,10 +129,11 @@ def _measure(problem: Problem, steps: int, x: Tree, y: Tree, data: Tree) -> Opti
         x, memory, values, step, _ = carry
         solved = at_solution(problem, data, x, y)[0]
         hypergrad, _, _, info = estimator.estimate(None, x, solved, (), data)
-        direction, memory = optimizer.update(hypergrad, memory, x)
+        direction, memory = optimizer.update(free(x, hypergrad), memory, x)
 
         def moved(rate):
-            return jax.tree.map(lambda a, d: a - _trees.times(rate, d), x, direction)
+            step = _trees.scaled(rate, direction)
+            return projected(jax.tree.map(jnp.subtract, x, step))
 
         rates = jnp.array(_RATES)
         tried = jax.vmap(lambda rate: value(moved(rate)))(rates)
@@ -128,6 +150,10 @@ def _measure(problem: Problem, steps: int, x: Tree, y: Tree, data: Tree) -> Opti
     begin = x, optimizer.init(x), jnp.full(4, loss), 0, jnp.array(True)
     *_, values, _, ok = jax.lax.while_loop(unfinished, descend, begin)
     return Optimality(loss, jnp.maximum(loss - values[-1], 0), ok & (left <= 0.01))
+
+
+def _unless_blocked(x: jax.Array, gradient: jax.Array, low: Any, high: Any) -> Any:
+    return jnp.where(blocked(x, gradient, low, high), 0, gradient)
 
 
 def _pooled(objective: Callable, x: Tree, y: Tree, data: Tree) -> jax.Array:

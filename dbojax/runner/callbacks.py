@@ -190,6 +190,16 @@ def scoring(evaluate: Callable, runs: int | None, seeds: int | None) -> Watcher:
     return Watcher(all_seeds)
 
 
+def ordered(callbacks, evaluate=None, runs=None, seeds=None) -> list[Callable]:
+    """Return the callbacks in the order in which they are called."""
+    callbacks = [callbacks] if callable(callbacks) else list(callbacks)
+    for callback in callbacks:
+        _check.function(callback, "callbacks", "state", "history")
+    if evaluate is not None:
+        callbacks.insert(0, scoring(evaluate, runs, seeds))
+    return sorted(callbacks, key=lambda each: isinstance(each, Watcher) and each.last)
+
+
 def call(callbacks: list[Callable], state: State, history: History, names: set) -> bool:
     """Call the callbacks, and record their scores in the history.
 

@@ -21,7 +21,7 @@ from dbojax.base import Algorithm, State, Tree
 from dbojax.checkpoint.run_directory import opened
 from dbojax.checkpoint.run_identity import identity
 from dbojax.runner import batches as batching
-from dbojax.runner.callbacks import Watcher, call, scoring
+from dbojax.runner.callbacks import Watcher, call, ordered
 from dbojax.runner.divergence import (
     Growth,
     diverged,
@@ -118,7 +118,7 @@ def run(
     step, batches = _sources(method, batches)
     runs = step.runs if isinstance(step, SweepStep) else None
     state = _trees.arrays(state, "state")
-    callbacks = _ordered(callbacks, evaluate, runs, seeds)
+    callbacks = ordered(callbacks, evaluate, runs, seeds)
     replicated = batching.replicated_like(state)
     state = batching.copied(state, replicated)
     source = batching.source(batches, key, replicated, num_steps - 1)
@@ -178,16 +178,6 @@ def _sources(method: Any, batches: Any) -> tuple[Any, Any]:
     if isinstance(step, SweepStep) and callable(batches):
         return step.drawing(batches)
     return step, batches
-
-
-def _ordered(callbacks, evaluate, runs, seeds) -> list[Callable]:
-    """Return the callbacks in the order in which they are called."""
-    callbacks = [callbacks] if callable(callbacks) else list(callbacks)
-    for callback in callbacks:
-        _check.function(callback, "callbacks", "state", "history")
-    if evaluate is not None:
-        callbacks.insert(0, scoring(evaluate, runs, seeds))
-    return sorted(callbacks, key=lambda each: isinstance(each, Watcher) and each.last)
 
 
 def _seeded(key, state, seeds):

@@ -1,7 +1,9 @@
-"""The components of `dbo.solve`: per-node data, step size search and diagnostics."""
+"""The components of `dbo.minimize` and `dbo.solve`."""
 
 from dbojax.data.padding import Shard, shards
 from dbojax.hypergradients.optimality import at_solution
+from dbojax.solver._minimize import minimize
+from dbojax.solver._solution import Solution
 from dbojax.solver.curvature import Smoothness, smoothness
 from dbojax.solver.driver import solve
 from dbojax.solver.report import Result
@@ -12,7 +14,9 @@ __all__ = [
     "Result",
     "Shard",
     "Smoothness",
+    "Solution",
     "at_solution",
+    "minimize",
     "search",
     "shards",
     "smoothness",

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dbojax.hypergradients._bounds import blocked
 from dbojax.solver import _lbfgs, _lower
 from dbojax.solver._lbfgs import Pairs, dot, norm
 from dbojax.solver._lower import Accuracy, Lower
@@ -214,9 +215,7 @@ def _negligible(settings: Settings, state: State) -> float:
 def _direction(settings: Settings, state: State) -> tuple[Vector, float]:
     """Return the L-BFGS step of the free entries, and the decrease that it predicts."""
     x, gradient = state.point.x, state.point.gradient
-    active = (x <= settings.low) & (gradient > 0) | (x >= settings.high) & (
-        gradient < 0
-    )
+    active = blocked(x, gradient, settings.low, settings.high)
     gradient = gradient * ~active
     pairs = [(s * ~active, t * ~active) for s, t in state.pairs.latest()]
     pairs = [_lbfgs.normalized(s, t) for s, t in pairs if dot(s, t) > 0]

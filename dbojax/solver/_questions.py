@@ -11,6 +11,7 @@ import numpy as np
 
 from dbojax import _precision, _trees, nodes
 from dbojax._tracing import cache as programs
+from dbojax._tracing import fingerprint
 from dbojax.base import Problem, Traffic, Tree, by_level
 
 # A flat vector at the server: short ones in NumPy's float64, long ones on the devices.
@@ -47,13 +48,8 @@ def held(vector: Any) -> Vector:
 def flat(tree: Tree) -> Vector:
     """Return the leaves of a tree as one vector of the server."""
     if _trees.size(tree) > _LONG:
-        return _trees.ravel(tree)
+        return held(_trees.ravel(tree))
     return held(np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(tree)]))
-
-
-def tree_of(vector: Vector, like: Tree) -> Tree:
-    """Undo `flat`."""
-    return jax.device_put(_trees.unravel(vector, like))
 
 
 class Node(NamedTuple):
@@ -62,6 +58,10 @@ class Node(NamedTuple):
     problem: Problem
     x: Tree  # gives shapes and dtypes
     y: Tree
+
+    def trees(self, x: Vector, y: Vector) -> tuple[Tree, Tree]:
+        """Undo `flat` for both variables."""
+        return jax.device_put((_trees.unravel(x, self.x), _trees.unravel(y, self.y)))
 
     def f(self, batch, x, y):
         """Return the upper objective."""
@@ -111,7 +111,7 @@ class Nodes:
     """Nodes whose data are stacked, on one device or on a mesh."""
 
     def __init__(self, node: Node, data: Tree):
-        self.data, self.count = data, nodes.count(data)
+        self.node, self.data, self.count = node, data, nodes.count(data)
         self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
         self.programs = {
             name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
@@ -126,10 +126,34 @@ class Nodes:
         answer = jax.tree.map(lambda a: held(a) if a.ndim else float(a), answer)
         return answer, Traffic(up, self.count * (up + down), 1, down)
 
+    def fault(self, x: Vector, y: Vector) -> str:
+        """Name an objective and a node that are not finite at a point, if any are."""
+        sent = self._message(Question("values", x, y))
+        for name, objective in (("lower", self.node.g), ("upper", self.node.f)):
+            find = programs.jit(functools.partial(_first_fault, objective))
+            found, node = find(self.data, *sent)
+            if found:
+                return f"`problem.{name}` or its gradient is not finite at node {node}."
+        return ""
+
+    def digest(self) -> str:
+        """Return a digest of both objectives."""
+        sent = self._message(Question("values", flat(self.node.x), flat(self.node.y)))
+        both = _mean_of(lambda *args: (self.node.f(*args), self.node.g(*args)))
+        program, arrays = programs.trace(both, self.data, *sent)
+        return fingerprint.of_program(program.content, arrays)
+
     def _message(self, question: Question) -> list:
         x, y = self.dtypes
         others = question.y, *question.vectors
         return [question.x.astype(x), *(vector.astype(y) for vector in others)]
+
+
+def _first_fault(objective, data, x, y):
+    """Return whether a value or a gradient is not finite, and the first such node."""
+    both = jax.value_and_grad(objective, (1, 2))
+    bad = jax.vmap(lambda batch: ~_trees.finite(both(batch, x, y)))(data)
+    return bad.any(), bad.argmax()
 
 
 def _mean_of(answer):

@@ -41,6 +41,9 @@ def solve(
         \min_x \frac1n \sum_i f_i(x, y^*(x)), \quad
         y^*(x) = \operatorname*{arg\,min}_y \frac1n \sum_i g_i(x, y)
 
+    This function is frozen. Prefer :func:`minimize`, which solves more problems in
+    fewer rounds, takes bounds, and returns a measured status.
+
     Short runs of ``dbo.algorithms.adaptive`` search for the step size of x. Four main
     runs follow, each from the best result so far. A run that does not reduce the upper
     loss is discarded, and the step size is divided by 10. Finally, ``dbo.optimality``

@@ -1,0 +1,154 @@
+"""Run methods on the collection in float32; print a table, and draw profiles.
+
+    python -m benchmarks.problems [--methods ...] [--problems ...] [--plot FILE]
+
+A problem is solved if x closes 95 % of the gap from F(x0) to the referee's optimum.
+"further" is what the referee's descent from x gains, relative to F(x0) - F(x). Seconds
+are CPU time, with compilation and the check. Methods without bounds skip the bounded
+problems. A performance profile (Dolan and Moré, 2002) shows the fraction of problems
+that a method solves within a factor of the smallest cost.
+"""
+
+import argparse
+import functools
+import time
+import warnings
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+import dbojax as dbo
+from benchmarks import problems
+from benchmarks.problems import peer
+
+STEPS = 500
+
+
+class Row(NamedTuple):
+    problem: str
+    method: str
+    status: str
+    closed: float
+    further: float
+    rounds: float
+    bytes: float
+    seconds: float
+
+
+def minimize(case, **options):
+    problem, data = dbo.Problem(case.upper, case.lower), dbo.Batch(*case.data)
+    result = dbo.minimize(problem, case.x0, case.y0, data, **options)
+    return result.x, result.y, result.status, result.traffic
+
+
+def newton(case, hessian):
+    return minimize(case, bounds=case.bounds, hessian=hessian)
+
+
+def stepping(case, method, **options):
+    if case.bounds:
+        return None
+    method = functools.partial(method, **options)
+    return minimize(case, method=method, steps=STEPS, batch_size=case.batch_size)
+
+
+def soba(case, step):
+    steps = {"upper_step": step, "lower_step": step}
+    return stepping(case, dbo.algorithms.soba, channel=dbo.channels.server(), **steps)
+
+
+METHODS = {
+    "newton": functools.partial(newton, hessian=True),
+    "newton_products": functools.partial(newton, hessian=False),
+    "ef_soba_plus": lambda case: stepping(case, dbo.algorithms.ef_soba_plus),
+    "c2dfb_plus": lambda case: stepping(
+        case, dbo.algorithms.c2dfb_plus, graph=dbo.topology.ring(case.nodes)
+    ),
+    "soba_0.01": functools.partial(soba, step=0.01),
+    "soba_1": functools.partial(soba, step=1.0),
+    "jaxopt": lambda case: (*peer.solve(case), None),  # pooled data; sends nothing
+}
+
+
+def rows_of(name, methods):
+    case = problems.load(name)
+    referee = problems.Referee(case)
+    for method in methods:
+        begin = time.process_time()
+        if not (result := METHODS[method](case)):
+            continue
+        seconds, (x, y, status, traffic) = time.process_time() - begin, result
+        try:
+            closed = referee.score(x, y)["closed"]
+            further = referee.further(x, y) if status == "success" else np.nan
+        except (ValueError, np.linalg.LinAlgError):  # the referee overflows at x
+            closed = further = np.nan
+        cost = (traffic.rounds, traffic.total) if traffic else (np.nan, np.nan)
+        yield Row(name, method, status, closed, further, *cost, seconds)
+
+
+def summary(rows):
+    """Return the cells of one method's line."""
+    good = [row for row in rows if row.closed >= 0.99]
+    return (
+        f"{sum(row.closed >= 0.95 for row in rows)} of {len(rows)}",
+        sum(row.further > 0.05 for row in rows),
+        f"{sum(row.status != 'success' for row in good)} of {len(good)}",
+        f"{np.median([row.rounds for row in rows]):g}",
+        f"{sum(row.seconds for row in rows):.0f}",
+    )
+
+
+def profiles(rows, path):
+    import matplotlib.pyplot as plt
+
+    rows = [row for row in rows if np.isfinite(row.rounds)]
+    names = sorted({row.problem for row in rows})
+    methods = list(dict.fromkeys(row.method for row in rows))
+    figure, axes = plt.subplots(1, 2, figsize=(9, 4), layout="constrained")
+    factors = np.geomspace(1, 1e4, 200)
+    for ax, cost in zip(axes, ("rounds", "bytes"), strict=True):
+        costs = np.full((len(methods), len(names)), np.inf)
+        for row in rows:
+            if row.closed >= 0.95:
+                at = methods.index(row.method), names.index(row.problem)
+                costs[at] = getattr(row, cost)
+        for method, own in zip(methods, costs, strict=True):
+            within = np.isfinite(own) & (own <= factors[:, None] * costs.min(0))
+            ax.semilogx(factors, within.mean(1), label=method)
+        ax.set(xlabel=f"{cost}, relative to the fewest", ylabel="fraction solved")
+    axes[0].legend(frameon=False)
+    figure.savefig(path)
+
+
+def show(*cells):
+    print("|", " | ".join(map(str, cells)), "|", flush=True)
+
+
+def main(arguments=None):
+    names = problems.DEVELOPMENT + problems.HELD_OUT
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument("--problems", nargs="+", choices=names, default=names)
+    parser.add_argument("--plot", help="file of the performance profiles")
+    flags, rows = parser.parse_args(arguments), []
+    warnings.filterwarnings("ignore", "`minimize` ended")
+    show(*Row._fields)
+    show(*["---"] * len(Row._fields))
+    for name in flags.problems:
+        for row in rows_of(name, flags.methods):
+            rows.append(row)
+            show(*row[:3], *(f"{number:.4g}" for number in row[3:]))
+        jax.clear_caches()
+    print()
+    show("method", "solved", "false success", "false failure", "median rounds", "s")
+    show(*["---"] * 6)
+    for method in dict.fromkeys(row.method for row in rows):
+        show(method, *summary([row for row in rows if row.method == method]))
+    if flags.plot:
+        profiles(rows, flags.plot)
+
+
+if __name__ == "__main__":
+    main()

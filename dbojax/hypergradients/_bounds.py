@@ -1,0 +1,53 @@
+"""Box constraints on x."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.core import Tracer
+
+from dbojax import _check
+from dbojax.base import Tree
+
+Bounds = tuple[Any, Any]  # (low, high), each None, a number, or a tree or prefix like x
+
+
+def box(bounds: Bounds | None, x: Tree) -> tuple[Tree, Tree]:
+    """Return both bounds with the structure, shapes and dtypes of x."""
+    bounds = (None, None) if bounds is None else bounds
+    pair = isinstance(bounds, tuple) and len(bounds) == 2
+    _check.that(pair, f"`bounds` must be a tuple (low, high), got {bounds!r}.")
+    low, high = _like(x, bounds[0], -np.inf), _like(x, bounds[1], np.inf)
+    pairs = zip(jax.tree.leaves_with_path(low), jax.tree.leaves(high), strict=True)
+    for (path, a), b in pairs:
+        if not (isinstance(a, Tracer) or isinstance(b, Tracer)):
+            ordered = ((a <= b) & (a < np.inf) & (b > -np.inf)).all()
+            name = f"`x{jax.tree_util.keystr(path)}`"
+            _check.that(ordered, f"`bounds` allow no value of {name}: ({a}, {b}).")
+    return low, high
+
+
+def _like(x: Tree, bound: Any, default: float) -> Tree:
+    def expanded(value, leaf):
+        xp = jnp if isinstance(value, Tracer) else np
+        value = xp.asarray(default if value is None else value, leaf.dtype)
+        return xp.broadcast_to(value, leaf.shape)
+
+    def subtree(value, leaves):
+        return jax.tree.map(lambda leaf: expanded(value, leaf), leaves)
+
+    try:
+        return jax.tree.map(subtree, bound, x, is_leaf=lambda value: value is None)
+    except (TypeError, ValueError) as error:
+        raise ValueError(
+            "Each of `bounds` must be None, a number, or a tree or prefix of arrays "
+            f"like x, whose shapes are {jax.tree.map(jnp.shape, x)}; got {bound!r}."
+        ) from error
+
+
+def blocked(x: Any, gradient: Any, low: Any, high: Any) -> Any:
+    """Return which entries of an array a descent step would move out of the box."""
+    return (x <= low) & (gradient > 0) | (x >= high) & (gradient < 0)

@@ -1,0 +1,207 @@
+"""`dbo.minimize`: check the arguments, run a method, and measure the status."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from dbojax import _check, _trees
+from dbojax.base import Algorithm, Problem, Tree
+from dbojax.data.padding import check_padding
+from dbojax.hypergradients._bounds import Bounds, box
+from dbojax.runner.callbacks import ordered
+from dbojax.solver import _lower, _newton, _status
+from dbojax.solver._questions import Node, Nodes, flat
+from dbojax.solver._run_method import run_method
+from dbojax.solver._run_newton import run_newton
+from dbojax.solver._solution import End, Solution
+
+_ROUNDS = 3000
+_SMALL = 256  # entries of y up to which the nodes send Hessians by default
+_LARGEST = 4096  # and up to which they can
+_MARGIN = 200  # Newton's method stops at a progress this far below the tolerance
+
+
+def minimize(
+    problem: Problem,
+    x0: Tree,
+    y0: Tree,
+    data: Tree,
+    *,
+    method: Callable[..., Algorithm] | None = None,
+    bounds: Bounds | None = None,
+    rtol: float = 0.02,
+    max_rounds: int | None = None,
+    hessian: bool | None = None,
+    steps: int | None = None,
+    batch_size: int | None = None,
+    key: jax.Array | None = None,
+    check_rounds: int = 3000,
+    callbacks: Sequence[Callable] = (),
+    progress: bool = False,
+    checkpoint: str | os.PathLike | None = None,
+    resume: Solution | None = None,
+) -> Solution:
+    r"""Solve a bilevel problem, and measure whether the result is a solution.
+
+    .. math::
+        \min_x F(x) = \frac1n \sum_i f_i(x, y^*(x)), \quad
+        y^*(x) = \operatorname*{arg\,min}_y \frac1n \sum_i g_i(x, y)
+
+    The default is a distributed Newton method: y takes Newton steps, and x takes
+    projected L-BFGS steps in units of each leaf's initial size. It needs full batches
+    and a server, which sees only means over the nodes. Each mean is one round.
+
+    After any method, a check solves the lower level at x0 and at x, and takes exact
+    steps from x. It changes neither x nor y. A failure is a status and a warning.
+
+    ==========================  ========================================================
+    status                      meaning
+    ==========================  ========================================================
+    ``"success"``               x is a local minimum within ``rtol``, and y is solved
+    ``"budget spent"``          F still falls
+    ``"worse than the start"``  F(x) > F(x0)
+    ``"lower level"``           y is unsolved, or g is unbounded, singular or not smooth
+    ``"not finite"``            an objective or an iterate is NaN or infinite
+    ``"no minimum"``            F keeps falling as x runs away
+    ``"stalled"``               progress ended at a kink, a plateau or rounding errors
+    ``"unchecked"``             the check was off, out of rounds, or interrupted
+    ==========================  ========================================================
+
+    Args:
+        problem: objectives of one node; the lower one is twice differentiable.
+        x0: initial upper variable, without a node axis.
+        y0: initial lower variable, without a node axis.
+        data: all data, from ``dbo.shards`` or stacked over the nodes, on one device or
+            on a mesh.
+        method: None for Newton's method, or a function of ``dbo.algorithms`` whose
+            nodes share y. It gets ``problem``, and ``steps`` if it takes them. Bind its
+            other arguments with ``functools.partial``.
+        bounds: ``(low, high)`` for Newton's method; each is None, a number, or a tree
+            or prefix like x. No objective is evaluated outside; ``x0`` is clipped.
+        rtol: success means that exact steps lower F by at most
+            ``rtol * (F(x0) - F(x))``, or by its rounding error. Newton's method runs
+            until five iterations gain 200 times less than that.
+        max_rounds: budget of Newton's method; by default 3000.
+        hessian: whether Newton's method and the check send whole Hessians in y, or
+            Hessian-vector products in more rounds. By default they send Hessians if y
+            has at most 256 entries; the limit is 4096.
+        steps: number of steps of ``method``.
+        batch_size: minibatch size of ``method`` per node; None for full batches.
+        key: PRNG key of ``method``; by default ``jax.random.key(0)``.
+        check_rounds: budget of the check; 0 switches it off.
+        callbacks: functions ``(point, history)`` as in :func:`run`, where ``point.x``
+            and ``point.y`` have no node axis. They may return scores or raise
+            ``dbo.Stop``, after each iteration of Newton's method or every 50 steps.
+        progress: show a progress bar.
+        checkpoint: directory that is written as often as callbacks are called. The same
+            call resumes from it.
+        resume: a result of the same call, to continue after a spent budget, a callback
+            or Ctrl-C. ``max_rounds`` and ``steps`` include its rounds and steps.
+
+    Returns:
+        The solution with its status, history and traffic. A later call with equal
+        functions and shapes compiles nothing.
+
+    Raises:
+        ValueError: if an argument is invalid, or if the method cannot use it.
+
+    Examples:
+        >>> def valid(x, y, batch):
+        ...     return batch.mean((y - batch.data) ** 2)
+        >>> def train(x, y, batch):
+        ...     return valid(x, y, batch) + x * y**2
+        >>> data = dbo.shards(upper=[np.array([1.0, 1.0])], lower=[np.array([3.0])])
+        >>> problem = dbo.Problem(valid, train)
+        >>> result = dbo.minimize(problem, 1.0, 0.0, data, bounds=(0, None))
+        >>> result.status, round(float(result.x), 2)  # y*(x) = 3 / (1 + x)
+        ('success', 2.0)
+    """
+    _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    _check_options(rtol, check_rounds, checkpoint, resume)
+    given, y0 = _variable(x0, "x0"), _variable(y0, "y0")
+    low, high = box(bounds, given)
+    x0 = jax.device_put(jax.tree.map(np.clip, jax.device_get(given), low, high))
+    _check.stacked(data, "data")
+    data = _trees.arrays(data, "data")
+    check_padding(problem, x0, y0, data)
+    nodes = Nodes(Node(problem, x0, y0), data)
+    settings = _settings(x0, y0, low, high, rtol, hessian)
+    common = {
+        "callbacks": ordered(callbacks),
+        "progress": bool(progress),
+        "checkpoint": checkpoint,
+        "earlier": resume and resume._run,
+    }
+    if method is None:
+        _refuse("Newton's method", steps=steps, batch_size=batch_size, key=key)
+        max_rounds = _ROUNDS if max_rounds is None else max_rounds
+        _check.count(max_rounds, "max_rounds", "rounds")
+        run = run_newton(nodes, settings, max_rounds, **common)
+    else:
+        _refuse("a `method` other than Newton's", bounds=bounds, max_rounds=max_rounds)
+        _check.count(steps, "steps", "steps")
+        key = jax.random.key(0) if key is None else key
+        _check.key(key)
+        run = run_method(nodes, method, steps or 0, batch_size, key, **common)
+
+    check = _status.Check(nodes, settings, rtol, check_rounds)
+    status, message = check.verdict(run)
+    if (flat(given) != settings.origin).any():
+        message += " `x0` was clipped to the bounds."
+    asked_for = (status == _status.BUDGET and run.end == End.STOPPED) or (
+        status == _status.UNCHECKED and not check_rounds and run.end != End.INTERRUPTED
+    )
+    if status != _status.SUCCESS and not asked_for:
+        warnings.warn(f"`minimize` ended with {status!r}. {message}", stacklevel=2)
+    loss = run.loss if check.loss is None else check.loss
+    costs = run.traffic, check.traffic
+    return Solution(run.x, run.y, loss, status, message, run.history, *costs, run)
+
+
+def _check_options(rtol: Any, check_rounds: Any, checkpoint: Any, resume: Any) -> None:
+    _check.positive(rtol, "rtol", 1)
+    if check_rounds != 0:
+        _check.count(check_rounds, "check_rounds", "rounds")
+    if resume is not None:
+        _check.kind(resume, Solution, "resume", "resume=dbo.minimize(...)")
+        _check.that(checkpoint is None, "Pass `resume` or `checkpoint`, not both.")
+
+
+def _refuse(method: str, **options: Any) -> None:
+    for name, value in options.items():
+        _check.that(value is None, f"`{name}` cannot be used with {method}.")
+
+
+def _variable(tree: Tree, name: str) -> Tree:
+    tree = _trees.floating(tree, name)
+    _check.that(_trees.size(tree), f"`{name}` must have at least one entry.")
+    _check.that(
+        _trees.eps(tree) < 1e-6,
+        f"Half precision is too coarse for second derivatives; `{name}` needs float32.",
+    )
+    _check.that(_lower.finite(flat(tree)), f"`{name}` must be finite.")
+    return tree
+
+
+def _settings(
+    x0: Tree, y0: Tree, low: Tree, high: Tree, rtol: float, hessian: bool | None
+) -> _newton.Settings:
+    size = _trees.size(y0)
+    hessian = size <= _SMALL if hessian is None else bool(hessian)
+    message = f"`hessian=True` needs at most {_LARGEST} entries in y, got {size}."
+    _check.that(size <= _LARGEST or not hessian, message)
+
+    def unit(leaf):
+        values = np.asarray(leaf, float)
+        rms = np.sqrt(np.square(values).sum() / max(values.size, 1))
+        return np.full(leaf.shape, rms or 1, leaf.dtype)
+
+    low, high, origin, units = map(flat, (low, high, x0, jax.tree.map(unit, x0)))
+    lower = _lower.Settings(hessian, _trees.eps((x0, y0)))
+    return _newton.Settings(lower, low, high, origin, units, float(rtol) / _MARGIN)

@@ -1,0 +1,24 @@
+"""The collection of problems, its referee and its command."""
+
+import numpy as np
+import pytest
+
+from benchmarks import problems
+from benchmarks.problems.__main__ import main
+
+
+def test_the_referee_finds_a_published_optimum():
+    case = problems.load("duopoly")  # x* = 280 / 3, and F* = -9800 / 3
+    referee = problems.Referee(case)
+    np.testing.assert_allclose(referee.reference(), [-2562.5, -9800 / 3])
+    assert referee.score(280 / 3, 0.0)["closed"] == pytest.approx(1)
+    assert referee.further(60.0, 0.0) > 1
+
+
+@pytest.mark.slow
+def test_the_command_prints_a_table_and_draws_profiles(tmp_path, capsys):
+    plot = tmp_path / "profiles.png"
+    names = ["--problems", "duopoly", "springs_si"]
+    main([*names, "--methods", "newton", "soba_1", "--plot", str(plot)])
+    assert "| newton | 2 of 2 | 0 | 0 of 2 |" in capsys.readouterr().out
+    assert plot.stat().st_size
