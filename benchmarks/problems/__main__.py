@@ -72,8 +72,8 @@ METHODS = {
 
 
 def rows_of(name, methods):
-    case = problems.load(name)
-    referee = problems.Referee(case)
+    # Separate arrays, since JAX caches their conversion across both precisions.
+    case, referee = problems.load(name), problems.Referee(problems.load(name))
     for method in methods:
         begin = time.process_time()
         if not (result := METHODS[method](case)):

@@ -187,7 +187,10 @@ class Check:
 
     def _descend(self, end: Lower, tolerance: float) -> _newton.State:
         """Take exact steps, until it is clear whether F falls beyond the tolerance."""
+        # Far from its start, rounding would undo a step of x of the usual length.
+        moved = abs(end.x - self.settings.origin) / self.settings.unit
         state = _newton.around(end)
+        state = state._replace(radius=max(state.radius, 0.01 * float(moved.max())))
         asked = _newton.question(self.settings, state)
         while asked and state.iteration < _STEPS:
             if end.value - state.point.value > tolerance:

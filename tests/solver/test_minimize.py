@@ -99,7 +99,7 @@ def test_another_method_runs_and_continues(tmp_path):
     run = functools.partial(minimize, method=SOBA, steps=150)
     whole = run()
     assert whole.success
-    assert whole.traffic.rounds == 150
+    assert whole.traffic.rounds == 2 * 150
     np.testing.assert_allclose(whole.x, [1, 2], atol=0.02)
     assert_equal(run(resume=run(callbacks=raising(KeyboardInterrupt, 50))), whole)
     with pytest.raises(SystemExit):
@@ -118,7 +118,7 @@ def test_a_mesh_gives_the_result_of_one_device(options):
 
 
 FAILURES = {
-    "unbounded": ("lower level", {"g": lambda x, y, b: (x - 1) @ y}),
+    "unbounded": ("lower level", {"f": lower, "g": lambda x, y, b: (x - 1) @ y}),
     "singular": ("lower level", {"g": lambda x, y, b: (y[0] - x[0]) ** 2}),
     "not smooth": (
         "lower level",
