@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import multiprocessing
 from collections.abc import Iterator, Sequence
 
+import loky
 import numpy as np
 
 from dbojax import Algorithm, Problem
 from dbojax.bench import METHODS, Experiment, Method, Setting, command, statistics
-from dbojax.bench.engine import workers
-from dbojax.bench.engine.programs import Run
-from dbojax.bench.engine.training import Trainer
+from dbojax.bench.engine.instances import Run
 from dbojax.bench.papers.plus import settings
 from dbojax.bench.registry.entries import Entry
+from dbojax.bench.registry.trainers import Trainers
 from dbojax.bench.results import Outcome
 
 FORMS = "ef_soba_plus", "c2dfb_plus"
@@ -47,30 +46,30 @@ def drawn() -> Iterator[tuple[str, Experiment]]:
         yield name, dataclasses.replace(TASKS[name], **options)
 
 
-def trainer_of(experiment: Experiment, methods: Sequence[str | Method]) -> Trainer:
+def trainers_of(experiment: Experiment, methods: Sequence[str | Method]) -> Trainers:
     """Return the loop that `dbojax bench` uses, which here takes any seed."""
     alone = {"controls": "none", "evaluations": 1, "jobs": 1}
-    return Trainer(dataclasses.replace(experiment, methods=methods, **alone))
+    return Trainers(dataclasses.replace(experiment, methods=methods, **alone))
 
 
-def outcome_of(trainer: Trainer, entry: Entry, runs: Sequence[Run]) -> Outcome:
+def outcome_of(trainers: Trainers, entry: Entry, runs: Sequence[Run]) -> Outcome:
     """Train one method."""
-    curves = [trainer.train(entry, [run], lambda _: None)[0] for run in runs]
-    untrained = [trainer.untrained(run.seed) for run in runs]
+    ends = [trainers[entry].train([run])[0] for run in runs]
+    curves, untrained = [end.curve for end in ends], [end.untrained for end in ends]
     return Outcome(entry.name, entry.label, False, (0, 0), [], curves, untrained)
 
 
 def broken(seed: int, name: str, e: Experiment) -> list[bool]:
     """Print a line for a setting; return for each form whether it broke."""
     command.cache_compilations()
-    trainer, cells, failures = trainer_of(e, FORMS), [], []
-    score = trainer.problems.scorer(seed).main_score()
-    for entry in trainer.entries:
-        outcome = outcome_of(trainer, entry, [Run(seed, {})])
+    trainers, cells, failures = trainers_of(e, FORMS), [], []
+    score = trainers.problems.instance(seed).scorer.main_score()
+    for entry in trainers.entries:
+        outcome = outcome_of(trainers, entry, [trainers.run(seed, {})])
         failures.append(statistics.failures(outcome, score))
         end = statistics.shown(statistics.final(outcome, score), score)
         cells.append(f"{entry.name} {end} {failures[-1]}".strip())
-    start = statistics.shown(trainer.untrained(seed)[score], score)
+    start = statistics.shown(outcome.untrained[0][score], score)
     setting = f"{e.nodes} nodes, {e.graph}, {e.steps} steps, batch {e.batch_size}"
     print(seed, name, setting, f"start {start}", *cells, sep=" | ", flush=True)
     return [bool(each) for each in failures]
@@ -79,11 +78,8 @@ def broken(seed: int, name: str, e: Experiment) -> list[bool]:
 def collapses(names: Sequence[str]) -> None:
     """Run the settings of these tasks, each with its number as the seed, and count."""
     chosen = [(n, name, e) for n, (name, e) in enumerate(drawn()) if name in names]
-    # Hundreds of executables in one process would exhaust its memory mappings.
-    # `ProcessPoolExecutor` can hang when it has to replace a process.
-    context = multiprocessing.get_context("spawn")
-    with context.Pool(workers.cores(), maxtasksperchild=10) as pool:
-        counts = np.sum(pool.starmap(broken, chosen, chunksize=1), 0)
+    pool = loky.get_reusable_executor()
+    counts = np.sum(list(pool.map(broken, *zip(*chosen, strict=True))), 0)
     for form, count in zip(FORMS, counts, strict=True):
         print(f"{form}: {count} of {len(chosen)} runs diverged or collapsed")
 
@@ -105,12 +101,15 @@ def scaled(name: str) -> Method:
 def scales() -> None:
     """Print the scores of eight seeds for each pair of factors."""
     for name in "labels", "ridge":
-        trainer = trainer_of(TASKS[name], [scaled(form) for form in FORMS])
-        score = trainer.problems.scorer(0).main_score()
-        for entry in trainer.entries:
+        trainers = trainers_of(TASKS[name], [scaled(form) for form in FORMS])
+        score = trainers.problems.instance(0).scorer.main_score()
+        for entry in trainers.entries:
             for f, g in SCALES:
-                runs = [Run(s, {"upper_step": f, "lower_step": g}) for s in range(8)]
-                ends = statistics.final(outcome_of(trainer, entry, runs), score)
+                runs = [
+                    trainers.run(s, {"upper_step": f, "lower_step": g})
+                    for s in range(8)
+                ]
+                ends = statistics.final(outcome_of(trainers, entry, runs), score)
                 cells = entry.label, f"{f} f, {g} g", statistics.shown(ends, score)
                 print(name, *cells, sep=" | ", flush=True)
 

@@ -16,9 +16,8 @@ import numpy as np
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
 from dbojax.bench import Experiment, statistics
-from dbojax.bench.engine.programs import Run
-from dbojax.bench.engine.training import Trainer
 from dbojax.bench.papers.plus.settings import ridge
+from dbojax.bench.registry.trainers import Trainers
 
 SEEDS = 8
 # An experiment, and the first and last half decade of its upper and lower step sizes.
@@ -43,14 +42,13 @@ def grid(experiment, *ranges):
     """Return the mean final validation loss of each point; inf if a seed diverges."""
     axes = ([10 ** (k / 2) for k in range(low, high + 1)] for low, high in ranges)
     points = list(itertools.product(*axes))
-    trainer = Trainer(dataclasses.replace(experiment, evaluations=1, jobs=len(points)))
+    table = Trainers(dataclasses.replace(experiment, evaluations=1))
+    trainer = table[table.entries[0]]
     values = [{"upper_step": upper, "lower_step": lower} for upper, lower in points]
     ends = [
         [
-            curve["validation_loss"][-1]
-            for curve in trainer.train(
-                trainer.entries[0], [Run(seed, each) for each in values], lambda _: None
-            )
+            run.curve["validation_loss"][-1]
+            for run in trainer.train([table.run(seed, each) for each in values])
         ]
         for seed in range(SEEDS)
     ]

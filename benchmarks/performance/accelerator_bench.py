@@ -11,17 +11,19 @@ import jax.numpy as jnp
 
 import dbojax as dbo
 from benchmarks.performance.accelerator_cases import Program, copied
-from dbojax.bench.engine.training import Run, Trainer
 from dbojax.bench.registry.entries import Entry, entries_of
+from dbojax.bench.registry.trainers import Trainers
 
 
 def program(experiment: dbo.bench.Experiment, entry: Entry, mesh, params) -> Program:
     """One step with the drawing of its minibatch, with two nodes on each device."""
     del params
     n = 2 * mesh.size
-    trainer = Trainer(dataclasses.replace(experiment, nodes=n))
-    trainer.mesh = mesh  # the data stay on this machine, and only their shapes are used
-    task, method = trainer.problems.instance(0).task, trainer.program(entry, Run(0, {}))
+    table = Trainers(dataclasses.replace(experiment, nodes=n))
+    trainer, run = table[entry], table.run(0, {})
+    # The data stay on this machine, and only their shapes are used.
+    trainer.setting = dataclasses.replace(trainer.setting, mesh=mesh)
+    task, method = run.instance.task, trainer.program(run)
 
     def step(sizes, key, state, data):
         if experiment.batch_size is not None:

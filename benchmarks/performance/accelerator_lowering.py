@@ -20,9 +20,9 @@ import numpy as np
 import scipy.sparse
 
 import dbojax as dbo
-from dbojax.bench import Experiment, papers, running, sweeps
-from dbojax.bench.engine.training import Run, Trainer
+from dbojax.bench import Experiment, comparing, papers, sweeps
 from dbojax.bench.registry.entries import Entry, entries_of
+from dbojax.bench.registry.trainers import Trainers
 from dbojax.data import catalog
 from dbojax.data.formats import Labeled
 
@@ -82,18 +82,17 @@ def main(sizes: Sequence[str]) -> int:
     """Print each program with what is refused in it; return the exit status."""
     seen, faults = set(), 0
     for point in experiments(sizes):
-        trainer = functools.cache(functools.partial(Trainer, point))
+        table = functools.cache(functools.partial(Trainers, point))
         for entry in entries_of(point):
             if entry.control or kind(point, entry) in seen:
                 continue
             seen.add(kind(point, entry))
-            with running.precision(point):
+            with comparing.precision(point):
+                runs = [table().run(0, entry.keywords)]
                 found = [
                     f"{platform} refuses {name}"
                     for platform in REFUSED
-                    for program in trainer().lower(
-                        entry, Run(0, entry.keywords), (platform,)
-                    )
+                    for program in table()[entry].lower(runs, (platform,))
                     for name in refused(program.as_text(), platform)
                 ]
             print(

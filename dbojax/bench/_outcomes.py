@@ -70,6 +70,11 @@ class Outcome:
     maximize: Mapping[str, bool] = dataclasses.field(default_factory=dict)
     notes: tuple[str, ...] = ()  # for its row, e.g. that the tuning ended at an edge
     title: str = ""  # in tables and figures; by default the label
+    # By seed, the last x and y. Their leaves are NumPy arrays with a row for each node,
+    # or one row for a variable that only a server holds.
+    solutions: list[tuple[Any, Any]] = dataclasses.field(
+        default_factory=list, repr=False, compare=False
+    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "title", self.title or self.label)

@@ -10,17 +10,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import jax
-
 from dbojax import _check, data
 from dbojax.bench import _names, presets, report, running
+from dbojax.bench.engine.compilation_cache import cache_compilations
 from dbojax.bench.experiment import Experiment, options
 from dbojax.bench.experiment_files import read
 from dbojax.bench.registry import components, tasks
 from dbojax.bench.registry.methods import METHODS
 from dbojax.bench.report import formats
 from dbojax.bench.sources import command as sources_command
-from dbojax.data import downloads
 
 DESCRIPTION = (
     "Compare methods at equal tuning, and write tables, figures and a report. Without "
@@ -44,6 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--out", type=Path, default=Path("results/bench"), help="(default: %(default)s)"
     )
     add("--fresh", action="store_true", help="compute finished runs again")
+    add("--executor", choices=["ray"], help="run on the Ray cluster of RAY_ADDRESS")
     for field in options():
         kind, default = field.metadata["kind"], field.default
         shown = ",".join(map(str, default)) if isinstance(default, tuple) else default
@@ -113,19 +112,16 @@ def main(flags: argparse.Namespace) -> int:
         return sources_command.main(flags)
     experiments = experiments_of(flags)
     results = running.run(
-        *experiments, out=flags.out, resume=not flags.fresh, progress=True
+        *experiments,
+        out=flags.out,
+        resume=not flags.fresh,
+        progress=True,
+        executor=flags.executor,
     )
     print(results)
     files = ", ".join(n for n in report.FILES if (flags.out.expanduser() / n).exists())
     print("", formats.paragraph(f"In {flags.out}: {files}"), sep="\n")
     return 0
-
-
-def cache_compilations() -> None:
-    """Keep compiled programs in the package's cache, unless JAX has its own."""
-    if jax.config.jax_compilation_cache_dir is None:  # type: ignore[attr-defined]
-        jax.config.update("jax_compilation_cache_dir", str(downloads.cache() / "xla"))
-        jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
 
 
 def _listed() -> str:

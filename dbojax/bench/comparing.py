@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
+import functools
+import json
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
+
+import jax
 
 from dbojax import _check
 from dbojax.bench import presets, tuning
+from dbojax.bench._method import STEPS
 from dbojax.bench._outcomes import Comparison, Outcome, Trial
-from dbojax.bench.engine import store
-from dbojax.bench.engine.programs import Run
-from dbojax.bench.engine.scheduling import Row, Scheduler
-from dbojax.bench.engine.training import Trainer
+from dbojax.bench.engine.execution import Finished, Row, Wanted
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.registry import components
-from dbojax.bench.registry.entries import (
-    STEPS,
-    Entry,
-    check_steps,
-    entries_of,
-    keywords_of,
-)
+from dbojax.bench.registry.entries import Entry, check_steps, entries_of, keywords_of
+from dbojax.bench.registry.problems import recipe_of
 from dbojax.bench.registry.tasks import Family
+from dbojax.bench.registry.trainers import Trainers
 
 # Fields that choose runs, or that a row's name and its traced program cover.
 _CHOOSING = "title", "methods", "compressor", "seeds", "controls", "goal", "keywords"
@@ -41,127 +41,174 @@ class Plan(NamedTuple):
         """True if anything is left to choose."""
         return bool(self.start or self.grid)
 
-    def run(self) -> Run:
-        """Return a run that stands for all, to check and to compile the method."""
+    @property
+    def example(self) -> dict[str, Any]:
+        """The values of a run that stands for all, to check and compile the method."""
         first = {name: values[0] for name, values in self.grid.items()}
-        return Run(0, self.fixed | self.start | first)
+        return self.fixed | self.start | first
 
 
-def groups_of(experiment: Experiment) -> dict[str, Any]:
+def groups_of(experiment: Experiment) -> dict[str, str]:
     """Return for each row the group of its runs in the store."""
     setting = {k: v for k, v in experiment.as_dict().items() if k not in _CHOOSING}
     return {
-        entry.name: [setting, entry.label, dict(entry.keywords)]
+        entry.name: json.dumps(
+            [setting, entry.label, dict(entry.keywords)], sort_keys=True, default=repr
+        )
         for entry in entries_of(experiment)
     }
 
 
+def precision(experiment: Experiment) -> contextlib.AbstractContextManager:
+    """Return the context in which an experiment is traced and run."""
+    return _context(experiment.precision or recipe_of(experiment).family.precision)
+
+
+def _context(precision: str | None) -> contextlib.AbstractContextManager:
+    if precision is None:
+        return contextlib.nullcontext()
+    return jax.enable_x64(precision == "float64")
+
+
 class Job:
-    """The runs of one experiment without a sweep."""
+    """The rows of one experiment without a sweep."""
 
     def __init__(
-        self,
-        trainer: Trainer,
-        swept: Mapping[str, Any],
-        groups: Mapping[str, Any],
+        self, trainers: Trainers, swept: Mapping[str, Any], groups: Mapping[str, str]
     ):
-        self.trainer, self.swept = trainer, swept
-        e, names = trainer.experiment, [entry.name for entry in trainer.entries]
+        e, entries, problems = trainers.experiment, trainers.entries, trainers.problems
+        self.trainers, self.experiment = trainers, e
+        self.swept = {k: e.nodes if k == "nodes" else v for k, v in swept.items()}
+        names = [entry.name for entry in entries]
         unknown = e.step_sizes.keys() - names
         _check.that(not unknown, f"`step_sizes` names {unknown}, not one of {names}.")
-        self.environment = store.environment(trainer.mesh.size if trainer.mesh else 1)
-        self.rows = [
-            Row(trainer, entry, groups[entry.name], self.environment)
-            for entry in trainer.entries
-        ]
         # Stored step sizes serve all methods or none, and no point of a sweep.
-        sized = [entry.name for entry in trainer.entries if entry.step_names]
+        sized = [entry.name for entry in entries if entry.step_names]
         self.stored = presets.stored(e, sized) if sized and not swept else None
         known = self.stored.step_sizes if self.stored else e.step_sizes
         self.plans = {
-            entry.name: _plan(entry, e, trainer.problems.family, known.get(entry.name))
-            for entry in trainer.entries
+            entry.name: _plan(entry, e, problems.family, known.get(entry.name))
+            for entry in entries
         }
-        for row in self.rows:
-            try:
-                trainer.parts(row.entry, self.plans[row.entry.name].run())
-            except (ValueError, TypeError) as error:
-                error.add_note(f"This concerns the method {row.entry.name}.")
-                raise
-        self.main_score = trainer.problems.scorer(0).main_score()
-        self.steps = e.steps * sum(map(self._expected, self.plans.values()))
+        self.rows = [self._row(entry, groups[entry.name]) for entry in entries]
+        first = problems.instance(0)
+        self.main_score, self._sampled = first.scorer.main_score(), first.sampled
+        task = first.task
+        stated = task.maximize is not None and task.main_score
+        self._maximize = {stated: bool(task.maximize)} if stated else {}
+        self._tuning_score = name = task.tuning_score
+        self._goal = e.goal if name == task.main_score and e.goal else 0.0
+        self.environments: list[Mapping[str, str]] = []  # of the table's runs
+        self._shared = False
 
-    def _expected(self, plan: Plan) -> int:
-        """Estimate the number of runs of a row."""
-        e = self.trainer.experiment
+    def _row(self, entry: Entry, group: str) -> Row:
+        e, problems, plan = (
+            self.experiment,
+            self.trainers.problems,
+            self.plans[entry.name],
+        )
+        try:
+            self._build(entry, plan.example)
+        except (ValueError, TypeError) as error:
+            error.add_note(f"This concerns the method {entry.name}.")
+            raise
         tries = e.tune if isinstance(e.tune, int) else tuning.USUAL
-        return e.seeds + tries * plan.is_tuned
+        return Row(
+            entry.name,
+            self.trainers[entry],
+            problems,
+            functools.partial(_context, e.precision or problems.family.precision),
+            problems.layout.width,
+            (0, plan.example),
+            self._outcome(entry),
+            e.steps * (e.seeds + tries * plan.is_tuned),
+            group,
+            (entry.code, problems.recipe.code),
+        )
 
-    def comparison(self, outcomes: list[Outcome]) -> Comparison:
-        """Return the table of the outcomes of all rows."""
-        trainer = self.trainer
+    def _build(self, entry: Entry, values: Mapping[str, Any]) -> None:
+        """Call a method's builder, which checks its arguments."""
+        self.trainers[entry].program(self.trainers.run(0, values))
+
+    def _accepts(self, entry: Entry, values: tuning.Values) -> bool:
+        """Return whether a method takes these values; it takes all step sizes."""
+        if values.keys() <= set(STEPS):
+            return True
+        try:
+            self._build(entry, self.plans[entry.name].fixed | values)
+        except ValueError:
+            return False
+        return True
+
+    def comparison(self) -> Comparison:
+        """Return the table of the finished rows."""
+        e, problems = self.experiment, self.trainers.problems
+        outcomes = [row.result for row in self.rows]
         return Comparison(
-            trainer.experiment,
-            trainer.problems.dataset,
+            dataclasses.replace(e, gamma=None) if self._ignores_gamma else e,
+            problems.dataset,
             self._origin(outcomes),
             outcomes,
             self.main_score,
-            trainer.experiment.goal,
+            e.goal,
             swept=self.swept,
             remarks=tuple(self._remarks()),
-            shared=trainer.layout.runs > 1,
-            clients=trainer.problems.clients,
+            shared=self._shared,
+            clients=problems.clients,
         )
 
-    def outcome(self, scheduler: Scheduler, row: Row) -> Outcome:
-        """Tune a row, and run it on all seeds."""
-        trainer, entry, e = self.trainer, row.entry, self.trainer.experiment
-        plan, task = self.plans[entry.name], trainer.problems.instance(0).task
+    def _tuned(
+        self, entry: Entry
+    ) -> Generator[list[Wanted], list[Finished], tuning.Choice]:
+        """Yield the trials of a row, and return its hyperparameters."""
+        e, plan = self.experiment, self.plans[entry.name]
+        name = self._tuning_score
+        runs = e.tune if isinstance(e.tune, int) else None
+        accepts = functools.partial(self._accepts, entry)
+        tuner = tuning.Tuner(plan.start, plan.grid, runs, accepts)
+        while trials := tuner.ask():
+            finished = yield [(seed, plan.fixed | values) for values, seed in trials]
+            for trial, (run, *_) in enumerate(finished):
+                loss = tuning.loss_of(run.curve, name, self._goal)
+                tuner.tell(trial, loss, run.untrained[name])
+        return tuner.choice()
+
+    def _outcome(
+        self, entry: Entry
+    ) -> Generator[list[Wanted], list[Finished], Outcome]:
+        """Yield the runs of a row: those of its tuning, and then one for each seed."""
+        e, plan = self.experiment, self.plans[entry.name]
         choice = tuning.Choice({}, [], [])
         if plan.is_tuned:
-            name = task.tuning_score
-            goal = e.goal if name == task.main_score and e.goal else 0.0
-
-            def runs(tries: Iterable[tuple[tuning.Values, int]]) -> Iterator[Run]:
-                return (Run(seed, plan.fixed | values) for values, seed in tries)
-
-            def losses(tries: Iterable, likely: Iterable) -> list[float]:
-                curves = scheduler.curves(row, list(runs(tries)), runs(likely))
-                return [tuning.loss_of(curve, name, goal) for curve in curves]
-
-            choice = tuning.search(
-                losses,
-                lambda seed: trainer.untrained(seed)[name],
-                plan.start,
-                plan.grid,
-                e.tune if isinstance(e.tune, int) else None,
-            )
+            choice = yield from self._tuned(entry)
         values = plan.fixed | choice.values
-        curves = scheduler.curves(row, [Run(s, values) for s in range(e.seeds)])
-        scheduler.finish(row, e.steps * self._expected(plan))
-        stated = task.maximize is not None and task.main_score
+        finished = yield [(seed, values) for seed in range(e.seeds)]
+        self.environments += (each.environment for each in finished)
+        self._shared |= any(each.shared for each in finished)
+        runs: list[Any] = [each.trained for each in finished]
         return Outcome(
             entry.name,
             entry.label,
             entry.control,
             _pair(values),
             [Trial(_pair(plan.fixed | own), loss) for own, _, loss in choice.tries],
-            curves,
-            untrained=[trainer.untrained(seed) for seed in range(e.seeds)],
+            [run.curve for run in runs],
+            untrained=[run.untrained for run in runs],
             tried=[
                 {"seed": seed - tuning.SEED} | _further(own)
                 for own, seed, _ in choice.tries
             ],
             keywords=_given_further(e.step_sizes.get(entry.name))
             | _further(choice.values),
-            maximize={stated: bool(task.maximize)} if stated else {},
+            maximize=self._maximize,
             notes=tuple(self._notes(entry, choice)),
             title=entry.title,
+            solutions=[run.solution for run in runs],
         )
 
     def _origin(self, outcomes: Sequence[Outcome]) -> str:
         """Say in words where the step sizes come from."""
-        e = self.trainer.experiment
+        e = self.experiment
         if self.stored:
             return stored_origin(self.stored.tune)
         if any(outcome.trials for outcome in outcomes):
@@ -169,8 +216,13 @@ class Job:
         has_steps = any(any(outcome.step_sizes) for outcome in outcomes)
         return "given step sizes" if has_steps else "no tuning"
 
+    @property
+    def _ignores_gamma(self) -> bool:
+        takes = any(entry.takes_gamma for entry in self.trainers.entries)
+        return bool(self.experiment.gamma) and not takes
+
     def _notes(self, entry: Entry, choice: tuning.Choice) -> Iterator[str]:
-        entries = self.trainer.entries
+        entries = self.trainers.entries
         if choice.edges:
             yield f"tuning ended at an edge, its {' and '.join(choice.edges)}"
         elif not choice.bracketed:
@@ -179,15 +231,22 @@ class Job:
             yield "needs no step sizes"
         elif not choice.tries and any(plan.is_tuned for plan in self.plans.values()):
             yield "given step sizes"
+        is_gossip = entry.method.network == "graph"
+        if self.experiment.gamma and is_gossip and not entry.takes_gamma:
+            yield "does not use `gamma`"
         if entry.personal and any(e.method.bilevel and not e.personal for e in entries):
             yield "each node has its own y, which is another problem"
 
     def _remarks(self) -> Iterator[str]:
-        e, problems = self.trainer.experiment, self.trainer.problems
+        e, problems = self.experiment, self.trainers.problems
         if e.graph is None and any(
-            n.method.network == "graph" for n in self.trainer.entries
+            n.method.network == "graph" for n in self.trainers.entries
         ):
             yield "The graph is a ring."
+        if self._ignores_gamma:
+            yield "No method here uses `gamma`."
+        if self._sampled:
+            yield f"Validation uses {self._sampled} examples of each node."
         if e.label and not e.label_type and problems.dataset:
             classes = problems.train.num_classes
             kind = f"{classes} classes" if classes else "a number"

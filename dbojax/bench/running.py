@@ -4,23 +4,31 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import itertools
+import multiprocessing
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import jax
 
 from dbojax import _check, _progress
 from dbojax.bench import directory, report, statistics, sweeps
-from dbojax.bench.comparing import Job, groups_of
-from dbojax.bench.engine.scheduling import Scheduler
+from dbojax.bench.comparing import Job, groups_of, precision
+from dbojax.bench.engine import executors
+from dbojax.bench.engine.dispatch import Dispatcher
+from dbojax.bench.engine.execution import Engine
 from dbojax.bench.engine.store import Store
-from dbojax.bench.engine.training import Trainer
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.registry import problems
+from dbojax.bench.registry.trainers import Trainers
 from dbojax.bench.results import Comparison, Results
+from dbojax.distributed._ray_tasks import RayExecutor
+
+# Up to so many rows and steps in all, a worker's start would cost more than it saves.
+_SMALL_ROWS, _SMALL_STEPS = 2, 2000
+_CALLS = 32  # at once on a user's executor, unless `jobs` is given
 
 
 def run(
@@ -28,6 +36,7 @@ def run(
     out: str | os.PathLike | None = None,
     resume: bool = True,
     progress: bool = False,
+    executor: Executor | Literal["ray"] | None = None,
 ) -> Results:
     """Compare the methods of each experiment, on the devices of this JAX.
 
@@ -39,10 +48,14 @@ def run(
         out: directory for tables, figures, the report and each finished run.
         resume: use the finished runs in ``out``. False discards them first.
         progress: show what was read from files, the progress and the time left.
+        executor: computes the runs, e.g. Dask's ``client.get_executor()``. ``"ray"`` is
+            the cluster that this process has joined, or that of ``RAY_ADDRESS``. By
+            default each CPU core of this host gets a worker process.
 
     Raises:
         ValueError: before any run, if the parts of an experiment do not fit together,
             if ``out`` is in use, or if it holds a file of ours that we did not write.
+        ChildProcessError: after the other runs, if two workers died on the same run.
 
     Examples:
         >>> experiment = Experiment(
@@ -58,54 +71,77 @@ def run(
     path = None if out is None else Path(out).expanduser()
     if path is not None:
         report.require()
-    with Scheduler(Store(path), resume) as scheduler:
-        tables = [[_expected(j, scheduler) for j in jobs_of(e)] for e in experiments]
-        return _run(experiments, tables, scheduler, path, progress)
-
-
-def _run(
-    experiments: tuple[Experiment, ...],
-    tables: list[list[Job]],
-    scheduler: Scheduler,
-    path: Path | None,
-    progress: bool,
-) -> Results:
-    every = [job for jobs in tables for job in jobs]
-    for text in dict.fromkeys(job.trainer.problems.report for job in every):
+    _check.that(
+        executor in (None, "ray") or hasattr(executor, "submit"),
+        f'`executor` must be a `futures.Executor` or "ray", got {executor!r}.',
+    )
+    tables = [list(jobs_of(each, executor is None)) for each in experiments]
+    jobs, store = [job for table in tables for job in table], Store(path)
+    rows = [row for job in jobs for row in job.rows]
+    for text in dict.fromkeys(job.trainers.problems.report for job in jobs):
         if text and progress:
             print(text, end="\n\n", flush=True)
-    plans = [plan for job in every for plan in job.plans.values()]
-    names = report.names(
-        any(e.sweep for e in experiments), any(p.is_tuned for p in plans)
-    )
-    # The scheduler ends first, so that no run is stored after the lock is gone.
-    with directory.claimed(path, names) as claimed:
-        for experiment in () if scheduler.resume else experiments:
-            discard(experiment, scheduler.store)
-        steps = sum(job.steps for job in every)
-        with _progress.bar(steps, progress) as scheduler.bar, scheduler:
-            compared = _compared(every, scheduler)
-            groups = [[next(compared) for _ in jobs] for jobs in tables]
-        environment = merged(job.environment for job in every)
-        comparisons = list(_titled(experiments, groups))
+    is_tuned = any(plan.is_tuned for job in jobs for plan in job.plans.values())
+    names = report.names(any(each.sweep for each in experiments), is_tuned)
+    with contextlib.ExitStack() as stack:
+        dispatcher = Dispatcher(_workers(jobs, executor, stack))
+        engine = Engine(rows, store, stack.enter_context(dispatcher))
+        engine.check()
+        claimed = stack.enter_context(directory.claimed(path, names))
+        for experiment in () if resume else experiments:
+            discard(experiment, store)
+        # The workers stop first, so that none writes after the lock is gone.
+        with _progress.bar(sum(r.expected for r in rows), progress) as bar, dispatcher:
+            engine.execute(bar)
+        groups = [[job.comparison() for job in table] for table in tables]
         results = Results(
-            comparisons, environment, scheduler.computed, scheduler.reused
+            list(_titled(experiments, groups)),
+            merged(each for job in jobs for each in job.environments),
+            engine.computed,
+            engine.reused,
         )
         if claimed is not None:
             report.write(results, claimed)
     return results
 
 
-def jobs_of(experiment: Experiment) -> Iterator[Job]:
-    """Yield a checked job for each point of an experiment's sweep, or for itself."""
+def _workers(
+    jobs: Sequence[Job], executor: Any, stack: contextlib.ExitStack
+) -> Sequence[executors.Worker]:
+    """Return the places for the runs; none if they stay in this process."""
+    limits = [job.experiment.jobs for job in jobs if job.experiment.jobs]
+    if executor is not None:
+        calls, sent = _CALLS, set()
+        if executor == "ray":
+            executor = stack.enter_context(RayExecutor())
+            calls = executor.slots
+        return [executors.Worker(executor, sent) for _ in range(min(limits or [calls]))]
+    rows = [row for job in jobs for row in job.rows]
+    runs = sum(row.expected // job.experiment.steps for job in jobs for row in job.rows)
+    count = min(runs, *(job.trainers.problems.layout.processes for job in jobs))
+    steps = sum(row.expected for row in rows)
+    if (
+        count == 1
+        or (len(rows) <= _SMALL_ROWS and steps <= _SMALL_STEPS and not limits)
+        or jax.config.jax_disable_jit  # type: ignore[attr-defined]
+        or multiprocessing.current_process().daemon  # which may start no process
+    ):
+        return []
+    lent = stack.enter_context(executors.processes(count))
+    return lent if len(lent) > 1 else []
+
+
+def jobs_of(experiment: Experiment, on_devices: bool = True) -> Iterator[Job]:
+    """Yield a job for each point of an experiment's sweep, or for itself."""
     shared: dict[Any, problems.Problems] = {}
     kinds = set()
     for swept, point in sweeps.expanded(experiment):
         with precision(point):
-            trainer = Trainer(point, shared.get(source := problems.source_of(point)))
-            shared[source] = trainer.problems
-            job = Job(trainer, swept, groups_of(point))
-        rows = [entry.name for entry in trainer.entries]
+            groups = groups_of(point)  # checks the methods before the data are read
+            if (source := problems.source_of(point)) not in shared:
+                shared[source] = problems.Problems(point, on_devices)
+            job = Job(Trainers(point, shared[source]), swept, groups)
+        rows = [row.title for row in job.rows]
         kinds.add((job.main_score, *rows))
         _check.that(
             len(kinds) == 1,
@@ -122,12 +158,6 @@ def discard(experiment: Experiment, store: Store) -> None:
             store.discard(group)
 
 
-def precision(experiment: Experiment) -> contextlib.AbstractContextManager:
-    """Return the context in which an experiment is traced and run."""
-    wanted = experiment.precision or problems.recipe_of(experiment).family.precision
-    return jax.enable_x64(wanted == "float64") if wanted else contextlib.nullcontext()
-
-
 def merged(environments: Iterable[Mapping[str, str]]) -> dict[str, str]:
     """Return one record of several; it lists the values that differ."""
     found: dict[str, dict[str, None]] = {}
@@ -135,26 +165,6 @@ def merged(environments: Iterable[Mapping[str, str]]) -> dict[str, str]:
         for name, value in environment.items():
             found.setdefault(name, {})[value] = None
     return {name: " or ".join(values) for name, values in found.items()}
-
-
-def _expected(job: Job, scheduler: Scheduler) -> Job:
-    with precision(job.trainer.experiment):
-        for row in job.rows:
-            scheduler.expect(row, job.plans[row.entry.name].run())
-    return job
-
-
-def _compared(jobs: list[Job], scheduler: Scheduler) -> Iterator[Comparison]:
-    """Yield the comparisons. Only jobs with equal layouts run at the same time."""
-    for _, together in itertools.groupby(jobs, lambda job: job.trainer.layout[:2]):
-        started = []
-        for job in together:
-            with precision(job.trainer.experiment):
-                rows = [scheduler.drive(job.outcome, row) for row in job.rows]
-            started.append((job, rows))
-        scheduler.wait([row for _, rows in started for row in rows])
-        for job, rows in started:
-            yield job.comparison([row.result() for row in rows])
 
 
 def _titled(

@@ -10,8 +10,8 @@ import contextlib
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -28,14 +28,15 @@ _FLAT_UP, _FLAT_DOWN = 8, 2  # moves on a plateau; too small steps are all alike
 # Half decades from the start. Integers count work, of which more is mostly better.
 _FARTHEST, _FARTHEST_INTEGER = 24, 2
 _LEAST_PROGRESS = 0.1  # of that on the first seed; with less, a run has collapsed
+# Weights of moving averages. Their odds move by half decades, so they stay in (0, 1).
+_FRACTIONS = "average", "b1", "b2", "decay", "gamma", "momentum"
 
 Values = dict[str, Any]  # hyperparameters by name
-# (pairs of values and seed, pairs that may be needed next) -> the losses of the first
-Losses = Callable[
-    [list[tuple[Values, int]], Iterator[tuple[Values, int]]], Sequence[float]
-]
 # The row of the grid, and the half decades from the start of each searched value.
 _Point = tuple[int, tuple[float, ...]]
+T = TypeVar("T")
+# A part of the search. It pauses at the points and seeds whose losses it needs.
+_Steps = Generator[list[tuple[_Point, int]], None, T]
 
 
 class Try(NamedTuple):
@@ -70,38 +71,52 @@ def loss_of(curve: Curve, name: str = "validation_loss", goal: float = 0.0) -> f
     return loss
 
 
-def search(
-    losses: Losses,
-    untrained: Callable[[int], float],
-    start: Mapping[str, float],
-    grid: Mapping[str, Sequence[Any]] | None = None,
-    runs: int | None = None,
-) -> Choice:
-    """Return the hyperparameters with the lowest mean loss that never collapsed.
+class Tuner:
+    """Proposes trials, is told their losses, and chooses the hyperparameters.
+
+    The choice has the lowest mean loss among the points that never collapsed. It does
+    not depend on the order in which the trials of one `ask` are told.
 
     Args:
-        losses: runs pairs of values and seed, and returns the loss of each. It also
-            gets the pairs that are likely to follow, as work for idle hardware.
-        untrained: the loss of a seed before the first step.
         start: positive values to search from; an integer stays an integer, within a
             factor of 10.
         grid: other values; each of their combinations gets a search of its own.
         runs: the exact number of runs; by default as many as a bracket needs. A third
             of them repeats the best points, and a surplus refines the lattice.
+        accepts: returns whether values are within their bounds; no others are proposed.
     """
-    state = _Search(losses, untrained, start, grid or {}, runs)
-    settled = False
-    with contextlib.suppress(_Spent):
-        for finer in itertools.count():
-            state.settle(2.0**-finer, _SEEDS + finer)
-            settled = settled or not state.cut_short
-            if runs is None:
-                break
-    winner = state.ranking()[0]
-    edges = state.edges(winner, settled)
-    return Choice(
-        state.values(winner), state.tries, edges, settled or not state.cut_short
-    )
+
+    def __init__(
+        self,
+        start: Mapping[str, float],
+        grid: Mapping[str, Sequence[Any]] | None = None,
+        runs: int | None = None,
+        accepts: Callable[[Values], bool] = lambda values: True,
+    ):
+        self._search = _Search(start, grid or {}, runs, accepts)
+        self._steps, self._asked = self._search.steps(), []
+        self._told: dict[int, float] = {}
+
+    def ask(self) -> list[tuple[Values, int]]:
+        """Return the values and seeds to run next; none once the search has ended."""
+        if len(self._told) == len(self._asked):
+            for number, (point, seed) in enumerate(self._asked):
+                self._search.record(point, seed, self._told[number])
+            self._asked, self._told = next(self._steps, []), {}
+        return [(self._search.values(point), seed) for point, seed in self._asked]
+
+    def tell(self, trial: int, loss: float, untrained: float) -> None:
+        """Take the loss of a trial of the last `ask`, and the one at its start."""
+        self._told[trial] = loss
+        self._search.untrained[self._asked[trial][1]] = untrained
+
+    def choice(self) -> Choice:
+        """Return the result of the search."""
+        search = self._search
+        winner, is_whole = search.ranking()[0], search.settled or not search.cut_short
+        return Choice(
+            search.values(winner), search.tries, search.edges(winner), is_whole
+        )
 
 
 class _Spent(Exception):
@@ -113,14 +128,14 @@ class _Search:
 
     def __init__(
         self,
-        measure: Losses,
-        untrained: Callable[[int], float],
         start: Mapping[str, float],
         grid: Mapping[str, Sequence[Any]],
         runs: int | None,
+        accepts: Callable[[Values], bool],
     ):
-        self.measure, self.untrained = measure, untrained
         self.start, self.grid = start, grid
+        self.is_accepted = functools.cache(lambda point: accepts(self.values(point)))
+        self.untrained: dict[int, float] = {}  # by seed
         combinations = itertools.product(*grid.values())
         self.rows = [dict(zip(grid, row, strict=True)) for row in combinations]
         self.limits = [
@@ -134,58 +149,63 @@ class _Search:
             self.exploring = runs if runs < 8 else runs - runs // 3
         self.losses: dict[_Point, list[float]] = {}  # by seed
         self.tries: list[Try] = []
-        self.cut_short, self.spacing = False, 1.0
+        self.cut_short = self.settled = False
+
+    def steps(self) -> _Steps[None]:
+        """Search; with a given number of runs, ever more finely until all are spent."""
+        with contextlib.suppress(_Spent):
+            for finer in itertools.count():
+                yield from self.settle(2.0**-finer, _SEEDS + finer)
+                self.settled = self.settled or not self.cut_short
+                if math.isinf(self.runs):
+                    break
 
     def values(self, point: _Point) -> Values:
         row, place = point
-        values = dict(self.rows[row])
-        for (name, start), offset in zip(self.start.items(), place, strict=True):
-            value = float(f"{start * 10 ** (offset / 2):.3g}")
-            values[name] = max(1, round(value)) if isinstance(start, int) else value
-        return values
+        moved = zip(self.start.items(), place, strict=True)
+        return self.rows[row] | {k: _value(k, v, offset) for (k, v), offset in moved}
 
-    def run(self, points: Sequence[_Point], seeds: int = 1) -> None:
+    def record(self, point: _Point, seed: int, loss: float) -> None:
+        self.losses.setdefault(point, []).append(loss)
+        self.tries.append(Try(self.values(point), seed, loss))
+
+    def run(self, points: Sequence[_Point], seeds: int = 1) -> _Steps[None]:
         """Run what is missing of these points on so many seeds."""
         missing = [
             (point, SEED + number)
             for point in points
             for number in range(len(self.losses.get(point, ())), seeds)
         ]
-        taken = missing[: int(min(len(missing), self.runs - len(self.tries)))]
-        runs = [(self.values(point), seed) for point, seed in taken]
-        losses = self.measure(runs, self.likely(*taken[-1])) if runs else []
-        for (point, _), run, loss in zip(taken, runs, losses, strict=True):
-            self.losses.setdefault(point, []).append(loss)
-            self.tries.append(Try(*run, loss))
+        if taken := missing[: int(min(len(missing), self.runs - len(self.tries)))]:
+            yield taken
         if len(taken) < len(missing):
             raise _Spent
 
-    def likely(self, point: _Point, seed: int) -> Iterator[tuple[Values, int]]:
-        """Yield runs that may follow this one: its neighbors, or other finalists."""
-        if seed > SEED:
-            ranked = sorted(self.losses, key=lambda each: self.losses[each][0])
-            for each in ranked[:_FINALISTS]:
-                for number in range(len(self.losses[each]), _SEEDS):
-                    yield self.values(each), SEED + number
-            return
-        for axes in (1, 2):
-            for each in self.neighbors(point, self.spacing, axes):
-                if each not in self.losses:
-                    yield self.values(each), SEED
-
     def loss(self, point: _Point) -> float:
-        """Return the loss on the first seed; inf if the point is ruled out."""
-        if any(np.abs(point[1]) > self.limits) or self.is_unsafe(point):
-            return math.inf
-        if point not in self.losses and len(self.tries) >= self.exploring:
-            self.cut_short = True
-            return math.inf
-        self.run([point])
-        return self.losses[point][0]
+        """Return the loss of a tried point on the first seed; inf if it is unsafe."""
+        return math.inf if self.is_unsafe(point) else self.losses[point][0]
+
+    def measured(self, point: _Point) -> _Steps[float]:
+        """Return the loss of any point; inf if it is ruled out or out of bounds."""
+        if point not in self.losses:
+            if any(np.abs(point[1]) > self.limits) or self.is_unsafe(point):
+                return math.inf
+            if not self.is_accepted(point):
+                return math.inf
+            if len(self.tries) >= self.exploring:
+                self.cut_short = True
+                return math.inf
+            yield from self.run([point])
+        return self.loss(point)
+
+    def change(self, center: _Point, point: _Point) -> _Steps[float]:
+        """Return the relative change of the loss from one point to another."""
+        before = yield from self.measured(center)
+        return _change(before, (yield from self.measured(point)))
 
     def progress(self, point: _Point) -> list[float]:
         losses = enumerate(self.losses[point], SEED)
-        return [self.untrained(seed) - loss for seed, loss in losses]
+        return [self.untrained[seed] - loss for seed, loss in losses]
 
     def collapses(self, point: _Point) -> bool:
         """Return whether a point failed on a further seed."""
@@ -207,48 +227,50 @@ class _Search:
             if np.count_nonzero(move) == axes:
                 yield _moved(point, spacing * np.array(move))
 
-    def begin(self, row: int) -> _Point:
+    def begin(self, row: int) -> _Steps[_Point]:
         """Return the best point of a row, after dividing by 10 until one learns."""
         point = row, (0.0,) * len(self.start)
         down = np.array([-2.0 * name.endswith("_step") for name in self.start])
         for _ in range(6):
-            if self.loss(point) <= self.untrained(SEED) or not down.any():
+            loss = yield from self.measured(point)
+            if loss <= self.untrained[SEED] or not down.any():
                 break
             point = _moved(point, down)
         return min((p for p in list(self.losses) if p[0] == row), key=self.loss)
 
-    def walk(self, center: _Point, move: np.ndarray) -> _Point:
+    def walk(self, center: _Point, move: np.ndarray) -> _Steps[_Point]:
         """Go in one direction until the loss is worse; return the best point."""
         point, flat = center, 0
         while flat < (_FLAT_UP if move.sum() > 0 else _FLAT_DOWN):
             point = _moved(point, move)
-            change = _change(self.loss(center), self.loss(point))
+            change = yield from self.change(center, point)
             if change > _WORSE:
                 break
             center, flat = (point, 0) if change < -_BETTER else (center, flat + 1)
         return center
 
-    def bracket(self, center: _Point, spacing: float) -> None:
+    def bracket(self, center: _Point, spacing: float) -> _Steps[None]:
         """Search until no neighbor of the best point is better."""
         axes = spacing * np.eye(len(self.start))[::-1]  # the lower level first
         seen = set()
         while center not in seen:
             seen.add(center)
             for axis in axes:
-                moved = self.walk(center, axis)
-                center = self.walk(center, -axis) if moved == center else moved
-                center = self.away_from_failure(center, axis)
+                moved = yield from self.walk(center, axis)
+                if moved == center:
+                    moved = yield from self.walk(center, -axis)
+                center = yield from self.away_from_failure(moved, axis)
             for corner in self.neighbors(center, spacing, 2) if center in seen else ():
-                if _change(self.loss(center), self.loss(corner)) < -_BETTER:
+                if (yield from self.change(center, corner)) < -_BETTER:
                     center = corner
                     break
 
-    def away_from_failure(self, center: _Point, axis: np.ndarray) -> _Point:
+    def away_from_failure(self, center: _Point, axis: np.ndarray) -> _Steps[_Point]:
         """Return the next smaller value if it is as good, and the next larger fails."""
         smaller = _moved(center, -axis)
         if not self.has_failed(_moved(center, axis)):
             return center
-        is_as_good = _change(self.loss(center), self.loss(smaller)) < _BETTER
+        is_as_good = (yield from self.change(center, smaller)) < _BETTER
         return smaller if is_as_good else center
 
     def finalists(self) -> list[_Point]:
@@ -289,37 +311,39 @@ class _Search:
         best = max(self.progress(each)[0] for each in self.losses)
         return self.collapses(point) or self.progress(point)[0] <= max(0, best / 2)
 
-    def settle(self, spacing: float, seeds: int) -> None:
+    def settle(self, spacing: float, seeds: int) -> _Steps[None]:
         """Bracket and repeat in turn, until the winner stands."""
-        self.spacing = spacing
-        self.run([(row, (0.0,) * len(self.start)) for row in range(len(self.rows))])
+        yield from self.run(
+            [(row, (0.0,) * len(self.start)) for row in range(len(self.rows))]
+        )
         while True:
             before = len(self.tries)
             for row in range(len(self.rows)):
-                self.bracket(self.begin(row), spacing)
+                yield from self.bracket((yield from self.begin(row)), spacing)
             for point in self.finalists():
                 if not self.is_unsafe(point):
-                    self.run([point], seeds)
+                    yield from self.run([point], seeds)
             for point in self.in_doubt():
                 for count in range(seeds + 1, _MORE_SEEDS + 1):
-                    self.run([] if self.collapses(point) else [point], count)
+                    yield from self.run([] if self.collapses(point) else [point], count)
             winner = self.ranking()[0]
             best = min(map(self.loss, list(self.losses)))
             # A point that won by the further seeds has no bracket yet.
             if _change(best, self.loss(winner)) > _BETTER:
                 for point in self.neighbors(winner, spacing, 1):
-                    self.loss(point)
+                    yield from self.measured(point)
             if len(self.tries) == before:
                 self.exploring = self.runs
                 if math.isinf(self.loss(winner)):
-                    self.run([winner], seeds)  # so that a given number of runs ends
+                    # So that a given number of runs ends.
+                    yield from self.run([winner], seeds)
                 return
 
-    def edges(self, winner: _Point, settled: bool) -> list[str]:
+    def edges(self, winner: _Point) -> list[str]:
         """Name the values of the winner beyond which nothing was tried."""
         chosen, found = self.values(winner), []
         for axis, name in enumerate(self.start):
-            if settled and abs(winner[1][axis]) < self.limits[axis]:
+            if self.settled and abs(winner[1][axis]) < self.limits[axis]:
                 continue
             tried = [each.values[name] for each in self.tries]
             found += _ends(name, chosen[name], tried)
@@ -327,6 +351,17 @@ class _Search:
             if len(values) > 1 and all(type(v) in (int, float) for v in values):
                 found += _ends(name, chosen[name], values)
         return found
+
+
+def _value(name: str, start: float, offset: float) -> float:
+    """Return the value that lies so many half decades from the start."""
+    factor = 10 ** (offset / 2)
+    if name in _FRACTIONS and start < 1:
+        odds = factor * start / (1 - start)
+        smaller = float(f"{min(odds, 1) / (1 + odds):.3g}")
+        return smaller if odds < 1 else round(1 - smaller, 15)
+    value = float(f"{start * factor:.3g}")
+    return max(1, round(value)) if isinstance(start, int) else value
 
 
 def _ends(name: str, value: float, tried: Sequence[float]) -> list[str]:

@@ -13,7 +13,7 @@ from typing import IO
 import jax
 from etils import epath
 
-from dbojax import _check
+from dbojax import _check, _files
 from dbojax.checkpoint import hosts, paths
 
 NAME = "dbojax.lock"  # stays after the run, and marks `history.csv` as ours
@@ -46,17 +46,11 @@ def claimed(directory: epath.Path) -> Iterator[bool]:
 
 
 def _lock(file: IO[str]) -> bool:
-    """Take a lock that ends with the process; return False if another one has it."""
-    try:
-        import fcntl
-
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    except (ImportError, OSError):
+    """Lock a file; return False if another process has."""
+    if (is_locked := _files.lock(file)) is None:
         message = f"{file.name} cannot be locked. Start only one run there at a time."
         warnings.warn(message, stacklevel=2)
-    return True
+    return is_locked is not False
 
 
 def _read(file: IO[str]) -> str:

@@ -8,11 +8,11 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
-from dbojax import _check, _progress
+from dbojax import _check, _files, _progress
 
 __all__ = ["Remote", "cache", "local", "locate"]
 
@@ -97,19 +97,37 @@ def _download(directory: str, remote: Remote) -> Path:
     if path.is_file() and not _fault(path, remote):
         return path
     path.parent.mkdir(parents=True, exist_ok=True)
-    # Each process writes a file of its own; one of them takes over what is begun.
     begun = path.with_name(f"{path.name}.part")
-    own = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
-    with contextlib.suppress(FileNotFoundError):
+    has_checksum = remote.md5 or remote.sha256
+    with _claimed(begun) as own:
+        if not has_checksum:  # nothing would show a changed file
+            own.write_bytes(b"")
+        print(f"Downloading {remote.url} to {path}", file=sys.stderr)
+        try:
+            _complete(own, remote)
+            return own.replace(path)
+        finally:
+            continues = own.exists() and own.stat().st_size and has_checksum
+            if continues and (own == begun or not begun.exists()):
+                own.replace(begun)
+            else:
+                own.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def _claimed(begun: Path) -> Iterator[Path]:
+    """Yield the begun file, or a new one while another process writes to that."""
+    own = begun.with_suffix(f".{secrets.token_hex(4)}.part")
+    with begun.open("ab") as held:
+        # However the process ends, the file keeps its name, and the lock is free.
+        if (is_locked := _files.lock(held)) is not None:
+            status = os.fstat(held.fileno())
+            is_there = begun.exists() and os.path.samestat(status, begun.stat())
+            yield begun if is_locked and is_there else own
+            return
+    with contextlib.suppress(OSError):  # without locks, the file's name is the claim
         begun.replace(own)
-    print(f"Downloading {remote.url} to {path}", file=sys.stderr)
-    try:
-        _complete(own, remote)
-        return own.replace(path)
-    finally:
-        if own.exists() and own.stat().st_size and (remote.md5 or remote.sha256):
-            own.replace(begun)
-        own.unlink(missing_ok=True)
+    yield own
 
 
 def _complete(path: Path, remote: Remote) -> None:

@@ -25,7 +25,7 @@ def test_each_node_is_scored_by_its_own_model_on_its_own_rows(file, tmp_path):
     def scores(**options):
         e = Experiment(data=file, label="y", partition="column:site", **options)
         y = jnp.array([[[1.0, 0]], [[0, 1]], [[0, 1]]])  # no, yes, yes
-        found = problems.Problems(e).scorer(0)(jnp.zeros((3, 1)), y)
+        found = problems.Problems(e).instance(0).scorer(jnp.zeros((3, 1)), y)
         return [np.asarray(found[k]).tolist() for k in (SCORES, ROWS)]
 
     task, test = {"task": "word_coefficients"}, tmp_path / "test.csv"  # not scaled

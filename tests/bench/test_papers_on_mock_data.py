@@ -13,9 +13,9 @@ from scipy.special import expit
 
 from dbojax import algorithms, data
 from dbojax.bench import Experiment, papers
-from dbojax.bench.engine import training
 from dbojax.bench.papers import csoba_quadratics, rabo
 from dbojax.bench.papers.fg2u import _measurements
+from dbojax.bench.registry.trainers import Trainers
 from dbojax.data import downloads
 from tests.data.test_loading import idx
 
@@ -89,13 +89,13 @@ def test_named_images_are_resized_by_their_areas():
     ],
 )
 def test_the_tasks_fit_the_methods_of_the_benchmark(task, name, methods, key):
-    trainer = training.Trainer(
+    trainer = Trainers(
         Experiment(task=task, data=name, model="mlp:4", methods=methods, nodes=11)
     )
     task, sizes, totals = trainer.problems.instance(0).task, np.ones(2), []
     batch = jax.eval_shape(task.sampler(3), key, 0)
     for entry in trainer.entries[:-1]:
-        program = trainer.program(entry, training.Run(0, {}))
+        program = trainer[entry].program(trainer.run(0, {}))
         state = jax.eval_shape(program.init, sizes, task.x0, task.y0)
         after, costs = program.step.eval_shape(sizes, key, state, batch)
         assert jax.tree.structure(after) == jax.tree.structure(state), entry.name

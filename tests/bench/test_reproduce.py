@@ -220,3 +220,24 @@ def test_a_measurement_belongs_to_its_data_and_fresh_discards_all_at_once(tmp_pa
     failing.clear()
     run()
     assert [*"ababaab"] == CALLS
+
+
+def test_a_redefined_measurement_is_computed_again(tmp_path):
+    notebook = {"__name__": "__main__"}
+
+    def after(cell):
+        exec(cell, notebook)
+        part = papers.Measurement(notebook["measure"])
+        return papers.reproducing.run_part("part", part, tmp_path)
+
+    assert after("def measure(): return 1") == 1
+    assert after("def measure(): return 2") == 2
+    assert after("A = 3\ndef part(): return A\ndef measure(): return part()") == 3
+    assert after("A = 4") == 4
+    assert after("def part(): return sum(A for _ in 'ab')") == 8
+    assert after("def part(): return sum(A for _ in 'abc')") == 12
+    stored = len(list(tmp_path.glob("finished/*.json")))
+    assert (after("UNUSED = 1"), len(list(tmp_path.glob("finished/*.json")))) == (
+        12,
+        stored,
+    )

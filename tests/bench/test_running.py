@@ -16,8 +16,8 @@ import dbojax as dbo
 from dbojax import bench, cli
 from dbojax.bench import Experiment, command, experiment_files, statistics
 from dbojax.bench.engine import scoring, training
-from dbojax.bench.engine.programs import Run
 from dbojax.bench.registry import tasks
+from dbojax.bench.registry.trainers import Trainers
 from tests.bench import toys
 
 OWN = """
@@ -100,11 +100,16 @@ def test_given_step_sizes_win_and_other_rows_are_tuned():
 def test_the_default_tuning_reaches_the_best_of_a_grid_without_a_collapse():
     experiment = toys.experiment(tune="auto", seeds=8, steps=40, evaluations=4, jobs=8)
     [tuned] = bench.run(experiment).comparisons[0].outcomes
-    trainer, steps = training.Trainer(experiment), 10 ** (np.arange(-4, 4) / 2)
+    trainer, steps = Trainers(experiment), 10 ** (np.arange(-4, 4) / 2)
     points = [{"upper_step": 10 * u, "lower_step": v} for u in steps for v in steps]
     ends = [
-        [c["validation_loss"][-1] for c in trainer.train(trainer.entries[0], runs, id)]
-        for runs in ([Run(seed, point) for point in points] for seed in range(8))
+        [
+            r.curve["validation_loss"][-1]
+            for r in trainer[trainer.entries[0]].train(runs)
+        ]
+        for runs in (
+            [trainer.run(seed, point) for point in points] for seed in range(8)
+        )
     ]
     best = np.nan_to_num(ends, nan=1e9).clip(max=1e9).mean(0).min()
     assert statistics.final(tuned, "validation_loss").mean() <= 1.02 * best
@@ -240,8 +245,8 @@ def test_every_task_factory_can_enter():
     assert functions - builds == {"from_problem", "source_weights", "at_mean", "mlp"}
     rows = [np.full(4, float(k)) for k in range(toys.N)]
     task = dbo.tasks.source_weights(jnp.subtract, jnp.zeros(()), rows, rows[1], rows[2])
-    trainer = training.Trainer(Experiment(task=task))
-    assert trainer.untrained(0)["test_loss"] == -2
+    trainer = Trainers(Experiment(task=task))
+    assert trainer.problems.instance(0).scorer.untrained()["test_loss"] == -2
 
 
 @pytest.mark.slow
@@ -261,11 +266,11 @@ def test_own_components_are_tuned_and_an_interrupted_run_resumes(tmp_path, monke
     )
     train, tries = training.Trainer.train, [bench.tuning.SEED] * 2
 
-    def counted(self, entry, runs, *more):
-        trained.append(runs[0].seed)
+    def counted(self, runs, *more):
+        trained.append(runs[0].instance.seed)
         if trained == [*tries, 0, 1]:
             raise KeyboardInterrupt
-        return train(self, entry, runs, *more)
+        return train(self, runs, *more)
 
     monkeypatch.setattr(training.Trainer, "train", counted)
     run = functools.partial(bench.run, out=tmp_path / "out")
@@ -336,14 +341,15 @@ def test_every_method_takes_a_scheduled_step_and_counts_its_bytes():
         task="representation", model="mlp:4", methods=list(bench.METHODS), nodes=11,
         batch_size=4,
     )  # fmt: skip
-    trainer, sent = training.Trainer(experiment), {}
+    trainer, sent = Trainers(experiment), {}
     task, sizes = trainer.problems.instance(0).task, jnp.ones(2)
-    scheduled = training.Trainer(
+    scheduled = Trainers(
         dataclasses.replace(experiment, methods=["soba"], schedule="cosine")
     )
     for entry in trainer.entries:
         own = trainer if entry.method.relative else scheduled  # those have their own
-        program, sampler = own.program(entry, Run(0, {})), own.batches(entry, 0)
+        program = own[entry].program(own.run(0, {}))
+        sampler = entry.method.batches(task, 4)
         state = jax.eval_shape(program.init, sizes, task.x0, task.y0)
         x, y = jax.eval_shape(program.solution, state)
         assert jax.tree.structure((x, y)) == jax.tree.structure((task.x0, task.y0))
@@ -405,3 +411,62 @@ def test_a_word_chooses_the_rule_of_the_masks():
     static = loss({"rule": "static"})
     assert static == loss({"rule": dbo.federated.static()})
     assert static != pytest.approx(loss({}))
+
+
+def test_validation_reads_all_data_and_a_sample_is_named():
+    def upper(x, y, rows):
+        return jnp.sum(rows[0]) + rows[1] @ jnp.arange(257.0)
+
+    batch = jnp.ones((toys.N, 1000)), jnp.zeros((toys.N, 257))
+    task = dbo.tasks.from_problem(dbo.Problem(upper, upper), 0.0, 0.0, batch)
+    for batch_size in None, 8:
+        problems = Trainers(Experiment(task=task, batch_size=batch_size)).problems
+        assert problems.instance(0).scorer.untrained()["validation_loss"] == 1000
+    for batch_size, named in (None, False), (8, True):
+        digits = Experiment(nodes=1, batch_size=batch_size, methods=["soba"])
+        [job] = bench.running.jobs_of(digits)
+        assert ("Validation uses 256 examples of each node." in job._remarks()) == named
+
+
+@pytest.mark.slow
+def test_a_searched_keyword_stays_within_what_its_method_takes():
+    def mine(s, share=0.316):
+        if share > 1:
+            raise ValueError("`share` must be at most 1.")
+        return bench.METHODS["soba"].build(s, linear_step=0.01 * share)
+
+    experiment = toys.experiment(
+        methods=[mine],
+        search=["share"],
+        step_sizes={"mine": (1.0, 0.1)},
+        tune=4,
+        seeds=1,
+    )
+    [outcome] = bench.run(experiment).comparisons[0].outcomes
+    assert max(trial["share"] for trial in outcome.tried) == 0.999
+
+
+@pytest.mark.slow
+def test_a_caption_has_only_a_used_consensus_step_and_the_true_nodes():
+    experiment = toys.experiment(
+        methods=["c2dfb_plus:inner_steps=1+none"], gamma=0.123, steps=2, seeds=1,
+        sweep={"nodes": [10]},
+    )  # fmt: skip
+    results = bench.run(experiment)
+    text = " ".join(str(results).split())
+    assert "0.123" not in text
+    assert "No method here uses `gamma`." in text
+    assert results.comparisons[0].title.endswith("nodes 11")
+    names = (
+        "c2dfb",
+        "c2dfb+none",
+        "c2dfb:gamma=1",
+        "c2dfb_plus",
+        "d_soba+sign",
+        "c_soba",
+    )
+    entries = Trainers(toys.experiment(methods=names)).entries
+    assert [each.name for each in entries if each.takes_gamma] == [
+        "c2dfb",
+        "d_soba+sign",
+    ]

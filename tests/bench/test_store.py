@@ -3,14 +3,18 @@
 import dataclasses
 import importlib.metadata
 import json
+import os
 import sys
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 import pytest
+from jax._src.compilation_cache import compress_executable
 
 from dbojax import bench, cli
 from dbojax.bench import command, directory, report
-from dbojax.bench.engine import store, unfinished
+from dbojax.bench.engine import checkpoints, compilation_cache, store
 from dbojax.bench.engine.training import Trainer
 from tests.bench import toys
 
@@ -63,6 +67,8 @@ def test_a_run_belongs_to_its_data_versions_and_precision(tmp_path, monkeypatch)
 
     assert (computed(), computed(), computed(title="Other")) == (1, 0, 0)
     assert (computed(task=toys.ridge(0)), computed(task=toys.ridge(1))) == (1, 1)
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)  # a requeued job's next host
+    assert computed(jobs=1) == 0
     assert computed(precision="float32") == 1
     version = importlib.metadata.version
     upgraded = lambda name: "9.9" if name == "optax" else version(name)  # noqa: E731
@@ -70,7 +76,7 @@ def test_a_run_belongs_to_its_data_versions_and_precision(tmp_path, monkeypatch)
     assert computed() == 1
     monkeypatch.setattr(jax, "device_count", lambda: 3)
     assert computed() == 1
-    stored = [json.loads(p.read_text()) for p in tmp_path.glob("finished/run-*")]
+    stored = [json.loads(p.read_text()) for p in tmp_path.glob("finished/run-*.json")]
     assert [each["environment"]["optax"] for each in stored].count("9.9") == 2
 
 
@@ -115,8 +121,8 @@ def test_a_long_run_resumes_between_its_scores(then, tmp_path, monkeypatch):
             raise KeyboardInterrupt
         return 3
 
-    monkeypatch.setattr(unfinished, "INTERVAL", 0)
-    monkeypatch.setattr(unfinished, "next_slice", three_steps)
+    monkeypatch.setattr(checkpoints, "INTERVAL", 0)
+    monkeypatch.setattr(checkpoints, "next_slice", three_steps)
     with pytest.raises(KeyboardInterrupt):
         bench.run(experiment, out=tmp_path)
     [arrays] = tmp_path.glob("finished/*.state/*/arrays.npz")
@@ -181,3 +187,52 @@ def test_a_damaged_file_is_computed_again(tmp_path):
     [path] = (tmp_path / "finished").iterdir()
     path.write_text(path.read_text()[:-3])
     assert runs.remembered("group", 1, lambda: 3) == runs.remembered("group", 1, int)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_report")
+def test_a_finished_run_keeps_the_model_that_was_scored(tmp_path):
+    experiment = toys.experiment(methods=["d_soba"], step_sizes={"d_soba": (1.0, 0.1)})
+
+    def reused():
+        results = bench.run(experiment, out=tmp_path)
+        [outcome] = results.comparisons[0].outcomes
+        assert len(outcome.solutions) == 2
+        for seed, (x, y) in enumerate(outcome.solutions):
+            inputs, targets = map(np.asarray, toys.ridge(seed).test)
+            assert x.shape == y.shape == (toys.N, 4)
+            error = np.mean((y @ inputs.T - targets) ** 2)
+            assert error == pytest.approx(outcome.final("test_loss")[seed])
+        return results.reused
+
+    assert (reused(), reused()) == (0, 2)
+    damaged, _ = tmp_path.glob("finished/*.npz")
+    damaged.write_bytes(damaged.read_bytes()[:-30])
+    assert (reused(), reused()) == (1, 2)
+
+
+def test_arrays_return_with_their_dtypes_and_equal_rows_are_stored_once(tmp_path):
+    arrays = {
+        "x": np.ones((50, 1000), jnp.bfloat16),
+        "y": np.eye(2),
+        "z": np.ones((2, 0)),
+    }
+    store.Store(tmp_path).put("run.json", {}, 1, arrays)
+    _, found = store.Store(tmp_path).get("run.json")
+    for name, array in arrays.items():
+        np.testing.assert_array_equal(found[name], array, strict=True)
+    assert (tmp_path / "finished/run.npz").stat().st_size < 4000
+
+
+def test_the_compilation_cache_loses_cut_entries_and_the_least_recently_used(tmp_path):
+    whole = compress_executable(np.random.default_rng(0).bytes(1000))
+    contents = {"new": whole, "cut": whole[:100], "empty": b"", "old": whole}
+    for age, (name, content) in enumerate(contents.items()):
+        (tmp_path / f"{name}-cache").write_bytes(content)
+        os.utime(tmp_path / f"{name}-cache", (1000 - age, 1000))
+    (tmp_path / "notes.txt").write_text("mine")
+    compilation_cache.tend(tmp_path, most_bytes=1500)
+    assert {p.name for p in tmp_path.iterdir()} == {"new-cache", "notes.txt", "checked"}
+    (tmp_path / "later-cache").write_bytes(whole[:-1])
+    compilation_cache.tend(tmp_path)
+    assert [path.name for path in tmp_path.glob("*-cache")] == ["new-cache"]

@@ -11,10 +11,12 @@ START = {"upper_step": 10.0, "lower_step": 0.1}
 
 
 def search(loss, start=START, **options):
-    def losses(runs, likely):
-        return [loss(seed - tuning.SEED, **values) for values, seed in runs]
-
-    return tuning.search(losses, lambda seed: 100.0, start, **options)
+    tuner = tuning.Tuner(start, **options)
+    while trials := tuner.ask():
+        for number, (values, seed) in reversed(list(enumerate(trials))):
+            assert tuner.ask() == trials  # until all are told
+            tuner.tell(number, loss(seed - tuning.SEED, **values), 100.0)
+    return tuner.choice()
 
 
 def bowl(seed, upper_step=316.0, lower_step=0.0316):
@@ -107,6 +109,18 @@ def test_grids_and_integers_are_searched_with_the_step_sizes():
         ["largest upper_step"],
     )
     assert len(choice.tries) == 12
+
+
+def test_no_trial_leaves_the_bounds_of_a_hyperparameter():
+    choice = search(lambda seed, b1: 1 + math.log((1 - b1) / 0.011) ** 2, {"b1": 0.9})
+    assert choice.values == {"b1": 0.989}
+    for sign in 1, -1:
+        tries = search(lambda seed, b1, sign=sign: 2 + sign * b1, {"b1": 0.9}).tries
+        assert all(0 < each.values["b1"] < 1 for each in tries)
+    bounded = {"accepts": lambda values: values["share"] <= 1}
+    choice = search(lambda seed, share: 1 / share, {"share": 0.1}, **bounded)
+    assert max(each.values["share"] for each in choice.tries) == 1
+    assert choice.values == {"share": 1}
 
 
 def test_the_loss_is_that_of_the_last_quarter_or_the_time_to_a_goal():

@@ -11,7 +11,7 @@ import threading
 import numpy as np
 import pytest
 
-from dbojax import data
+from dbojax import _files, data
 from dbojax.checkpoint.manifest import checksum
 from dbojax.data import catalog, downloads
 from dbojax.data.downloads import Remote
@@ -171,3 +171,22 @@ def test_cifar10_is_unpickled_only_with_its_checksum(server, tmp_path, monkeypat
     (tmp_path / "data/cifar10/c.tar.gz").write_bytes(content + b"\0")
     with pytest.raises(ValueError, match="differs from"):
         data.load("cifar10")
+
+
+def test_a_download_has_its_known_name_unless_another_process_holds_that(
+    server, tmp_path, monkeypatch
+):
+    """So whatever kills it, the next call finds the part."""
+    seen, complete = [], downloads._complete
+    monkeypatch.setattr(
+        downloads, "_complete", lambda path, r: seen.append(path) or complete(path, r)
+    )
+    begun, remote = tmp_path / "cache/set/a9a.part", Remote(server.url + "a9a", MD5)
+    begun.parent.mkdir(parents=True)
+    begun.write_bytes(ROWS[:5])
+    with begun.open("ab") as held:
+        assert _files.lock(held)
+        downloads.locate("set", [remote])[0].unlink()
+    assert downloads.locate("set", [remote])[0].read_bytes() == ROWS
+    assert ([path == begun for path in seen], server.starts) == ([False, True], [0, 5])
+    assert not list(tmp_path.rglob("*.part"))

@@ -5,6 +5,7 @@ import collections
 import numpy as np
 import pytest
 
+from tests.compat import outputs
 from tests.engines.namespace import isolated, lines
 
 
@@ -42,3 +43,15 @@ def test_c2dfb_continues_on_fewer_hosts_and_on_more(tmp_path):
         (processes, nodes[0], len(nodes)) for (processes, _), nodes in held.items()
     }
     assert blocks == {(3, 0, 4), (3, 4, 4), (3, 8, 4), (2, 0, 6), (2, 6, 6)}
+
+
+@pytest.mark.slow
+def test_a_tuned_sweep_gives_the_table_of_one_host_although_a_node_dies(tmp_path):
+    isolated("ray", tmp_path, "bench_on_ray.py")
+    for name in "results.csv", "tuning.csv":
+        ours, wanted = (
+            [row | {"seconds": 0} for row in outputs.rows(tmp_path / out / name)]
+            for out in ("ray", "one")
+        )
+        assert len(ours) >= 12
+        assert ours == wanted

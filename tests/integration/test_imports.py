@@ -11,7 +11,16 @@ import dbojax
 PACKAGE = Path(dbojax.__file__).parent
 # Each module imports only from those before it.
 LAYERS = (
-    *("_thread_pool", "_text", "base", "_check", "_hashing", "_graphs", "_precision"),
+    *(
+        "_thread_pool",
+        "_files",
+        "_text",
+        "base",
+        "_check",
+        "_hashing",
+        "_graphs",
+        "_precision",
+    ),
     *("_trees", "_vectors", "_progress", "_tracing", "nodes", "data", "topology"),
     *("mixing", "compressors", "channels", "strategies", "_derivatives", "oracles"),
     *("hypergradients", "algorithms", "federated", "optim", "checkpoint", "runner"),

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,23 +17,6 @@ from dbojax._tracing import cache, fingerprint, jaxprs
 from dbojax.base import Algorithm, Calls, Problem, State, Tree
 from dbojax.bench._method import STEPS, Method, Setting
 from dbojax.runner import batches as batching
-
-
-class Run(NamedTuple):
-    """One run of a method."""
-
-    # Of the data's split, the initial parameters and the minibatches. With the seeds of
-    # the tuning, the test data are not scored.
-    seed: int
-    values: Mapping[str, Any]  # step sizes and other keywords
-
-    @property
-    def sizes(self) -> np.ndarray:
-        """The step sizes of x and y, and that of z if it has its own."""
-        values = {"upper_step": 0, "lower_step": 0} | dict(self.values)
-        return np.array(
-            [values[n] for n in STEPS if n in values], jnp.result_type(float)
-        )
 
 
 class Traced:
@@ -76,12 +60,12 @@ class Program:
     def __init__(
         self,
         method: Method,
-        setting: Callable[..., Setting],
+        setting: Setting,
         keywords: dict[str, Any],
         sizes: int,
     ):
         self._build = functools.partial(_build, method, setting, keywords)
-        self._setting = setting(upper_step=None, lower_step=None)
+        self._setting = setting
         self._example = self._build(jnp.asarray(np.full(sizes, 0.1)))
         self.init, self.step = jax.jit(self._init), jax.jit(self._step)
         self._traces: dict[Any, tuple[Traced, Traced, Traced]] = {}
@@ -145,9 +129,9 @@ def drawing(batches: Tree | Callable, steps: int, mesh: Mesh | None) -> Traced:
 
 
 def _build(
-    method: Method, setting: Callable[..., Setting], keywords: dict, sizes: jax.Array
+    method: Method, setting: Setting, keywords: dict, sizes: jax.Array
 ) -> Algorithm:
-    given = setting(upper_step=sizes[0], lower_step=sizes[1])
+    given = dataclasses.replace(setting, upper_step=sizes[0], lower_step=sizes[1])
     if len(sizes) == len(STEPS):
         keywords = keywords | {"linear_step": given.scheduled(sizes[2])}
     algorithm = method.build(given, **keywords)

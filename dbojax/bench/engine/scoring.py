@@ -13,14 +13,12 @@ from dbojax import _check, nodes
 from dbojax._tracing import cache
 from dbojax.base import Tree
 from dbojax.bench._outcomes import SCORES, usual_score
-from dbojax.bench.engine import workers
 from dbojax.bench.engine.programs import Traced
 from dbojax.bench.engine.stacking import Stack, on_one_device
 from dbojax.tasks import Task
 from dbojax.tasks.task import upper_losses
 
 EXACT = "hypergradient_norm"  # the score of a task with a known solution
-_VALIDATION = 256  # examples of each node on which every model is validated
 
 
 def completed(task: Task) -> Task:
@@ -40,16 +38,17 @@ def completed(task: Task) -> Task:
 class Scorer:
     """A task's scores: their means over the nodes, and those of the mean model.
 
-    Without ``tested``, nothing that depends on test data is computed.
+    Without ``tested``, nothing that depends on test data is computed. With ``sampled``,
+    the validation data are a minibatch of that size, the same for all models.
     """
 
-    def __init__(self, task: Task, tested: bool):
+    def __init__(self, task: Task, tested: bool, sampled: int | None = None):
         self.task, self.tested = task, tested
         validation = task.batch
-        sizes = (leaf.shape[1:2] for leaf in jax.tree.leaves(validation))
-        if task.exact is None and any(size > (_VALIDATION,) for size in sizes):
-            draw = cache.jit(task.sampler(_VALIDATION))
-            validation = draw(jax.random.key(0), np.int32(0))
+        if sampled:
+            validation = cache.jit(task.sampler(sampled))(
+                jax.random.key(0), np.int32(0)
+            )
         data = on_one_device((validation, task.test))
         score: Any = task.score
         self._of_one = cache.jit(lambda x, y: score(x, y, *data))
@@ -64,11 +63,10 @@ class Scorer:
         """Return the function ``(x, y) -> scores`` for variables of these shapes."""
         leaves, structure = jax.tree.flatten(variables)
         shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]
-        with workers.PYTHON:
-            if (kind := (structure, *shapes)) not in self._traces:
-                program, arrays = cache.trace(self.scores, *structure.unflatten(shapes))
-                self._traces[kind] = Traced(program, on_one_device(arrays))
-            return self._traces[kind]
+        if (kind := (structure, *shapes)) not in self._traces:
+            program, arrays = cache.trace(self.scores, *structure.unflatten(shapes))
+            self._traces[kind] = Traced(program, on_one_device(arrays))
+        return self._traces[kind]
 
     def main_score(self) -> str:
         """Return the name of the score that tables show."""

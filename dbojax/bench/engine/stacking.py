@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import threading
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -14,9 +13,7 @@ from jax.sharding import Mesh
 
 from dbojax import _trees
 from dbojax.base import Tree
-from dbojax.bench.engine import workers
-
-_MAKING = threading.Lock()
+from dbojax.bench.engine import executables
 
 
 class Call(NamedTuple):
@@ -28,7 +25,7 @@ class Call(NamedTuple):
 
     def compiled(self) -> jax.stages.Compiled:
         """Return the executable, which is compiled once."""
-        return workers.compiled(self.jitted, self.stack.inputs, *self.arguments)
+        return executables.compiled(self.jitted, self.stack.inputs, *self.arguments)
 
     def results(self) -> Tree:
         """Return the shapes of the results, and the devices that they lie on."""
@@ -82,8 +79,7 @@ class Stack:
         if carried:
             placement = tuple(leaf.sharding for leaf in jax.tree.leaves(arguments[0]))
         width = self.own and self.width // (self.mesh.size if self.mesh else 1)
-        with _MAKING:  # two threads would each make, and compile, a function
-            jitted = _jitted(f, self.own, width, self.mesh, placement)
+        jitted = _jitted(f, self.own, width, self.mesh, placement)
         return Call(jitted, self, arguments)
 
     def shapes(self, types: Tree) -> Tree:
@@ -101,7 +97,8 @@ class Stack:
 
     def rows(self, results: Tree) -> list[Tree]:
         """Return the results of each run, on the host."""
-        results = jax.tree.map(np.asarray, results)
+        # Unlike a conversion, this wait can be interrupted.
+        results = jax.tree.map(np.asarray, jax.block_until_ready(results))
         if self.own is None:
             return [results]
         return [jax.tree.map(lambda a, i=i: a[i], results) for i in range(self.count)]

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import hashlib
 import importlib.metadata
+import io
 import json
 import os
 import platform
 import shutil
+import zipfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 
 import dbojax
 from dbojax.bench import directory
 
-FORMAT = 4
+FORMAT = 5
 
 
 class Key(NamedTuple):
@@ -31,64 +35,106 @@ class Key(NamedTuple):
     def name(self) -> str:
         """The name of the value's file."""
         matmul = jax.config.jax_default_matmul_precision  # type: ignore[attr-defined]
-        own = _digest([self.identity, self.environment, matmul])
-        return f"run-{_digest(self.group)}-{own}.json"
+        # Only `seconds` depends on the cores.
+        computing = {k: v for k, v in self.environment.items() if k != "cores"}
+        own = _digest([self.identity, computing, matmul])
+        return f"{_prefix(self.group)}{own}.json"
 
 
 class Store:
-    """JSON values, each in a file of its own; without a directory, in memory."""
+    """JSON values with their arrays, in files; without a directory, in memory."""
 
     def __init__(self, out: Path | None):
-        self.runs = out and out / directory.RUNS
-        self._memory: dict[str, str] = {}
+        self.runs = out and out.absolute() / directory.RUNS
+        self._memory: dict[str, tuple[str, Mapping[str, np.ndarray]]] = {}
 
-    def get(self, key: Key) -> Any:
-        """Return a stored value, or None."""
-        name = key.name
+    def get(self, name: str) -> tuple[Any, Mapping[str, np.ndarray]] | None:
+        """Return a stored value and its arrays; None if they are absent or damaged."""
         try:
-            text = (self.runs / name).read_text() if self.runs else self._memory[name]
-            return json.loads(text)["value"]
-        except (FileNotFoundError, KeyError, ValueError):
+            if not self.runs:
+                text, arrays = self._memory[name]
+                return json.loads(text)["value"], arrays
+            record = json.loads((self.runs / name).read_text())
+            kinds = record["arrays"]
+            return record["value"], _load(self._arrays(name), kinds) if kinds else {}
+        except (OSError, EOFError, KeyError, ValueError, zipfile.BadZipFile):
             return None
 
-    def put(self, key: Key, value: Any) -> Any:
+    def put(
+        self,
+        name: str,
+        environment: Mapping[str, str],
+        value: Any,
+        arrays: Mapping[str, np.ndarray] = {},
+    ) -> Any:
         """Store a value with its provenance; return it as `get` would."""
-        name = key.name
-        record = {"format": FORMAT, "environment": key.environment, "value": value}
-        text = json.dumps(record)
+        kinds = {key: [str(a.dtype), a.shape] for key, a in arrays.items()}
+        record = {"format": FORMAT, "environment": environment, "value": value}
+        text = json.dumps(record | {"arrays": kinds})
         if self.runs:
             self.runs.mkdir(parents=True, exist_ok=True)
+            if arrays:  # first, since the JSON file commits both
+                directory.replace(self._arrays(name), _dumps(arrays))
             directory.replace(self.runs / name, text.encode())
         else:
-            self._memory[name] = text
+            self._memory[name] = text, arrays
         return json.loads(text)["value"]
+
+    def _arrays(self, name: str) -> Path:
+        assert self.runs
+        return (self.runs / name).with_suffix(".npz")
 
     def remembered(self, group: Any, identity: Any, compute: Callable[[], Any]) -> Any:
         """Return the stored value of a computation on one device, or compute it."""
         key = Key(group, identity, environment())
-        value = self.get(key)
-        return self.put(key, compute()) if value is None else value
+        found = self.get(key.name)
+        return found[0] if found else self.put(key.name, key.environment, compute())
 
-    def unfinished(self, keys: Sequence[Key | None]) -> Path | None:
-        """Return the directory for the checkpoints of runs that advance together."""
-        names = [key.name for key in keys if key]
-        if self.runs and keys[0] and len(names) == len(keys):
-            return self.runs / f"run-{_digest(keys[0].group)}-{_digest(names)}.state"
-        return None
+    def names(self, group: Any) -> set[str]:
+        """Return the names of a group's values."""
+        if self.runs:
+            return {path.name for path in self._files(group, "json")}
+        return {name for name in self._memory if name.startswith(_prefix(group))}
 
     def discard(self, group: Any) -> None:
         """Delete the values and the checkpoints of a group."""
         for path in self._files(group, "state"):
             shutil.rmtree(path)
-        for path in self._files(group):
+        for path in [*self._files(group, "json"), *self._files(group, "npz")]:
             path.unlink()
 
-    def has(self, group: Any) -> bool:
-        """Return whether the disk holds any value of a group."""
-        return any(self._files(group))
+    def _files(self, group: Any, kind: str) -> Iterable[Path]:
+        return self.runs.glob(f"{_prefix(group)}*.{kind}") if self.runs else ()
 
-    def _files(self, group: Any, kind: str = "json") -> Iterable[Path]:
-        return self.runs.glob(f"run-{_digest(group)}-*.{kind}") if self.runs else ()
+
+def unfinished(runs: Path | None, keys: Sequence[Key | None]) -> Path | None:
+    """Return the directory for the checkpoints of runs that advance together.
+
+    A worker that does not see the store's directory gets none.
+    """
+    names = [key.name for key in keys if key]
+    if runs and runs.is_dir() and keys[0] and len(names) == len(keys):
+        return runs / f"{_prefix(keys[0].group)}{_digest(names)}.state"
+    return None
+
+
+def _dumps(arrays: Mapping[str, np.ndarray]) -> bytes:
+    """Return an npz file. It has one row of an array whose rows are equal."""
+    members: Any = {k: a[:1] if (a == a[:1]).all() else a for k, a in arrays.items()}
+    np.savez(file := io.BytesIO(), **members)
+    return file.getvalue()
+
+
+def _load(path: Path, kinds: Mapping[str, Any]) -> dict[str, np.ndarray]:
+    with path.open("rb") as file, np.load(file) as members:
+        return {  # NumPy's format loses dtypes such as bfloat16
+            key: np.broadcast_to(members[key].view(jnp.dtype(dtype)), shape)
+            for key, (dtype, shape) in kinds.items()
+        }
+
+
+def _prefix(group: Any) -> str:
+    return f"run-{_digest(group)}-"
 
 
 def environment(devices: int = 1) -> dict[str, str]:
@@ -101,7 +147,7 @@ def environment(devices: int = 1) -> dict[str, str]:
         "python": platform.python_version(),
         "devices": f"{devices} of {jax.device_count()} × {kind}",
         "cores": str(os.cpu_count()),
-        "precision": str(jax.numpy.result_type(float)),
+        "precision": str(jnp.result_type(float)),
     }
 
 

@@ -115,7 +115,8 @@ def _shortened(experiment: Experiment, *methods: str) -> Experiment:
 def client_costs(**setting: Any) -> list[dict[str, Any]]:
     """Count the bytes and operations of a round with one client of each capacity."""
     experiment = Experiment(**setting)
-    task, labels = Problems(experiment, on_devices=False).instance(0)
+    instance = Problems(experiment, on_devices=False).instance(0)
+    task, labels = instance.task, instance.labels
     assert labels is not None
     layout, key = federated.layout(task.x0, task.y0, labels), jax.random.key(0)
     batch = jax.eval_shape(task.sampler(setting["batch_size"]), key, 0)

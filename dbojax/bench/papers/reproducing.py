@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import CodeType
 from typing import Any, get_args
 
 import jax
@@ -113,10 +114,11 @@ def compile_part(
     """
     if isinstance(part, Experiment):
         for job in running.jobs_of(part):
-            with running.precision(job.trainer.experiment):
-                for entry in job.trainer.entries:
-                    run = job.plans[entry.name].run()
-                    steps, scores = job.trainer.executables(entry, run)
+            trainers = job.trainers
+            with comparing.precision(job.experiment):
+                for entry in trainers.entries:
+                    run = trainers.run(0, job.plans[entry.name].example)
+                    steps, scores = trainers[entry].executables(run)
                     tell(
                         f"{entry.label}: step {_needs(steps)}; scores {_needs(scores)}"
                     )
@@ -187,19 +189,46 @@ def _run(
     return comparisons if part.sweep else comparisons[0], results.environment
 
 
-def _described(value: Any, depth: int = 3) -> Any:
-    """Describe a function by its name, its file and the values that it holds."""
-    inside = functools.partial(_described, depth=depth - 1)
+def _described(value: Any, seen: tuple = ()) -> Any:
+    """Describe a function by its code, and by the values and functions that it reads.
+
+    Of the functions of other modules, only the names count.
+    """
+    inside = functools.partial(_described, seen=(*seen, value))
     if isinstance(value, functools.partial):
         return [inside(value.func), _digest((value.args, value.keywords))]
-    if not (inspect.isfunction(value) and depth):
+    if hasattr(value, "__wrapped__") and not inspect.isfunction(value):  # e.g. jitted
+        return inside(value.__wrapped__)
+    if not inspect.isfunction(value):
         return _digest(value)
+    name = [value.__module__, value.__qualname__]
+    callers = [each for each in seen if inspect.isfunction(each)]
+    if value in callers or (callers and value.__module__ != callers[0].__module__):
+        return name
+    codes = list(_codes(value.__code__))
+    names = sorted({name for code in codes for name in code.co_names})
     held = [
-        *(c.cell_contents for c in value.__closure__ or ()),
+        *(cell.cell_contents for cell in value.__closure__ or ()),
         *(value.__defaults__ or ()),
+        *(value.__kwdefaults__ or {}).values(),
+        *(value.__globals__[name] for name in names if name in value.__globals__),
     ]
-    code = value.__globals__.get("__digest__")  # of a user's file, as it was executed
-    return [value.__module__, value.__qualname__, code, *map(inside, held)]
+    texts = [[code.co_code.hex(), code.co_names, _constants(code)] for code in codes]
+    file = value.__globals__.get("__digest__")  # of a user's, as it was executed
+    return [*name, file, texts, *map(inside, held)]
+
+
+def _codes(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code of a function, and that of the functions in it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _codes(constant)
+
+
+def _constants(code: CodeType) -> list[str]:
+    plain = (each for each in code.co_consts if not isinstance(each, CodeType))
+    return [repr(sorted(map(repr, c)) if type(c) is frozenset else c) for c in plain]
 
 
 def _digest(tree: Any) -> str:

@@ -69,8 +69,20 @@ class Entry:
         """True if each node has its own y*."""
         return bool(self.keywords.get("personal", self.method.personal))
 
-    def consensus_step(self, size: int) -> float:
-        """Return the default step of compressed gossip, for ``size`` entries."""
+    @property
+    def takes_gamma(self) -> bool:
+        """False if the experiment's consensus step is known to have no effect."""
+        if self.method not in METHODS.values():
+            return True
+        is_compressed = self.method.network == "graph" and self.compressor is not None
+        return (
+            is_compressed and bool(self.method.tuned) and "gamma" not in self.keywords
+        )
+
+    def consensus_step(self, given: float | None, size: int) -> float:
+        """Return the step of compressed gossip, by default for ``size`` entries."""
+        if given:
+            return given
         name = self.compression.partition(":")[0]
         if self.compressor is None or name == "ternary":
             return 1.0

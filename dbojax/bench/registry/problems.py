@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Hashable
+import weakref
 from typing import Any, NamedTuple
 
 import jax
@@ -14,7 +14,8 @@ from dbojax import _check, data, nodes
 from dbojax.base import Problem, Tree
 from dbojax.bench import tuning
 from dbojax.bench._outcomes import Clients
-from dbojax.bench.engine import scoring, workers
+from dbojax.bench.engine import layout, scoring
+from dbojax.bench.engine.instances import Instance, Objectives
 from dbojax.bench.experiment import NODES, Experiment
 from dbojax.bench.registry import clients, components, datasets
 from dbojax.bench.registry.tasks import MODELS, TASKS, Family
@@ -24,14 +25,10 @@ from dbojax.tasks import Task, representation
 # Each seed's task holds a copy of the data. Beside those of the runs at work, the
 # tuning and the tables each keep three, or more if they are small.
 _KEPT, _KEPT_BYTES, _SMALL = 3, 2**29, 2**24
+# With minibatches, the package's tasks, whose losses are means, are validated on so
+# many examples of each node.
+_VALIDATION = 256
 _SUPPLIED = "seed", "n", "nodes", "backbone", "model"
-
-
-class Instance(NamedTuple):
-    """The task of one seed."""
-
-    task: Task
-    labels: tuple[Tree, Tree] | None  # sub-model labels of x and y
 
 
 class Recipe(NamedTuple):
@@ -116,7 +113,10 @@ def source_of(experiment: Experiment) -> tuple[Any, ...]:
         "seeds",
     )
     values = [getattr(experiment, name) for name in names]
-    values += [*sum(recipe_of(experiment).keywords.items(), ())]
+    values += [
+        experiment.batch_size is None,
+        *sum(recipe_of(experiment).keywords.items(), ()),
+    ]
     return tuple(v if isinstance(v, int | float | str) else id(v) for v in values)
 
 
@@ -143,8 +143,7 @@ class Problems:
             self.used_data = self.family.shared or bool(_data_options(e))
         self._model = self._network(e, shape)
         self._instances: dict[int, Instance] = {}  # the most recently used is last
-        self._derived: dict[int, dict[Hashable, Any]] = {}
-        self._problem = None
+        self._objectives = weakref.WeakValueDictionary[Any, Objectives]()
         n = self.instance(0).task.n
         _check.that(
             n == self.nodes or e.nodes == NODES,
@@ -153,14 +152,17 @@ class Problems:
         self.nodes = n
 
     @property
-    def layout(self) -> workers.Layout:
-        """The threads and devices of the runs."""
-        return workers.layout_of(self._experiment, self.nodes)
+    def layout(self) -> layout.Layout:
+        """The processes and devices of the runs."""
+        e = self._experiment
+        if not self.on_devices:
+            return layout.Layout()
+        return layout.layout_of(self.nodes, e.seeds, e.jobs)
 
     @property
     def mesh(self) -> jax.sharding.Mesh | None:
         """The devices of the nodes; None for a single one."""
-        return self.layout.mesh if self.on_devices else None
+        return self.layout.mesh
 
     @property
     def dataset(self) -> str:
@@ -169,31 +171,29 @@ class Problems:
 
     def instance(self, seed: int) -> Instance:
         """Return the task with this seed's split, partition and initial parameters."""
-        with workers.PYTHON:
-            if seed not in self._instances:
-                self._make_room(seed)
-                task, labels = self._build(seed)
-                if self.family.shared:  # so that all seeds and methods share a trace
-                    self._problem = self._problem or Problem(
-                        *map(jax.jit, task.problem)
-                    )
-                    task = task._replace(problem=self._problem)
-                self._instances[seed] = Instance(scoring.completed(task), labels)
-            self._instances[seed] = self._instances.pop(seed)
-            return self._instances[seed]
+        if seed not in self._instances:
+            self._make_room(seed)
+            self._instances[seed] = self._instance(seed)
+        self._instances[seed] = self._instances.pop(seed)
+        return self._instances[seed]
 
-    def derived(self, seed: int, name: Hashable, make: Callable[[Task], Any]) -> Any:
-        """Return ``make(task)``, which is kept as long as the seed's task is."""
-        with workers.PYTHON:
-            task, known = self.instance(seed).task, self._derived.setdefault(seed, {})
-            if name not in known:
-                known[name] = make(task)
-            return known[name]
+    def _instance(self, seed: int) -> Instance:
+        task, labels = self._build(seed)
+        ours = self.family.shared  # then all seeds and methods share a trace
+        key = None if ours else task.problem
+        if (objectives := self._objectives.get(key)) is None:
+            problem = Problem(*map(jax.jit, task.problem)) if ours else task.problem
+            objectives = self._objectives[key] = Objectives(problem)
+        task = scoring.completed(task._replace(problem=objectives.problem))
+        sizes = (leaf.shape[1:2] for leaf in jax.tree.leaves(task.batch))
+        may_sample = ours and self._experiment.batch_size and task.exact is None
+        is_large = may_sample and any(size > (_VALIDATION,) for size in sizes)
+        sampled = _VALIDATION if is_large else None
+        return Instance(seed, task, objectives, labels, seed < tuning.SEED, sampled)
 
-    def scorer(self, seed: int) -> scoring.Scorer:
-        """Return the scores of a seed; those of the tuning leave out the test data."""
-        tested = seed < tuning.SEED
-        return self.derived(seed, "scorer", lambda task: scoring.Scorer(task, tested))
+    def release(self) -> None:
+        """Drop the tasks, which can be built again."""
+        self._instances.clear()
 
     def _make_room(self, new: int) -> None:
         alike = [s for s in self._instances if (s < tuning.SEED) == (new < tuning.SEED)]
@@ -204,7 +204,6 @@ class Problems:
             if size > _KEPT_BYTES or (len(held) >= _KEPT and size > _SMALL):
                 alike.remove(seed)
                 del self._instances[seed]
-                self._derived.pop(seed, None)
 
     def _partition(self, e: Experiment) -> data.Partition:
         """Return the partition; natural clients need none, and set the nodes."""
@@ -246,7 +245,7 @@ class Problems:
         _check.that(shape, "A task with its own data takes `model`, not `backbone`.")
         return {name: representation.as_backbone(module, math.prod(shape))}
 
-    def _build(self, seed: int) -> Instance:
+    def _build(self, seed: int) -> tuple[Task, tuple[Tree, Tree] | None]:
         parameters, shards = self.recipe.parameters, []
         if self.recipe.takes_data:
             shards = [(self._classes if self.family.by_class else self._shards)(seed)]
@@ -272,7 +271,7 @@ class Problems:
             labels = backbone.x, backbone.y
             if self.family.model_in_y:
                 labels = None, {"backbone": backbone.x, "head": backbone.y}
-        return Instance(task, labels)
+        return task, labels
 
     def _classes(self, seed: int) -> data.episodes.Classes:
         classes = data.episodes.distribute(

@@ -95,9 +95,9 @@ def legend(*comparisons: Comparison, brief: bool = False) -> str:
         ),
         "MB per link: what one node sends.": "MB per link" in header,
         "Seconds exclude compilation.": "seconds" in header,
-        "They are not those of a run alone, which `--jobs 1` measures.": "seconds"
-        in header
-        and any(each.shared for each in comparisons),
+        "They are not those of a run alone, which `--jobs 1 --fresh` measures.": (
+            "seconds" in header and any(each.shared for each in comparisons)
+        ),
         "A diverged seed counts as the untrained model; a collapsed one ended no "
         "better than that.": broken,
     }

@@ -139,7 +139,8 @@ def _options(flags: argparse.Namespace) -> SimpleNamespace:
     """Return the flags with their defaults, after checking them."""
     defaults = _SHARED | {name: default for name, (default, *_) in _OWN.items()}
     given = {k: v for k, v in vars(flags).items() if v is not None}
-    foreign = {"file", "sweep", "grid", *(field.name for field in experiment.options())}
+    foreign = {"file", "sweep", "grid", "executor"}
+    foreign |= {field.name for field in experiment.options()}
     for name in sorted(given.keys() & foreign - {"task", *defaults}):
         what = "a TOML file" if name == "file" else _flag(name)
         raise ValueError(f"`--task {NAME}` does not take {what}.")

@@ -8,6 +8,15 @@ from pathlib import Path
 from signal import SIGKILL
 
 HOME = Path.home()
+RAY = {
+    "RAY_TMPDIR": "/dev/shm",  # of this namespace; paths of sockets must be short
+    "RAY_TRAIN_WORKER_GROUP_START_TIMEOUT_S": "15",
+    # For a loaded machine.
+    "RAY_raylet_start_wait_time_s": "300",
+    "RAY_agent_register_timeout_ms": "300000",
+    "RAY_worker_register_timeout_seconds": "300",
+    "RAY_worker_niceness": "0",
+}
 
 
 def until(condition, what, limit=900):
@@ -29,6 +38,13 @@ def wait(name):
 def record(name, **fields):
     with open(HOME / f"{name}.jsonl", "a") as file:
         file.write(json.dumps(fields) + "\n")
+
+
+def add_host(cluster, name, **options):
+    """Add a Ray node whose processes inherit `HOST`; `ray start` would probe routes."""
+    os.environ.update(RAY, HOST=name)
+    cluster.add_node(wait=False, num_cpus=1, object_store_memory=80_000_000, **options)
+    del os.environ["HOST"]
 
 
 def kill_host(name, *others):

@@ -1,10 +1,11 @@
-"""Runs at once: on threads, in batches, and on several devices."""
+"""Runs at once: in batches, on several devices, and on an executor."""
 
 import collections
 import dataclasses
 import gc
 import re
 import threading
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 
 import jax
 import jax.numpy as jnp
@@ -13,25 +14,26 @@ import pytest
 
 import dbojax as dbo
 from dbojax import bench
-from dbojax.bench.engine import stacking, workers
-from dbojax.bench.engine.programs import Run
+from dbojax.bench.engine import executables, layout, parcels, stacking
 from dbojax.bench.engine.training import Trainer
 from dbojax.bench.registry import problems
+from dbojax.bench.registry.trainers import Trainers
+from dbojax.channels import _links
 from tests.bench import toys
 
 SIZES = {"upper_step": 0.5, "linear_step": 0.01}
 RUNS = [
-    Run(seed, SIZES | {"lower_step": step})
+    (seed, SIZES | {"lower_step": step})
     for seed, step in ((0, 0.1), (1, 0.05), (1, 1e200))
 ]
 
 
-def machine(monkeypatch, backend="cpu", devices=1, cores=2):
+def machine(monkeypatch, backend="cpu", devices=1, cores=1):
     available = jax.devices()[:devices]
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
     monkeypatch.setattr(jax, "devices", lambda: available)
     monkeypatch.setattr(jax, "device_count", lambda: devices)
-    monkeypatch.setattr(workers, "cores", lambda: cores)
+    monkeypatch.setattr(layout, "cores", lambda: cores)
 
 
 def on_nodes(n):
@@ -47,7 +49,12 @@ def on_nodes(n):
 
 def compressed(**changes):
     fields = {"methods": ["c_soba:linear_step=0.01"], "compressor": "random_k:2"}
-    return Trainer(toys.experiment(**fields | changes))
+    table = Trainers(toys.experiment(**fields | changes))
+    return table[table.entries[0]], [table.run(*each) for each in RUNS]
+
+
+def curves(trainer, runs, *more):
+    return [each.curve for each in trainer.train(runs, *more)]
 
 
 def assert_same(curves, wanted):
@@ -89,20 +96,76 @@ def test_cores_and_devices_go_to_the_nodes_or_to_the_runs(
     monkeypatch, backend, devices, n, jobs, seeds, wanted
 ):
     machine(monkeypatch, backend, devices, cores=4)
-    layout = workers.layout_of(bench.Experiment(jobs=jobs, seeds=seeds), n)
-    assert (*layout[:2], layout.mesh.size if layout.mesh else 0) == wanted
+    found = layout.layout_of(n, seeds, jobs)
+    assert (*found[:2], found.mesh.size if found.mesh else 0) == wanted
 
 
-def test_threads_have_the_settings_of_their_caller():
-    def settings():
-        return jnp.zeros(()).dtype, jax.config.jax_default_matmul_precision
+def test_a_containers_limit_bounds_the_workers(tmp_path):
+    (tmp_path / "memory.stat").write_text(f"anon {2**29}\nfile {2**33}\n")
+    (tmp_path / "memory.max").write_text(f"{2**31}\n")
+    assert layout.workers_in_memory(tmp_path) == 1
+    (tmp_path / "memory.max").write_text("max\n")
+    assert layout.workers_in_memory(tmp_path) > 1
 
-    with workers.Workers() as team:
-        with jax.enable_x64(False), jax.default_matmul_precision("highest"):
-            inside = team.pool("one", 1).submit(settings)
-        outside = team.pool("one", 1).submit(settings)
-        assert inside.result() == (np.float32, "highest")
-        assert outside.result() == (np.float64, None)
+
+def test_a_worker_gets_a_shared_object_once_and_known_compressors_stay_known():
+    shared, kept = parcels.Shared(), {}
+    shared.rows, shared.cache["trace"] = np.zeros(10**5), threading.Lock()
+    known = dbo.compressors.blockwise(), dbo.compressors.identity(), _links.DENSE
+    first, *others = parcels.unpack(*parcels.pack([shared, *known]), kept)
+    assert (first.rows.size, first.cache) == (10**5, {})
+    assert all(a is b for a, b in zip(others, known, strict=True))
+    data, new = parcels.pack([shared], kept)
+    assert (len(data) < 200, new) == (True, {})
+    assert parcels.unpack(data, new, kept) == [first]
+    with pytest.raises(parcels.Missing):
+        parcels.unpack(data, new, {})
+
+
+class Unreliable(Executor):
+    """Each call gets a new thread, which holds nothing. Some calls are lost."""
+
+    def __init__(self, is_lost):
+        self.is_lost, self.calls = is_lost, 0
+
+    def submit(self, f, *arguments):
+        self.calls += 1
+        if self.is_lost(self.calls):
+            (future := Future()).set_exception(ConnectionError("The host is gone."))
+            return future
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(f, *arguments)
+
+
+@pytest.mark.slow
+def test_any_executor_gives_the_same_table_and_a_lost_run_is_repeated_once(tmp_path):
+    experiment = toys.experiment(tune=3, seeds=3, controls="first", jobs=1)
+    with jax.enable_x64(False):  # which other threads do not inherit
+        wanted = bench.run(experiment).comparisons[0].outcomes
+        found = bench.run(experiment, executor=Unreliable(lambda call: call == 9))
+        for ours, other in zip(found.comparisons[0].outcomes, wanted, strict=True):
+            assert ours.trials == other.trials
+            assert_same(ours.curves, other.curves)
+            assert ours.solutions[2][1].dtype == np.float32
+        failing = Unreliable(lambda call: call in (6, 7))
+        with pytest.raises(ChildProcessError, match=r"on soba, seed 1000000 .*is gone"):
+            bench.run(experiment, executor=failing, out=tmp_path)
+    assert len(list(tmp_path.glob("finished/run-*.json"))) >= 6  # the other row's
+    with pytest.raises(ValueError, match="`executor` must be"):
+        bench.run(experiment, executor="dask")
+
+
+@pytest.mark.slow
+def test_executables_are_freed_before_the_mappings_run_out(monkeypatch):
+    monkeypatch.setattr(executables, "_known", {})
+    client, argument = jax.devices()[0].client, jnp.ones(3)
+    functions = [jax.jit(lambda v, k=k: v**k) for k in range(5)]
+    for f in functions[:4]:
+        executables.compiled(f, argument)
+    before = len(client.live_executables())
+    monkeypatch.setattr(executables, "_free_mappings", lambda: 100)
+    assert executables.compiled(functions[4], argument)(argument).sum() == 3
+    assert len(client.live_executables()) <= before - 3
 
 
 @pytest.mark.slow
@@ -114,14 +177,14 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
 ):
     machine(monkeypatch, devices=devices)
     task = on_nodes(n)
-    trainer = compressed(task=task, batch_size=batch_size, jobs=3, steps=19)
-    [entry], steps = trainer.entries, []
-    together = trainer.train(entry, RUNS, steps.append)
+    trainer, runs = compressed(task=task, batch_size=batch_size, jobs=3, steps=19)
+    steps = []
+    together = curves(trainer, runs, steps.append)
     assert [curve["step"] for curve in together] == [[10, 19], [10, 19], [10]]
     assert sum(steps) == 3 * 19
-    assert_same(together, [trainer.train(entry, [run], id)[0] for run in RUNS])
+    assert_same(together, [curves(trainer, [run])[0] for run in runs])
 
-    program = trainer.compile(entry, *RUNS)
+    program = trainer.executables(*runs)[0]
     used = jax.tree.leaves(program.output_shardings)[0].device_set
     assert len(used) == {(1, 11): 1, (8, 11): 3, (8, 8): 8}[devices, n]
     talks = re.search("all-reduce|all-gather|collective-permute", program.as_text())
@@ -129,7 +192,7 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
 
     own = task(0)
     method = dbo.algorithms.c_soba(
-        own.problem, compressor=dbo.compressors.random_k(2), **RUNS[0].values
+        own.problem, compressor=dbo.compressors.random_k(2), **RUNS[0][1]
     )
     start = method.init(*dbo.replicate((own.x0, own.y0), n))
     batches = own.sampler(batch_size) if batch_size else own.batch
@@ -139,7 +202,7 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
     assert together[0]["total_megabytes"][-1] == history["total_bytes"][-1] / 1e6
 
     for platform in ("cuda", "tpu"):
-        lowered = trainer.lower(entry, RUNS[0], [platform], width=3)
+        lowered = trainer.lower(runs, [platform])
         assert len(lowered) == 3 + (bool(batch_size) and n == 11)
         assert not any("callback" in each.as_text() for each in lowered)
 
@@ -147,28 +210,27 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
 @pytest.mark.slow
 def test_a_batch_beyond_the_memory_is_halved(monkeypatch):
     machine(monkeypatch)
-    trainer, bound, widths = compressed(jobs=8), stacking.Call.bound, []
-    [entry] = trainer.entries
-    wanted = trainer.train(entry, RUNS, id)
+    (trainer, runs), bound, widths = compressed(jobs=8), stacking.Call.bound, []
+    wanted = curves(trainer, runs)
 
     def within(most, message="RESOURCE_EXHAUSTED: Out of memory allocating 9 bytes."):
         def limited(call):
             widths.append(call.stack.count)
             if call.stack.count > most:
-                raise jax.errors.JaxRuntimeError(message)
+                raise ValueError(message)  # as a program does that has run before
             return bound(call)
 
         monkeypatch.setattr(stacking.Call, "bound", limited)
         widths.clear()
-        return trainer.train(entry, RUNS, id)
+        return curves(trainer, runs)
 
-    with pytest.raises(jax.errors.JaxRuntimeError, match="INTERNAL"):
+    with pytest.raises(ValueError, match="INTERNAL"):
         within(2, "INTERNAL: another fault")
     assert_same(within(2), wanted)
     assert sorted(set(widths)) == [1, 2, 3]
     within(2)
     assert max(widths) == 2  # the size that failed is not tried again
-    with pytest.raises(jax.errors.JaxRuntimeError, match="Out of memory"):
+    with pytest.raises(ValueError, match="Out of memory"):
         within(0)
 
 
@@ -177,25 +239,26 @@ def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
     monkeypatch, compilations
 ):
     machine(monkeypatch)
+    monkeypatch.setattr(executables, "_known", {})
     experiment = toys.experiment(
         methods=["soba", "ma_soba"], tune=9, seeds=3, controls="first", batch_size=2,
         steps=22,
     )  # fmt: skip
-    threads, train = set(), Trainer.train
+    widths, train = set(), Trainer.train
 
-    def noted(self, entry, runs, *more):
-        threads.add((threading.get_ident(), len(runs)))
-        return train(self, entry, runs, *more)
+    def noted(self, runs, *more):
+        widths.add(len(runs))
+        return train(self, runs, *more)
 
     monkeypatch.setattr(Trainer, "train", noted)
     results = [bench.run(experiment)]
-    assert len(threads) == 2
+    assert widths == {1}
     # The scores with and without test data; one trace of each method.
     counts = {"jit(chunk)": 2, "jit(draws)": 1, "jit(scores_of)": 2, "_step": 2}
     assert all(compilations[name] <= most for name, most in counts.items())
     assert compilations["jit(chunk)"] == 2
     results += [bench.run(dataclasses.replace(experiment, jobs=j)) for j in (1, 16)]
-    assert max(width for _, width in threads) == 8
+    assert max(widths) >= 3
     assert {(each.computed, each.reused) for each in results} == {(3 * 12, 0)}
     for outcomes in zip(
         *(each.comparisons[0].outcomes for each in results), strict=True
@@ -203,28 +266,29 @@ def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
         for outcome in outcomes[1:]:
             assert [t[0] for t in outcome.trials] == [t[0] for t in outcomes[0].trials]
             assert_same(outcome.curves, outcomes[0].curves)
-    told = ["`--jobs 1`" in bench.tables.legend(*each.comparisons) for each in results]
-    assert told == [True, False, True]
+    told = ["`--jobs 1" in bench.tables.legend(*each.comparisons) for each in results]
+    assert told == [False, False, True]
 
 
 @pytest.mark.slow
-def test_more_seeds_keep_no_more_arrays_and_an_error_ends_all_threads(monkeypatch):
+def test_more_seeds_keep_no_more_arrays_and_an_error_ends_the_rest(monkeypatch):
     machine(monkeypatch)
     monkeypatch.setattr(problems, "_SMALL", 0)
     held, train = {}, Trainer.train
 
-    def counted(self, entry, runs, *more):
-        if runs[0].seed == 20:
+    def counted(self, runs, *more):
+        if runs[0].instance.seed == 20:
             raise ZeroDivisionError
-        held[runs[0].seed], rows = 0, (toys.N, 6, 4)
-        if runs[0].seed in (0, 18):
+        held[runs[0].instance.seed], rows = 0, (toys.N, 6, 4)
+        if runs[0].instance.seed in (0, 18):
             gc.collect()
-            held[runs[0].seed] = sum(a.shape == rows for a in jax.live_arrays())
-        return train(self, entry, runs, *more)
+            held[runs[0].instance.seed] = sum(
+                a.shape == rows for a in jax.live_arrays()
+            )
+        return train(self, runs, *more)
 
     monkeypatch.setattr(Trainer, "train", counted)
     with pytest.raises(ZeroDivisionError):
         bench.run(toys.experiment(seeds=40))
     assert max(held) < 25
     assert 0 < held[18] <= held[0] + 2 * 5  # two arrays for each seed
-    assert not [each for each in threading.enumerate() if "dbojax" in each.name]

@@ -1,0 +1,145 @@
+"""Pickle calls for workers, which get each large object once and keep it."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import io
+import pickle
+import site
+import sys
+import sysconfig
+import uuid
+import weakref
+from collections.abc import Collection, Iterator, Mapping
+from types import ModuleType
+from typing import Any
+
+from dbojax import compressors
+from dbojax.base import Compressor
+
+# Workers import these, wherever they are installed.
+_IMPORTED = {"dbojax", "jax", "jaxlib", "optax", "flax", "numpy", "scipy", "__main__"}
+
+_alive: weakref.WeakValueDictionary[str, Shared] = weakref.WeakValueDictionary()
+
+
+class Shared:
+    """An object that a worker keeps between calls, as long as the caller does."""
+
+    def __init__(self) -> None:
+        self.token = uuid.uuid4().hex
+        self.cache: dict[Any, Any] = {}  # of each process; it is not sent
+        _alive[self.token] = self
+
+    def release(self) -> None:
+        """Empty the cache, and let the workers drop their copies."""
+        self.cache.clear()
+        _alive.pop(self.token, None)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"cache": {}}
+
+
+class Missing(Exception):
+    """A call names a shared object that this worker does not have."""
+
+
+def alive() -> set[str]:
+    """Return the tokens of the shared objects that this process has made and keeps."""
+    return set(_alive)
+
+
+def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, bytes]]:
+    """Pickle a value, and by token the shared objects in it that are not known."""
+    import cloudpickle
+
+    parcels: dict[str, bytes] = {}
+    constants = _constants()
+
+    class Pickler(cloudpickle.Pickler):
+        top: Any = None
+
+        def persistent_id(self, obj: Any) -> Any:
+            if not isinstance(obj, Shared) or obj is self.top:
+                return constants.get(id(obj))
+            if obj.token not in known and obj.token not in parcels:
+                parcels[obj.token] = dumps(obj)
+            return obj.token
+
+    def dumps(top: Any) -> bytes:
+        pickler = Pickler(file := io.BytesIO())
+        pickler.top = top
+        pickler.dump(top)
+        return file.getvalue()
+
+    with _own_code_by_value(cloudpickle):
+        return dumps(value), parcels
+
+
+def unpack(data: bytes, parcels: Mapping[str, bytes], kept: dict[str, Shared]) -> Any:
+    """Undo `pack`, and add the new shared objects to those that are kept."""
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, pid: Any) -> Any:
+            if not isinstance(pid, str):
+                function, *arguments = pid
+                return function(*arguments)
+            if pid not in kept:
+                if pid not in parcels:
+                    raise Missing
+                kept[pid] = unpack(parcels[pid], parcels, kept)
+            return kept[pid]
+
+    return Unpickler(io.BytesIO(data)).load()
+
+
+def _constants() -> dict[int, tuple]:
+    """Return by id the compressors that the package knows by identity, as calls."""
+    found: dict[int, tuple] = {
+        id(make()): (_made, make.__name__)
+        for make in (compressors.identity, compressors.blockwise)
+    }
+    for name, module in list(sys.modules.items()):
+        for key, value in vars(module).items() if name.startswith("dbojax.") else ():
+            if isinstance(value, Compressor):
+                found[id(value)] = _constant, name, key
+    return found
+
+
+def _made(name: str) -> Compressor:
+    return getattr(compressors, name)()
+
+
+def _constant(module: str, name: str) -> Compressor:
+    return getattr(importlib.import_module(module), name)
+
+
+@contextlib.contextmanager
+def _own_code_by_value(cloudpickle: Any) -> Iterator[None]:
+    """Send the code of modules that are not installed, as this process has it.
+
+    A worker may lack their files, or have imported them before an edit.
+    """
+    installed = (
+        sysconfig.get_path("stdlib"),
+        *site.getsitepackages(),
+        site.getusersitepackages(),
+    )
+    registered = cloudpickle.list_registry_pickle_by_value()
+    own = [
+        module
+        for name, module in list(sys.modules.items())
+        if type(module) is ModuleType
+        and name == module.__name__
+        and name not in registered
+        and name.partition(".")[0] not in _IMPORTED
+        and not (vars(module).get("__file__") or installed[0]).startswith(installed)
+    ]
+    for module in own:
+        cloudpickle.register_pickle_by_value(module)
+    try:
+        yield
+    finally:
+        for module in own:
+            cloudpickle.unregister_pickle_by_value(module)

@@ -1,0 +1,60 @@
+"""Ray's tasks as a ``concurrent.futures.Executor``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from typing import Any
+
+from dbojax import _check, _thread_pool
+
+
+class RayExecutor(Executor):
+    """Runs each call as a task with one CPU, and one GPU if the cluster has any.
+
+    It uses the cluster that this process has joined, or else that of ``RAY_ADDRESS``.
+    It never starts one, and searches for none.
+    """
+
+    def __init__(self) -> None:
+        ray = self._ray = _check.require("ray", "`executor` ray", "ray")
+        self._has_joined = not ray.is_initialized()
+        if self._has_joined:
+            address = os.environ.get("RAY_ADDRESS")
+            message = (
+                "`executor` ray needs a cluster. Set RAY_ADDRESS to its HOST:PORT."
+            )
+            _check.that(address, message)
+            ray.init(address, log_to_driver=False)
+        resources = ray.cluster_resources()
+        gpus = int(resources.get("GPU", 0))
+        self.slots = gpus or int(resources.get("CPU", 1))
+        threads = {} if gpus else {_thread_pool.VARIABLE: "1"}
+        self._task = ray.remote(
+            num_cpus=1,
+            num_gpus=min(gpus, 1),
+            max_calls=0,  # a process keeps its compiled programs, also with a GPU
+            max_retries=0,  # the caller repeats a call
+            runtime_env={"env_vars": threads},
+        )(_call)
+        self._unfinished: set[Any] = set()
+
+    def submit(self, fn: Callable, /, *args: Any, **kwargs: Any) -> Future:
+        """Start a task."""
+        reference = self._task.remote(fn, *args, **kwargs)
+        self._unfinished.add(reference)
+        future = reference.future()
+        future.add_done_callback(lambda _: self._unfinished.discard(reference))
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """End the tasks that still run, and leave a cluster that this object joined."""
+        for reference in list(self._unfinished):
+            self._ray.cancel(reference, force=True)
+        if self._has_joined:
+            self._ray.shutdown()
+
+
+def _call(fn: Callable, *args: Any, **kwargs: Any) -> Any:
+    return fn(*args, **kwargs)
