@@ -236,8 +236,5 @@ def test_a_redefined_measurement_is_computed_again(tmp_path):
     assert after("A = 4") == 4
     assert after("def part(): return sum(A for _ in 'ab')") == 8
     assert after("def part(): return sum(A for _ in 'abc')") == 12
-    stored = len(list(tmp_path.glob("finished/*.json")))
-    assert (after("UNUSED = 1"), len(list(tmp_path.glob("finished/*.json")))) == (
-        12,
-        stored,
-    )
+    assert after("LOG = []\ndef measure(): LOG.append(1); return len(LOG)") == 1
+    assert after("UNUSED = 1") == 1

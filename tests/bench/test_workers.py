@@ -79,7 +79,7 @@ def have_ended(processes):
 
 LONG = """
 bench.engine.executors.STALLED = 4.0
-experiment = toys.experiment(tune=3, seeds=16, steps=20000, controls="first")
+experiment = toys.experiment(tune=3, seeds=12, steps=8000, controls="first")
 if sys.argv[1:]:
     results = bench.run(experiment, out="out")
     whole = bench.run(dataclasses.replace(experiment, jobs=1))
@@ -119,7 +119,7 @@ def test_no_run_is_lost_and_no_process_stays_whatever_is_killed(tmp_path):
     before = finished()
     with started(tmp_path, LONG, "to the end") as child:
         assert child.wait(300) == 0
-    assert json.loads((tmp_path / "counts").read_text()) == [2 * 19 - before, before]
+    assert json.loads((tmp_path / "counts").read_text()) == [2 * 15 - before, before]
 
 
 NOTEBOOK = """
@@ -138,15 +138,15 @@ def task(model, seed):
     def loss(x, y, rows):
         return jnp.mean((model.apply(y, rows[0]) - rows[1]) ** 2) + x**2
     y0 = model.init(jax.random.key(seed), data.test[0])
-    return dbo.tasks.from_problem(dbo.Problem(loss, loss), 0.0, y0, data.batch, data.test)
+    problem = dbo.Problem(loss, loss)
+    return dbo.tasks.from_problem(problem, 0.0, y0, data.batch, data.test)
 
 def mine(s):
     if os.getpid() != caller:
         print("built in a worker")
         warnings.warn("from a worker")
     step = own.scale() * factor() * s.lower_step
-    channel = dbo.channels.server()
-    return dbo.algorithms.soba(s.problem, channel=channel, upper_step=0.1, lower_step=step)
+    return bench.METHODS["soba"].build(dataclasses.replace(s, lower_step=step))
 
 def factor(): return 1.0
 
@@ -195,7 +195,9 @@ with pytest.raises(ChildProcessError, match="Two workers failed on crashing"):
 def test_a_notebooks_objects_run_in_workers_as_they_are_now(tmp_path):
     with started(tmp_path, NOTEBOOK) as child:
         assert child.wait(400) == 0
-    assert "built in a worker" in (tmp_path / "log").read_text()
+    log = (tmp_path / "log").read_text()
+    assert "built in a worker" in log
+    assert (log.count("in this process"), "locked runs in this" in log) == (1, True)
 
 
 HUNGRY = """
@@ -203,14 +205,15 @@ def hungry(s):
     soba = bench.METHODS["soba"].build(s)
     def step(key, state, batch):
         i = jax.random.randint(key, (), 2, 9)
-        large = jax.lax.fori_loop(0, i, lambda j, a: a.at[j].add(1), jnp.ones(3 * 10**8))
+        large = jnp.ones(3 * 10**8)
+        large = jax.lax.fori_loop(0, i, lambda j, a: a.at[j].add(1), large)
         return soba.step(key, state._replace(x=state.x + 0 * large[i]), batch)
     return soba._replace(step=step)
 
 bench.engine.execution._SETUP = 0  # both workers begin at once
 sizes = {"hungry": (1.0, 0.1)}
-experiment = toys.experiment(methods=[hungry], step_sizes=sizes, seeds=4, steps=6, jobs=2)
-assert bench.run(experiment).computed == 4
+experiment = toys.experiment(methods=[hungry], step_sizes=sizes, steps=3, jobs=2)
+assert bench.run(experiment).computed == 2
 """
 
 

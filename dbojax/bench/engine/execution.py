@@ -5,8 +5,8 @@ from __future__ import annotations
 import collections
 import dataclasses
 import functools
+import sys
 import time
-import warnings
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -148,9 +148,9 @@ class Engine:
             error.add_note(f"This concerns the method {own.row.title}.")
             raise
         own.is_local = True
-        if cause and not self.dispatcher.workers[0].is_one_process:
-            message = f"{own.row.title} runs in this process, not on the executor"
-            warnings.warn(_text.for_terminal(f"{message}: {cause}"), stacklevel=2)
+        if cause:
+            message = f"{own.row.title} runs in this process, not in a worker: {cause}"
+            print(_text.for_terminal(message), file=sys.stderr)
 
     def _start(self, worker: Worker | None, own: _Progress, call: Call) -> bool:
         """Give a call to a worker; return False if it has to be made here."""

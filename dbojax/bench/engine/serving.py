@@ -107,8 +107,8 @@ def _settings(wanted: Mapping[str, Any]) -> Iterator[None]:
             is_foreign = _to_caller is None and _OF_HOST.search(name)
             if wanted.get(name, value) == value or is_foreign:
                 continue
-            if block := getattr(jax, name.removeprefix("jax_"), None):
-                stack.enter_context(block(wanted[name]))
+            if callable(block := getattr(jax, name.removeprefix("jax_"), None)):
+                stack.enter_context(block(wanted[name]))  # type: ignore[arg-type]
             else:
                 jax.config.update(name, wanted[name])
         yield

@@ -245,11 +245,14 @@ class Trainer(Shared):
                     if not _has_diverged(own):
                         spent = self._spent(costs, last, sent)
                         own.append(spent | {"seconds": seconds} | row)
+            # The last state is not saved, since only a step returns x and y.
+            is_over = last == length or all(map(_has_diverged, rows))
+            if not is_over:
+                saves.save_if_due(last, state, (rows, seconds, extra))
             advance(len(runs) * (last - first))
-            if last == length or all(map(_has_diverged, rows)):
-                break
-            saves.save_if_due(last, state, (rows, seconds, extra))
             first, size = last, checkpoints.next_slice(last - first, took)
+            if is_over:
+                break
         saves.remove()
         return [
             Trained(

@@ -171,8 +171,14 @@ def _run(
     if isinstance(part, Measurement):
         compute = functools.partial(part.function, **part.arguments)
         loaded = part.data and _digest(data.load(part.data))
-        identity = [_described(part.function), dict(part.arguments), loaded]
-        return store.Store(out).remembered(name, identity, compute), store.environment()
+        identity = [_described(part.function, {}), dict(part.arguments), loaded]
+
+        def inputs() -> dict[str, str]:
+            _described(part.function, read := {})
+            return read
+
+        result = store.Store(out).remembered(name, identity, compute, inputs)
+        return result, store.environment()
     experiment = part
     if part.tune and part.step_sizes:  # they are the result of the whole search
         changes = {"step_sizes": {}} if tune else {"search": (), "grid": {}}
@@ -189,12 +195,13 @@ def _run(
     return comparisons if part.sweep else comparisons[0], results.environment
 
 
-def _described(value: Any, seen: tuple = ()) -> Any:
-    """Describe a function by its code, and by the values and functions that it reads.
+def _described(value: Any, read: dict[str, str], seen: tuple = ()) -> Any:
+    """Describe a function by its code, and by the values that it holds.
 
-    Of the functions of other modules, only the names count.
+    ``read`` gets descriptions of the globals that it names. Of the functions of other
+    modules, only the names count.
     """
-    inside = functools.partial(_described, seen=(*seen, value))
+    inside = functools.partial(_described, read=read, seen=(*seen, value))
     if isinstance(value, functools.partial):
         return [inside(value.func), _digest((value.args, value.keywords))]
     if hasattr(value, "__wrapped__") and not inspect.isfunction(value):  # e.g. jitted
@@ -206,12 +213,14 @@ def _described(value: Any, seen: tuple = ()) -> Any:
     if value in callers or (callers and value.__module__ != callers[0].__module__):
         return name
     codes = list(_codes(value.__code__))
-    names = sorted({name for code in codes for name in code.co_names})
+    for key in sorted({key for code in codes for key in code.co_names}):
+        if key in value.__globals__ and key not in read:
+            read[key] = ""  # so that each is described once
+            read[key] = _digest(repr(inside(value.__globals__[key])))
     held = [
         *(cell.cell_contents for cell in value.__closure__ or ()),
         *(value.__defaults__ or ()),
         *(value.__kwdefaults__ or {}).values(),
-        *(value.__globals__[name] for name in names if name in value.__globals__),
     ]
     texts = [[code.co_code.hex(), code.co_names, _constants(code)] for code in codes]
     file = value.__globals__.get("__digest__")  # of a user's, as it was executed

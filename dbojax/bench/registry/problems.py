@@ -43,6 +43,7 @@ class Recipe(NamedTuple):
     family: Family
     keywords: dict[str, Any]
     code: str  # digest of a user's file
+    is_ours: bool = False  # whether it is a task of the package
 
     @property
     def parameters(self) -> dict[str, inspect.Parameter]:
@@ -80,7 +81,9 @@ def recipe_of(experiment: Experiment) -> Recipe:
         _check.that(callable(given), f"The task {name} must be a Task or a function.")
         ours = (f for f in TASKS.values() if getattr(f.build, "func", f.build) is given)
         family = next(ours, Family(given, shared=False))._replace(build=given)
-    recipe = Recipe(name, family, own, code)
+    recipe = Recipe(
+        name, family, own, code, family.shared and not isinstance(given, Task)
+    )
     advice = f"Write `name=value`; it has {', '.join(recipe.known) or 'no keywords'}."
     _check.that(not numbers, f"The task {name} takes no bare numbers. {advice}")
     components.check_keywords(f"The task {name}", own, recipe.known)
@@ -179,14 +182,16 @@ class Problems:
 
     def _instance(self, seed: int) -> Instance:
         task, labels = self._build(seed)
-        ours = self.family.shared  # then all seeds and methods share a trace
-        key = None if ours else task.problem
+        shared = self.family.shared  # then all seeds and methods share a trace
+        key = None if shared else task.problem
         if (objectives := self._objectives.get(key)) is None:
-            problem = Problem(*map(jax.jit, task.problem)) if ours else task.problem
+            problem = Problem(*map(jax.jit, task.problem)) if shared else task.problem
             objectives = self._objectives[key] = Objectives(problem)
         task = scoring.completed(task._replace(problem=objectives.problem))
         sizes = (leaf.shape[1:2] for leaf in jax.tree.leaves(task.batch))
-        may_sample = ours and self._experiment.batch_size and task.exact is None
+        may_sample = (
+            self.recipe.is_ours and self._experiment.batch_size and not task.exact
+        )
         is_large = may_sample and any(size > (_VALIDATION,) for size in sizes)
         sampled = _VALIDATION if is_large else None
         return Instance(seed, task, objectives, labels, seed < tuning.SEED, sampled)
