@@ -1,6 +1,6 @@
 """Time whole commands: beside an earlier commit, plain JAX, one core and fewer runs.
 
-    python -m benchmarks.performance.commands --against 2be1587
+    python -m benchmarks.performance.commands --against de3482c
 
 These are wall times of processes, imports and reports included, so run it on an idle
 Linux machine with two cores or more; it uses two.
@@ -8,14 +8,16 @@ Linux machine with two cores or more; it uses two.
 
 import argparse
 import compileall
+import contextlib
 import os
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
+
+import psutil
 
 from benchmarks.common.report import ROOT, TIMINGS, header, insert, table
 from benchmarks.performance.regression import checkout
@@ -28,7 +30,7 @@ CORES = sorted(os.sched_getaffinity(0))[:2]
 
 class Cost(NamedTuple):
     seconds: float
-    megabytes: float  # the largest resident memory
+    megabytes: float  # the largest resident memory of all processes together
 
 
 def python(command: str, package: Path, cache: Path, cores: int = 2) -> Cost:
@@ -38,20 +40,27 @@ def python(command: str, package: Path, cache: Path, cores: int = 2) -> Cost:
     if "DBOJAX_DATA" not in environment:  # downloads stay where they are
         environment["JAX_COMPILATION_CACHE_DIR"] = str(cache)
         del environment["XDG_CACHE_HOME"]
+    if package != ROOT:  # de3482c can deadlock without it
+        environment["PJRT_NPROC"] = "16"
     pinned = ["taskset", "--cpu-list", ",".join(map(str, CORES[:cores]))]
     begin = time.perf_counter()
     with (cache.parent / "log").open("w+") as log:
-        process = subprocess.Popen(
+        process = psutil.Popen(
             [*pinned, sys.executable, *command.split()],
             cwd=cache.parent,
             env=environment,
             stdout=log,
             stderr=log,
         )
-        _, status, usage = os.wait4(process.pid, 0)
-        if status:
+        most = 0
+        while process.poll() is None:
+            with contextlib.suppress(psutil.Error):
+                family = process, *process.children(recursive=True)
+                most = max(most, sum(each.memory_info().rss for each in family))
+            time.sleep(0.25)
+        if process.returncode:
             raise SystemExit(Path(log.name).read_text())
-    return Cost(time.perf_counter() - begin, usage.ru_maxrss / 1e3)
+    return Cost(time.perf_counter() - begin, most / 1e6)
 
 
 def row(what: str, beside: str, ours: float, other: float) -> dict[str, str]:
@@ -65,13 +74,15 @@ def rows(old: Path, commit: str, work: Path, only: list[str]) -> Iterator[dict]:
         command = f"-m dbojax bench {flags} --fresh --out {name}"
         return python(command, package, work / f"cache-{name}", cores)
 
-    for cache in ("empty", "warm") * ("default" in only):
-        before = bench("", "before", old)
-        now = bench("before/experiment.toml", "now")
+    for cache in (each for each in ("empty", "warm") if each in only):
+        before, now = bench("", "before", old), bench("", "now")
         yield row(f"default benchmark, {cache} cache, s", commit, now[0], before[0])
+        yield row("the same, MB", commit, now[1], before[1])
     if "tuned" in only:
         what, ours = "tuned comparison on MNIST, s", bench(TUNED, "tuned").seconds
         yield row(what, commit, ours, bench(TUNED, "tuned-before", old).seconds)
+    if "plain" in only:
+        what, ours = "tuned comparison on MNIST, s", bench(TUNED, "plain").seconds
         by_hand = "-m benchmarks.performance.by_hand tuned"
         yield row(what, "plain JAX", ours, python(by_hand, ROOT, work / "none").seconds)
         one = bench(TUNED, "one-core", cores=1).seconds
@@ -84,8 +95,8 @@ def rows(old: Path, commit: str, work: Path, only: list[str]) -> Iterator[dict]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parts = ["default", "tuned", "growth"]
-    parser.add_argument("--against", default="2be1587", help="a commit")
+    parts = ["empty", "warm", "tuned", "plain", "growth"]
+    parser.add_argument("--against", default="de3482c", help="a commit")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()

@@ -174,14 +174,13 @@ def locked(s):
         return mine(s)
 assert [row | {"method": "mine"} for row in run(2, locked)] == run(1)
 
-def failing(s):
-    def step(key, state, batch):
-        jax.debug.callback(lambda: 1 / 0)  # the user's line
-        return mine(s).step(key, state, batch)
-    return mine(s)._replace(step=step)
-with pytest.raises(Exception, match="division by zero") as caught:
-    run(2, failing)
-assert "script.py" in "".join(traceback.format_exception(caught.value.__cause__))
+def failing(s, rounds=1):
+    if os.getpid() != caller and rounds > 1:  # in a trial, after the check
+        1 / 0  # the user's line
+    return mine(s)
+with pytest.raises(ZeroDivisionError) as caught:
+    bench.run(toys.experiment(methods=[failing], grid={"rounds": [1, 2]}, jobs=2))
+assert "the user's line" in str(caught.value.__cause__)
 
 def crashing(s):
     if os.getpid() != caller:

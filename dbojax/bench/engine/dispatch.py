@@ -6,6 +6,7 @@ import concurrent.futures as futures
 import dataclasses
 import sys
 import time
+import traceback
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -59,7 +60,7 @@ class Dispatcher:
     def __enter__(self) -> Dispatcher:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *error: object) -> None:
         for worker, (_, future) in self.busy.items():
             if not worker.is_one_process:
                 future.cancel()
@@ -116,7 +117,7 @@ class Dispatcher:
         reply: serving.Reply = future.result()
         self._show(call, iter(reply.events))
         result = parcels.unpack(reply.result, {}, {})
-        if not reply.trace:
+        if not reply.frames:
             call.result = result
         elif isinstance(result, parcels.Missing):
             worker.sent.clear()
@@ -126,7 +127,8 @@ class Dispatcher:
             return self._failed(worker, call, str(result), True)
         else:
             call.error = result
-            result.__cause__ = WorkerTraceback(f"\n{reply.trace}")
+            lines = traceback.format_list([(*frame, None) for frame in reply.frames])
+            result.__cause__ = WorkerTraceback("".join(["\n", *lines]))
         return True
 
     def _failed(self, worker: Worker, call: Call, cause: str, is_memory: bool) -> bool:

@@ -82,10 +82,11 @@ class Process(Worker):
         return self.submit(request)
 
     def _start(self) -> None:
-        import loky
+        from loky import ProcessPoolExecutor
+        from loky.backend import get_context
 
-        self._pipe, self._other_end = loky.backend.get_context().Pipe()
-        self._pool = loky.ProcessPoolExecutor(
+        self._pipe, self._other_end = get_context().Pipe()
+        self._pool = ProcessPoolExecutor(
             1,
             timeout=_IDLE,
             initializer=serving.enter,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import io
+import marshal
 import pickle
 import site
 import sys
@@ -12,7 +13,7 @@ import sysconfig
 import uuid
 import weakref
 from collections.abc import Collection, Iterator, Mapping
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 from dbojax import compressors
@@ -59,6 +60,11 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
 
     class Pickler(cloudpickle.Pickler):
         top: Any = None
+
+        def reducer_override(self, obj: Any) -> Any:
+            if isinstance(obj, CodeType):  # cloudpickle drops the name of its file
+                return marshal.loads, (marshal.dumps(obj),)
+            return super().reducer_override(obj)
 
         def persistent_id(self, obj: Any) -> Any:
             if not isinstance(obj, Shared) or obj is self.top:

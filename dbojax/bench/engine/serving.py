@@ -43,7 +43,9 @@ class Reply(NamedTuple):
     """The result of a call or its error, and the events that were not sent before."""
 
     result: bytes  # pickled
-    trace: str  # the traceback if the result is an error
+    # If the result is an error: the file, line and function of its frames. Only the
+    # caller has the text of a notebook's cells.
+    frames: list[tuple[str, int, str]]
     events: list[Event]
 
 
@@ -85,15 +87,14 @@ def serve(request: Request) -> Reply:
         with _settings(request.settings), _captured(told) if is_apart else _NOTHING:
             f, *arguments = parcels.unpack(request.call, request.parcels, kept)
             result = f(lambda steps: told(("steps", steps)), *arguments)
-            jax.effects_barrier()
-            return Reply(parcels.pack(result)[0], "", events)
+            return Reply(parcels.pack(result)[0], [], events)
     except Exception as error:
-        trace = traceback.format_exc()
+        frames: Any = [(*f,)[:3] for f in traceback.extract_tb(error.__traceback__)]
         try:
             parcels.unpack(packed := parcels.pack(error)[0], {}, {})
         except Exception:
             packed = parcels.pack(RuntimeError(f"{type(error).__name__}: {error}"))[0]
-        return Reply(packed, trace, events)
+        return Reply(packed, frames, events)
 
 
 _NOTHING = contextlib.nullcontext()
