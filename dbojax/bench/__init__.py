@@ -1,6 +1,7 @@
 """Compare methods on one task at equal tuning: the library behind ``dbojax bench``."""
 
 from dbojax.bench import statistics
+from dbojax.bench._predictor import Predictor
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.experiment_files import read
 from dbojax.bench.presets import SYSTEMS
@@ -15,6 +16,7 @@ __all__ = [
     "Experiment",
     "Method",
     "Outcome",
+    "Predictor",
     "Results",
     "Setting",
     "read",

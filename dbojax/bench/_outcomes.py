@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dbojax.bench import _names, statistics
+from dbojax.bench._predictor import Fitted
 from dbojax.bench.experiment import Experiment
 
 StepSizes = tuple[float, float]  # upper, lower
@@ -115,6 +116,14 @@ class Clients(NamedTuple):
     have_tests: bool  # False if a test file does not tell the clients of its rows
 
 
+class Entries(NamedTuple):
+    """The features or the rows of a table to which the entries of x belong."""
+
+    kind: str  # "strengths" of features, or "weights" of rows
+    columns: Mapping[str, np.ndarray]  # that identify each of them
+    places: Sequence[np.ndarray]  # by seed, the number of each entry's feature or row
+
+
 @dataclasses.dataclass(frozen=True)
 class Comparison:
     """The outcomes of one experiment, or of one point of a sweep."""
@@ -131,6 +140,12 @@ class Comparison:
     remarks: tuple[str, ...] = ()  # sentences for the caption
     shared: bool = False  # whether other work ran beside a run, and changed `seconds`
     clients: Clients | None = None  # if the data define the nodes
+    # By seed, the score of the best single regularization strength, if x holds several.
+    single_strength: Sequence[float] = ()
+    _entries: Entries | None = dataclasses.field(
+        default=None, repr=False, compare=False
+    )
+    _fitted: Fitted | None = dataclasses.field(default=None, repr=False, compare=False)
 
     def outcome(self, name: str) -> Outcome:
         """Return a method's outcome; the control's name is ``frozen <method>``."""

@@ -18,9 +18,9 @@ from dbojax.bench._method import STEPS
 from dbojax.bench._outcomes import Comparison, Outcome, Trial
 from dbojax.bench.engine.execution import Finished, Row, Wanted
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.registry import components
+from dbojax.bench.registry import components, learned
 from dbojax.bench.registry.entries import Entry, check_steps, entries_of, keywords_of
-from dbojax.bench.registry.problems import recipe_of
+from dbojax.bench.registry.problems import Recipe, recipe_of
 from dbojax.bench.registry.tasks import Family
 from dbojax.bench.registry.trainers import Trainers
 
@@ -140,10 +140,14 @@ class Job:
             return False
         return True
 
-    def comparison(self) -> Comparison:
+    def comparison(self, with_reference: bool) -> Comparison:
         """Return the table of the finished rows."""
         e, problems = self.experiment, self.trainers.problems
         outcomes = [row.result for row in self.rows]
+        references = self._references() if with_reference else []
+        remarks = [*self._remarks()]
+        if not all(has_ended for _, has_ended in references):
+            remarks.append("The search for a single strength ran out of rounds.")
         return Comparison(
             dataclasses.replace(e, gamma=None) if self._ignores_gamma else e,
             problems.dataset,
@@ -152,10 +156,22 @@ class Job:
             self.main_score,
             e.goal,
             swept=self.swept,
-            remarks=tuple(self._remarks()),
+            remarks=tuple(remarks),
             shared=self._shared,
             clients=problems.clients,
+            single_strength=[score for score, _ in references],
+            _entries=learned.entries(problems, e.seeds),
+            _fitted=learned.fitted(problems, e, outcomes),
         )
+
+    def _references(self) -> list[tuple[float, bool]]:
+        """Tune a single strength for each seed of a user's file, or beside a gain."""
+        e, problems = self.experiment, self.trainers.problems
+        has_gain = any(entry.control for entry in self.trainers.entries)
+        if problems.family.entries != "strengths" or not (has_gain or problems.report):
+            return []
+        with precision(e):
+            return [problems.single_strength(seed) for seed in range(e.seeds)]
 
     def _tuned(
         self, entry: Entry
@@ -247,10 +263,21 @@ class Job:
             yield "No method here uses `gamma`."
         if self._sampled:
             yield f"Validation uses {self._sampled} examples of each node."
+        if problems.family.entries == "weights" and problems.report:
+            yield from _corruption(problems.recipe)
         if e.label and not e.label_type and problems.dataset:
             classes = problems.train.num_classes
             kind = f"{classes} classes" if classes else "a number"
             yield f"The label {e.label} is read as {kind}."
+
+
+def _corruption(recipe: Recipe) -> Iterator[str]:
+    default = recipe.parameters["corruption"].default
+    if share := recipe.keywords.get("corruption", default):
+        yield (
+            f"The task replaces {100 * share:g} % of the training labels at random; "
+            "`cleaning:corruption=0` keeps yours."
+        )
 
 
 def stored_origin(tries: int | str | None) -> str:

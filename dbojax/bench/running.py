@@ -65,6 +65,18 @@ def run(
         >>> len(frame), bool(frame.test_accuracy.iloc[-1] > 0.5)
         (20, True)
     """
+    return compare(experiments, out, resume, progress, executor, with_reference=True)
+
+
+def compare(
+    experiments: Sequence[Experiment],
+    out: str | os.PathLike | None = None,
+    resume: bool = True,
+    progress: bool = False,
+    executor: Executor | Literal["ray"] | None = None,
+    with_reference: bool = False,
+) -> Results:
+    """Do what `run` does; the papers need no reference with a single strength."""
     _check.that(experiments, "`run` needs an experiment, e.g. `run(*SYSTEMS)`.")
     for experiment in experiments:
         _check.kind(experiment, Experiment, "experiments", "dbojax.bench.Experiment()")
@@ -93,7 +105,7 @@ def run(
         # The workers stop first, so that none writes after the lock is gone.
         with _progress.bar(sum(r.expected for r in rows), progress) as bar, dispatcher:
             engine.execute(bar)
-        groups = [[job.comparison() for job in table] for table in tables]
+        groups = [[job.comparison(with_reference) for job in table] for table in tables]
         results = Results(
             list(_titled(experiments, groups)),
             merged(each for job in jobs for each in job.environments),
@@ -168,7 +180,7 @@ def merged(environments: Iterable[Mapping[str, str]]) -> dict[str, str]:
 
 
 def _titled(
-    experiments: tuple[Experiment, ...], groups: list[list[Comparison]]
+    experiments: Sequence[Experiment], groups: list[list[Comparison]]
 ) -> Iterator[Comparison]:
     """Give the tables different titles, and the points of a sweep one target."""
     titles = [group[0].heading for group in groups]

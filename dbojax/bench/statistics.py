@@ -115,6 +115,21 @@ def final(outcome: _Outcome, score: str, last: int = 1) -> np.ndarray:
     return np.where(diverged(outcome, score), untrained(outcome, score), ends)
 
 
+def still_improves(outcome: _Outcome, score: str) -> bool:
+    """Return whether the last quarter of the runs made over 2 % of their progress.
+
+    The mean score and the validation loss must both show it, since test scores jitter.
+    """
+
+    def does(name: str, share: float) -> bool:
+        means = sign(outcome, name) * over_time(outcome, name).mean(1)
+        progress = means[-1] - sign(outcome, name) * untrained(outcome, name).mean()
+        late = means[-1] - means[-1 - len(means) // 4]
+        return bool(progress > 0 and late > share * progress)
+
+    return does(score, _MARGIN) and does("validation_loss", 0)
+
+
 def over_time(outcome: _Outcome, score: str) -> np.ndarray:
     """Return a score as ``(evaluations, seeds)``, also after a seed diverged."""
     values = outcome.column(score)

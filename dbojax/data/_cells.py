@@ -17,6 +17,7 @@ Cells = Any  # a chunked array of strings, or of floats with nulls
 _MISSING = ["", "na", "n/a", "#n/a", "#na", "<na>", "nan", "-nan", "null", "?", "\\n"]
 _DASHES = ["-", "--", "–", "—"]
 _NO_NUMBERS = [*_MISSING, *_DASHES, "."]
+_ANSWERS = ["yes", "true", "false"]
 NUMBER = r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?"
 THOUSANDS = r"[+-]?[1-9]\d{0,2}[,.]\d{3}"  # or a fraction
 # Ways to write numbers: the pattern, and the decimal mark.
@@ -99,8 +100,17 @@ def is_missing(cell: str) -> bool:
 
 
 def missing(values: Cells) -> np.ndarray:
-    """Return which distinct cells stand for no value; "-" does not next to a "+"."""
-    return _among(values, _MISSING + _DASHES * (not matches(values, r"\++").any()))
+    """Return which distinct cells stand for no value.
+
+    "-" does not next to a "+", nor "NA" among codes such as "EU" and "APAC".
+    """
+    gaps = _among(values, _MISSING + _DASHES * (not matches(values, r"\++").any()))
+    if (is_na := np.asarray(pc.equal(values, "NA"), bool)).any():
+        others = values.filter(~gaps)
+        are_codes = matches(others, "[A-Z]{2,5}") & ~_among(others, _ANSWERS)
+        if len(others) and are_codes.all():
+            return gaps & ~is_na
+    return gaps
 
 
 def numbers(cells: Cells, notation: Any = None) -> Values | None:

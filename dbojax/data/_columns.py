@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,8 +17,9 @@ _FEW = 12  # so many numbers or amounts may be names of categories, as in 1, 2, 
 # Numbers with units, currencies or separators, and dates in no known form.
 _AMOUNT = (
     r"[^\pL\d']*\d[\d.,'’ ]*(\PL?\pL{1,3}\d?)?[^\pL\d']*|[A-Z]{3} [\d.,]+"
-    r"|\d+[./-]\w+[./-]\d+( .*)?"
+    r"|(\d\d?|\d{4})[./-](\d\d?|\pL+)[./-]\d{1,4}( .*)?"
 )
+_VECTOR = rf"\[\[*\s*{_cells.NUMBER}[,\s].*\]"
 _IDENTIFIER = re.compile(r"(?i:(.*[\W_])?(id|no|nr|index)\.?)|.*[a-z]I[dD]")
 
 
@@ -27,16 +28,56 @@ class Encoded(NamedTuple):
 
     # Floats (m,); or integers (m,), the feature that is 1, or -1; or sparse rows.
     values: Any
-    note: str = ""  # on what was filled in
+    notes: Sequence[str] = ()  # on what was filled in or guessed
 
 
 class Column(NamedTuple):
-    """The treatment of a column, which depends on nothing but its training cells."""
+    """The treatment of a column, which depends on nothing but its training cells.
 
-    role: str
-    width: int = 0  # number of features
-    encode: Callable[[Cells], Encoded] | None = None  # None: it is left out
-    dtype: Any = np.float32  # None for sparse rows
+    The fields are plain data, because stored models hold them as JSON.
+    """
+
+    kind: str  # number, date, category or text; an empty or identifier one is left out
+    role: str  # in words
+    notation: Any = None  # of numbers or dates
+    median: float = 0.0  # fills their gaps
+    levels: Sequence[str] = ()  # the categories, or the words
+    idf: Sequence[float] = ()  # of each word
+
+    @property
+    def width(self) -> int:
+        """The number of features."""
+        return 1 if self.kind in ("number", "date") else len(self.levels)
+
+    def feature_names(self, name: str) -> list[str]:
+        """Return the name of each feature, given that of the column."""
+        joint = "=" if self.kind == "category" else ": "
+        return [name + joint + level for level in self.levels] or [name]
+
+    def encode(self, cells: Cells) -> Encoded:
+        """Return the features of training cells or of new ones."""
+        if self.kind == "text":
+            tfidf = vectorizer(self.levels)
+            tfidf.idf_ = np.array(self.idf, np.float32)
+            return Encoded(tfidf.transform(_documents(cells)))
+        if self.kind == "category":
+            numbers = numbered(cells, {spelling(name): name for name in self.levels})
+            gaps = np.sum(numbers < 0)
+            note = f"{gaps} missing or new, in no category"
+            return Encoded(numbers, [note] * bool(gaps))
+        if self.kind == "date":
+            found = _cells.dates(*_cells.distinct(cells), self.notation)
+        else:
+            found = _cells.numbers(cells, tuple(self.notation))
+        values, notation = found or (_only_gaps(cells), None)
+        notes = ["two-digit years, read as 1969 to 2068"] * ("%y" in str(notation))
+        if (gaps := np.isnan(values)).any():
+            notes += [f"{gaps.sum()} missing, filled with the median {self.median:g}"]
+            values = np.where(gaps, self.median, values)
+        return Encoded(values, notes)
+
+
+_EMPTY, _IDENTIFYING = Column("empty", "empty"), Column("identifier", "identifier")
 
 
 def fit(name: str, cells: Cells) -> Column:
@@ -45,47 +86,31 @@ def fit(name: str, cells: Cells) -> Column:
         values = found.values
         is_id = _IDENTIFIER.fullmatch(name) and len(np.unique(values)) == len(values)
         role = "number (an identifier? Then `ignore` it)" if is_id else "number"
-        return _numeric(role, cells, found, _cells.numbers)
+        return _numeric("number", role, found)
     texts, codes = _cells.distinct(cells)
     known = ~_cells.missing(texts)
     if not known.any():
-        return Column("empty")
+        return _EMPTY
     if found := _cells.dates(texts, codes):
-        return _numeric("date, in days", cells, found, _dates)
-    check_names(texts, codes)
-    counts = np.bincount(codes)
+        return _numeric("date", "date, in days", found)
     kinds = pc.count_distinct(pc.utf8_lower(texts.filter(known))).as_py()
     repeat = kinds <= len(codes) / 2
+    if not repeat and (is_vector := matches(texts, _VECTOR))[known].all():
+        reason = "a list of numbers. Give each entry a column of its own"
+        raise AmbiguityError(is_vector[codes].argmax(), reason)
+    if repeat or not _IDENTIFIER.fullmatch(name):
+        check_names(texts, codes)
     words = pc.count_substring(texts, " ").to_numpy() + 1 - _WORDS_OF_TEXT
-    is_long = (counts * words)[matches(texts, ".+")].sum() > 0
+    is_long = (np.bincount(codes) * words)[matches(texts, ".+")].sum() > 0
     if is_long and _differ_in_words(texts.filter(known), repeat):
         return _text(cells)
-    if not repeat:
-        return Column("identifier")
-    return _categories(names(texts, codes))
+    return _categories(list(names(texts, codes).values())) if repeat else _IDENTIFYING
 
 
-def _dates(cells: Cells, notation: Any = None) -> _cells.Values | None:
-    return _cells.dates(*_cells.distinct(cells), notation)
-
-
-def _numeric(
-    role: str, training: Cells, found: _cells.Values, read: Callable
-) -> Column:
-    """Fill the gaps of numbers or dates with the median of the training cells."""
+def _numeric(kind: str, role: str, found: _cells.Values) -> Column:
     if np.isnan(found.values).all():
-        return Column("empty")
-    notation = found.notation  # the values of all columns would double the memory
-
-    def encode(cells: Cells) -> Encoded:
-        values, _ = read(cells, notation) or (_only_gaps(cells), None)
-        if not (gaps := np.isnan(values)).any():
-            return Encoded(values)
-        median = np.nanmedian(values if cells is training else read(training)[0])
-        note = f"{gaps.sum()} missing, filled with the median {median:g}"
-        return Encoded(np.where(gaps, median, values), note)
-
-    return Column(role, 1, encode, np.float64)
+        return _EMPTY
+    return Column(kind, role, found.notation, float(np.nanmedian(found.values)))
 
 
 def _only_gaps(cells: Cells) -> np.ndarray:
@@ -142,15 +167,9 @@ def numbered(cells: Cells, categories: dict[str, str]) -> np.ndarray:
     return np.array(found, np.int32)[codes]
 
 
-def _categories(categories: dict[str, str]) -> Column:
-    def encode(cells: Cells) -> Encoded:
-        numbers = numbered(cells, categories)
-        gaps = np.sum(numbers < 0)
-        return Encoded(numbers, f"{gaps} missing or new, in no category" * bool(gaps))
-
-    shown = ", ".join(name[:20] for name in list(categories.values())[:4])
-    role = f"{len(categories)} categories ({shown}{', ...' * (len(categories) > 4)})"
-    return Column(role, len(categories), encode)
+def _categories(levels: list[str]) -> Column:
+    shown = ", ".join(name[:20] for name in levels[:4]) + ", ..." * (len(levels) > 4)
+    return Column("category", f"{len(levels)} categories ({shown})", levels=levels)
 
 
 def _differ_in_words(texts: Cells, repeat: bool) -> bool:
@@ -161,22 +180,19 @@ def _differ_in_words(texts: Cells, repeat: bool) -> bool:
     return any(bags) and len(bags) > 0.99 * len(texts)
 
 
-def vectorizer() -> Any:
+def vectorizer(words: Sequence[str] | None = None) -> Any:
     """Return scikit-learn's tf-idf, whose rows have unit length."""
     module = _check.require("sklearn.feature_extraction.text", "A column of text")
-    return module.TfidfVectorizer(sublinear_tf=True, dtype=np.float32)
+    return module.TfidfVectorizer(sublinear_tf=True, dtype=np.float32, vocabulary=words)
 
 
-def _text(training: Cells) -> Column:
-    def documents(cells: Cells) -> list[str]:
-        texts, codes = _cells.distinct(cells)
-        return texts.take(codes).to_pylist()
+def _documents(cells: Cells) -> list[str]:
+    texts, codes = _cells.distinct(cells)
+    return texts.take(codes).to_pylist()
 
-    tfidf = vectorizer()
-    rows = tfidf.fit_transform(documents(training))
 
-    def encode(cells: Cells) -> Encoded:
-        return Encoded(rows if cells is training else tfidf.transform(documents(cells)))
-
-    width = rows.shape[1]
-    return Column(f"text, as tf-idf of {width} words", width, encode, None)
+def _text(cells: Cells) -> Column:
+    tfidf = vectorizer().fit(_documents(cells))
+    words = tfidf.get_feature_names_out().tolist()
+    role = f"text, as tf-idf of {len(words)} words"
+    return Column("text", role, levels=words, idf=tfidf.idf_.tolist())

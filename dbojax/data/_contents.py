@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -18,6 +18,8 @@ class Contents(NamedTuple):
     clients: Sequence[np.ndarray] = ()  # of each sample, for the parts that tell
     roles: Mapping[str, str] = {}  # of the columns of a table
     label_type: str | None = None  # if the reader decided it
+    spellings: Mapping[float, str] = {}  # of a table's classes that are numbers
+    origin: Any = None  # of a table's training samples
 
 
 def listed(names: Iterable[object], most: int = 8) -> str:

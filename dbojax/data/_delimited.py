@@ -110,6 +110,10 @@ def parse(
     )
     columns, lines, odd = found
     odd = [(line, cells) for line, cells in odd if keeps(line, cells)]
+    if odd and layout.floats:  # all cells of a column need one decimal mark
+        return parse(
+            path, content, layout._replace(floats=()), keeps, verbatim=verbatim
+        )
     if odd:
         columns, lines = _merged(columns, lines, odd)
     dropped = _rows_like(columns, [""] * width) | _rows_like(columns, layout.header)
@@ -235,7 +239,7 @@ def _merged(
     order, merged = np.argsort(lines), []
     for place, column in enumerate(columns):
         more = [cells[place] if place < len(cells) else "" for _, cells in rows]
-        chunks = [*_cells.strings(column).chunks, pa.array(more, pa.string())]
+        chunks = [*column.chunks, pa.array(more, pa.string())]
         merged.append(pa.chunked_array(chunks).take(order))
     return merged, lines[order]
 

@@ -11,7 +11,14 @@ import numpy as np
 from dbojax import _check
 from dbojax._text import for_terminal
 from dbojax.data._contents import Contents, coded, listed
+from dbojax.data._encoder import Origin
 from dbojax.data.datasets import Dataset
+
+
+class _Roles(dict[str, str]):
+    """Also carries a table's origin: programs unpack the seven fields of `Source`."""
+
+    origin: Origin | None = None
 
 
 class Source(NamedTuple):
@@ -24,6 +31,12 @@ class Source(NamedTuple):
     test_clients: np.ndarray | None = None  # of each test sample, if its file tells
     roles: Mapping[str, str] = {}  # of the columns of a table
     notes: Sequence[str] = ()  # on what was filled in, left out or guessed
+
+    @property
+    def feature_names(self) -> list[str]:
+        """The names of a table's features, in their order; none for other data."""
+        origin = origin_of(self)
+        return origin.encoder.feature_names if origin else []
 
     def __str__(self) -> str:
         """Report the rows, each column's role, classes, clients and notes."""
@@ -52,6 +65,11 @@ class Source(NamedTuple):
         if self.clients is not None:
             yield _counted("clients", *np.unique(self.clients, return_counts=True))
         yield from self.notes
+
+
+def origin_of(source: Source) -> Origin | None:
+    """Return the fitted columns of a table, and the line of each row."""
+    return source.roles.origin if isinstance(source.roles, _Roles) else None
 
 
 def _counted(what: str, names: Sequence | np.ndarray, counts: np.ndarray) -> str:
@@ -86,7 +104,10 @@ def numbered(
         columns, classes = [labels.astype(float) for labels in columns], []
     else:
         _check.that(len(values) > 1, f"{name} needs two classes or more; got {values}.")
-        classes = [f"{value:.15g}" if floats else str(value) for value in values]
+        classes = [
+            found.spellings.get(value, f"{value:.15g}") if floats else str(value)
+            for value in values
+        ]
         new = [classes[code] for code in np.setdiff1d(codes[m:], codes[:m])]
         _check.that(
             not (separate and new),
@@ -99,12 +120,14 @@ def numbered(
         for (inputs, _), labels in zip(found.parts, columns, strict=False)
     )
     clients, test_clients = [*found.clients, None, None][:2]
+    roles = _Roles(found.roles)
+    roles.origin = found.origin
     return Source(
         train,
         test[0] if test else None,
         classes,
         clients,
         test_clients,
-        found.roles,
+        roles,
         found.notes,
     )

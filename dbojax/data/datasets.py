@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from dbojax import _check
-from dbojax.data import tables
+from dbojax.data import _scaling, tables
 from dbojax.data.padding import pad, weigh
 from dbojax.data.partitions import (
     Partition,
@@ -175,23 +175,24 @@ def _check_complete(inputs: tables.Part, rows: np.ndarray) -> None:
         )
 
 
-def _scaling(train: Any) -> Callable[[Any], Any]:
-    """Return the function that scales each feature by its range in these samples."""
-    if _is_sparse(train):  # a shift would fill the zeros
-        largest = abs(train).max(axis=0).toarray().reshape(1, -1)
-        return lambda rows: rows.multiply(1 / np.where(largest > 0, largest, 1.0))
-    low, width = train.min(0, keepdims=True), np.ptp(train, axis=0, keepdims=True)
-    return lambda rows: (rows - low) / np.where(width > 0, width, 1.0)
-
-
-def _split(
+def split_rows(
     dataset: Dataset,
     n: int,
     partition: Partition,
     fractions: Sequence[float],
-    rng: np.random.Generator,
+    seed: int,
+    clients: np.ndarray | None,
 ) -> tuple[list[np.ndarray], list[np.ndarray], np.ndarray]:
     """Return the training and the validation rows of each node, and the test rows."""
+    rng = np.random.default_rng(seed)
+    if clients is not None:
+        clients = np.asarray(clients)
+        _check.that(
+            clients.shape == dataset.labels.shape[:1] and partition is split_evenly,
+            f"`clients` needs a value for each of the {len(dataset.labels)} samples, "
+            f"and no `partition`; got the shape {clients.shape}.",
+        )
+        return split_clients(_strata(dataset, 10), clients, fractions, rng)
     strata = _strata(dataset, n)
     train, validation, rest = split(strata, fractions, rng)
     if (fewest := min(len(train), len(validation))) < n:
@@ -213,6 +214,8 @@ def distribute(
     by_size: bool = False,
     scaled: bool = True,
     clients: np.ndarray | None = None,
+    *,
+    centered: bool = False,
 ) -> Shards:
     """Split a data set into training, validation and test data, and among the nodes.
 
@@ -225,8 +228,9 @@ def distribute(
     the partition get its n quantile bins in place of classes.
 
     Features are scaled to [0, 1] by the minimum and maximum of the training samples.
-    Validation and test features may leave that interval. Sparse features are divided
-    by their largest magnitude, and become :class:`SparseRows`.
+    Validation and test features may leave that interval. Sparse features become
+    :class:`SparseRows`, and are divided by their largest magnitude, unless their range
+    excludes zero.
 
     Args:
         dataset: the samples.
@@ -242,6 +246,9 @@ def distribute(
         clients: the client of each sample, in place of ``n`` and ``partition``. Each
             value becomes a node, in sorted order, and splits its own samples. The test
             samples then have their rows in ``dataset`` or ``test`` as ``ids``.
+        centered: scale features to mean 0 and variance 1 in the training samples
+            instead. Those with two values become 0 and 1. A sparse feature stays as it
+            is, unless every row stores it, as with the numbers of a table.
 
     Returns:
         Training and validation samples with the node axis first, and one test set.
@@ -253,20 +260,13 @@ def distribute(
         >>> shards.train.inputs.shape, shards.test.mask.shape
         ((5, 144, 64), (359,))
     """
-    checked, rng = _checked(dataset), np.random.default_rng(seed)
+    _check.that(scaled or not centered, "`centered` needs `scaled=True`.")
+    checked = _checked(dataset)
     inputs = tables.Part(checked.inputs, "inputs", tables.titles(dataset.inputs))
     dataset = checked
-    if clients is None:
-        train, validation, rest = _split(dataset, n, partition, fractions, rng)
-    else:
-        clients = np.asarray(clients)
-        _check.that(
-            clients.shape == dataset.labels.shape[:1] and partition is split_evenly,
-            f"`clients` needs a value for each of the {len(dataset.labels)} samples, "
-            f"and no `partition`; got the shape {clients.shape}.",
-        )
-        strata = _strata(dataset, 10)
-        train, validation, rest = split_clients(strata, clients, fractions, rng)
+    train, validation, rest = split_rows(
+        dataset, n, partition, fractions, seed, clients
+    )
     _check_complete(inputs, np.concatenate(train + validation))
     if test is None:
         _check_complete(inputs, rest)
@@ -281,7 +281,8 @@ def distribute(
         message = f"`test` must have {wanted[0]} features and {wanted[1]} classes, as "
         raise ValueError(f"{message}{dataset.name!r}; got {got[0]} and {got[1]}.")
     _check_complete(tables.Part(test.inputs, "test.inputs"), np.arange(len(rest)))
-    scale = _scaling(dataset.inputs[np.concatenate(train)]) if scaled else lambda a: a
+    fitted = np.concatenate(train)
+    scale = _scaling.fit(dataset.inputs[fitted], centered) if scaled else lambda a: a
 
     def distributed(parts):
         rows, ends = np.concatenate(parts), np.cumsum(list(map(len, parts)))

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Literal
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
 from dbojax import _check
-from dbojax.data import _cells, _columns, formats
+from dbojax.data import _cells, _columns
 from dbojax.data._cells import AmbiguityError, Cells
 from dbojax.data._columns import Column
 from dbojax.data._contents import Contents, coded, listed
+from dbojax.data._encoder import Encoder, Origin, each_column
 from dbojax.data.formats import Labeled
-from dbojax.data.table_files import Table, cells_of, rows_of
+from dbojax.data.table_files import CLIENT, Table, cells_of, rows_of
 
 __all__ = ["labeled", "tfidf"]
 
@@ -23,6 +24,15 @@ _MOST_DENSE = 2**27  # entries; indicators that would fill more become sparse
 _MOST_CLASSES = 20  # more distinct integers, some in a single row, are a real target
 
 LabelType = Literal["class", "number"]
+
+
+class _Labels(NamedTuple):
+    """The column of labels."""
+
+    values: np.ndarray  # floats, or the names of classes
+    kind: LabelType
+    notation: Any  # of the numbers, or the names by their `spelling`
+    spellings: dict[float, str]  # of classes that are numbers
 
 
 def labeled(
@@ -63,8 +73,6 @@ def contents(
     roles = dict.fromkeys(map(first.name_of, ignore), "ignored") | {label: "label"}
     roles |= {clients: "client"} if clients else {}
     names = sorted(first.columns.keys() - roles.keys(), key=_natural_order)
-    for test in tables[1:]:
-        _check_columns(test, first, [label, *names])
     train = _with_values(first, [label, clients], notes)
     tables = [train, *(_with_values(t, [t.name_of(label)], notes) for t in tables[1:])]
 
@@ -73,12 +81,12 @@ def contents(
             return _labels(cells, label_type)
         return _columns.fit(name, cells)
 
-    columns = _each_column(train, [label, *names], fit, label)
-    labels, label_type, notation = columns.pop(label)
+    columns = each_column(train, [label, *names], fit, label)
+    labels, label_type, notation, spellings = columns.pop(label)
     roles |= {name: column.role for name, column in columns.items()}
-    unused = [f"{name!r} ({c.role})" for name, c in columns.items() if not c.encode]
+    unused = [f"{name!r} ({c.role})" for name, c in columns.items() if not c.width]
     notes += [f"Left out the columns {listed(unused)}."] * bool(unused)
-    columns = {name: column for name, column in columns.items() if column.encode}
+    columns = {name: column for name, column in columns.items() if column.width}
     _check.that(
         columns,
         f"{train.path} has no column of numbers, dates, categories or text next to "
@@ -86,17 +94,20 @@ def contents(
     )
     if label_type == "class" and len(single := _single_rows(labels)):
         notes.append(f"Classes with a single row: {listed(labels[single])}.")
-    parts = [Labeled(_features(train, columns, len(labels), notes), labels)]
+    header = [name for name in train.columns if name != CLIENT]
+    is_sparse = _is_sparse(list(columns.values()), len(labels))
+    encoder = Encoder(train.path.name, header, label, columns, is_sparse)
+    parts = [Labeled(encoder.encode(train, notes), labels)]
     for test in tables[1:]:
-        found = _each_column(
+        encoder.check(test, [label, *columns])
+        found = each_column(
             test, [label], lambda _, c: _test_labels(c, notation), label
         )
-        parts.append(
-            Labeled(_features(test, columns, len(labels), notes), found[label])
-        )
+        parts.append(Labeled(encoder.encode(test, notes), found[label]))
     sites = _clients(tables, clients) if clients else ()
     roles = {name: roles[name] for name in train.columns}
-    return Contents(parts, notes, sites, roles, label_type)
+    origin = Origin(encoder, np.asarray(train.lines), train.files)
+    return Contents(parts, notes, sites, roles, label_type, spellings, origin)
 
 
 def _natural_order(name: str) -> tuple[str, str]:
@@ -104,118 +115,73 @@ def _natural_order(name: str) -> tuple[str, str]:
     return re.sub(r"\d+", lambda digits: digits[0].zfill(12), name.casefold()), name
 
 
-def _check_columns(test: Table, train: Table, names: Sequence[str]) -> None:
-    has = set(map(str.casefold, test.columns))
-    lacking = [repr(name) for name in names if name.casefold() not in has]
-    _check.that(
-        not lacking, f"{test.path} lacks the columns {listed(lacking)} of {train.path}."
-    )
-    _check.that(
-        len(test.columns) == len(train.columns) or not all(map(str.isdigit, has)),
-        f"{test.path} has {len(test.columns)} columns, and {train.path} has "
-        f"{len(train.columns)}. Without headers, they need the same.",
-    )
+def _is_sparse(columns: Sequence[Column], rows: int) -> bool:
+    """Return whether the features would be large as an array."""
+    widths = [column.width for column in columns]
+    is_large = rows * sum(widths) > _MOST_DENSE and sum(widths) > 2 * len(widths)
+    has_text = any(column.kind == "text" for column in columns)
+    return is_large or has_text or max(widths) > _MOST_CATEGORIES
 
 
 def _with_values(table: Table, names: list[str | None], notes: list[str]) -> Table:
     """Leave out the rows that lack a value in these columns."""
     for name in filter(None, names):
         texts, codes = _cells.distinct(cells_of(table, name))
-        gaps = _cells.missing(texts)[codes]
+        is_gap = _cells.missing(texts)
+        gaps = is_gap[codes]
         _check.that(not gaps.all(), f"The column {name!r} of {table.path} is empty.")
+        if (_cells.matches(texts, "NA") & ~is_gap).any():
+            notes.append(f"NA in {name!r} is read as a code, not as a missing value.")
         if gaps.any():
+            marks = listed(filter(None, texts.filter(is_gap).to_pylist()))
             notes.append(
                 f"Left out {gaps.sum()} rows of {table.path.name} without a value in "
                 f"{name!r}, the first in line {table.lines[gaps.argmax()]}."
+                + f" Read as missing: {marks}."
+                * bool(marks)
             )
             table = rows_of(table, ~gaps)
     return table
 
 
-def _each_column(
-    table: Table,
-    names: Iterable[str],
-    function: Callable[[str, Cells], Any],
-    needed: str = "",
-) -> dict[str, Any]:
-    """Call a function on some columns; one error names the faults of them all.
-
-    The error offers to ignore any column but the ``needed`` one.
-    """
-    results, faults = {}, []
-    for name in names:
-        own = table.name_of(name)
-        try:
-            results[name] = function(name, cells_of(table, own))
-        except AmbiguityError as error:
-            row, reason = error.args
-            other = ", or `ignore` the column" * (name != needed)
-            faults.append(f"{table.cell(own, int(row))}, {reason}{other}.")
-    _check.that(not faults, "\n".join(faults))
-    return results
-
-
-def _features(
-    table: Table, columns: dict[str, Column], training_rows: int, notes: list[str]
-) -> Any:
-    """Return the rows of features: an array, or sparse rows if they would be large."""
-    widths = [column.width for column in columns.values()]
-    shape, dtypes = (len(table.lines), sum(widths)), [c.dtype for c in columns.values()]
-    is_large = training_rows * shape[1] > _MOST_DENSE and shape[1] > 2 * len(widths)
-    is_sparse = is_large or max(widths) > _MOST_CATEGORIES or any(not d for d in dtypes)
-    if not is_sparse:
-        formats.check_size(shape, table.path)
-    dense = None if is_sparse else np.zeros(shape, np.result_type(*set(dtypes)))
-    starts, gaps = dict(zip(columns, np.cumsum(widths) - widths, strict=True)), []
-
-    def block(name: str, cells: Cells) -> Any:
-        column: Any = columns[name]
-        values, note = column.encode(cells)
-        gaps.extend([f"{name!r} has {note}"] * bool(note))
-        if dense is None:
-            return _sparse(values, column.width)
-        if values.dtype.kind == "f":
-            dense[:, starts[name]] = values
-        else:
-            rows = np.flatnonzero(values >= 0)
-            dense[rows, starts[name] + values[rows]] = 1
-        return None
-
-    blocks = list(_each_column(table, columns, block).values())
-    notes += [f"In {table.path.name}, {'; '.join(gaps)}."] * bool(gaps)
-    sparse = _check.require("scipy.sparse", "Sparse rows") if is_sparse else None
-    return sparse.hstack(blocks, "csr") if sparse else dense
-
-
-def _sparse(values: Any, width: int) -> Any:
-    matrix = _check.require("scipy.sparse", "Sparse rows").csr_array
-    if values.dtype.kind == "f":
-        return matrix(values[:, None] if values.ndim == 1 else values)
-    rows = np.flatnonzero(values >= 0).astype(np.int32)
-    entries = np.ones(len(rows), np.float32), (rows, values[rows])
-    return matrix(entries, (len(values), width))
-
-
-def _labels(cells: Cells, kind: LabelType | None) -> tuple[np.ndarray, LabelType, Any]:
-    """Return the labels, their type, and their notation or their names."""
+def _labels(cells: Cells, kind: LabelType | None) -> _Labels:
+    """Read the labels as numbers, unless they are names or that would merge codes."""
     if found := _cells.numbers(cells):
         labels, notation = found
         if (gaps := np.isnan(labels)).any():
             raise AmbiguityError(gaps.argmax(), "among numbers. Leave the cell empty")
         kind = kind or _guessed_type(labels)
-    else:
-        texts, codes = _cells.distinct(cells)
         if kind == "number":
-            raise AmbiguityError(
-                _cells.matches(texts, _cells.NUMBER)[codes].argmin(),
-                'which is not a number. For classes, pass `label_type="class"`',
-            )
-        if kind is None:
-            _columns.check_names(texts, codes)
-        notation, kind = _columns.names(texts, codes), "class"
-        labels = np.array(texts.to_pylist(), object)[codes]
-    (_check_targets if kind == "number" else _check_classes)(labels)
-    return labels, kind, notation
+            _check_targets(labels)
+            return _Labels(labels, kind, notation, {})
+        if spellings := _spellings(cells, labels):
+            _check_classes(labels)
+            return _Labels(labels, kind, notation, spellings)
+    texts, codes = _cells.distinct(cells)
+    if kind == "number":
+        raise AmbiguityError(
+            _cells.matches(texts, _cells.NUMBER)[codes].argmin(),
+            'which is not a number. For classes, pass `label_type="class"`',
+        )
+    if kind is None:
+        _columns.check_names(texts, codes)
+    names = _columns.names(texts, codes)
+    labels = np.array(texts.to_pylist(), object)[codes]
+    _check_classes(labels)
+    return _Labels(labels, "class", names, {})
+
+
+def _spellings(cells: Cells, numbers: np.ndarray) -> dict[float, str] | None:
+    """Return the spelling of each number; None if two codes are one number.
+
+    3.1 and 3.10 are two codes, and so are 01 and 1. But 1, +1 and 1.0 are one class.
+    """
+    texts, codes = _cells.distinct(cells)
+    values = numbers[np.unique(codes, return_index=True)[1]].tolist()
+    plain = _cells.pc.replace_substring_regex(texts, r"^\+|[.,]0*$", "")
+    if len(plain.unique()) > len(set(values)):
+        return None
+    return dict(zip(values[::-1], texts.to_pylist()[::-1], strict=True))  # the first
 
 
 def _guessed_type(numbers: np.ndarray) -> LabelType:
@@ -277,7 +243,7 @@ def _clients(tables: Sequence[Table], name: str) -> list[np.ndarray]:
     def spellings(_: str, cells: Cells) -> dict[str, str]:
         return _columns.names(*_cells.distinct(cells))
 
-    known, found = _each_column(tables[0], [name], spellings, name)[name], []
+    known, found = each_column(tables[0], [name], spellings, name)[name], []
     for table in tables:
         if name.casefold() in map(str.casefold, table.columns):
             numbers = _columns.numbered(cells_of(table, table.name_of(name)), known)

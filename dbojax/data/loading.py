@@ -174,8 +174,8 @@ def _tables(
         tables, column = _client_tables(path, label), table_files.CLIENT
         _check.that(len(tables) + len(paths) < 4, f"{path} has its own `test` tables.")
     else:
-        # Clients are matched with those of a test file by their spelling.
-        tables = [table_files.read(path, label, floats=not (column and paths[1:]))]
+        codes = [label, column] if column else [label]
+        tables = [table_files.read(path, label, floats=True, codes=codes)]
     tables += [table_files.read(test, label) for test in paths[1:]]
     return features.contents(tables, label, ignore, label_type, column)
 

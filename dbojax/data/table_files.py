@@ -95,6 +95,12 @@ def rows_of(table: Table, kept: np.ndarray) -> Table:
     )
 
 
+def renamed(table: Table, names: Sequence[str]) -> Table:
+    """Return a table whose columns have these names."""
+    pairs = zip(names, table.columns, strict=True)
+    return table._replace(columns=_Columns({a: cells_of(table, b) for a, b in pairs}))
+
+
 def joined(path: Path, files: Sequence[tuple[Path, str]], label: str) -> Table:
     """Read and join the tables of clients, whose names make the column `CLIENT`."""
     tables, values = [read(file, label) for file, _ in files], [v for _, v in files]
@@ -118,7 +124,9 @@ def joined(path: Path, files: Sequence[tuple[Path, str]], label: str) -> Table:
     return Table(path, _Columns(columns), lines, notes, paths)
 
 
-def read(path: Path, label: str, *, floats: bool = False) -> Table:
+def read(
+    path: Path, label: str, *, floats: bool = False, codes: Sequence[str] = ()
+) -> Table:
     """Read a table that has the column ``label``.
 
     Titles above the header, empty rows, repeated headers, comments and the unnamed
@@ -129,6 +137,7 @@ def read(path: Path, label: str, *, floats: bool = False) -> Table:
         label: a name, which identifies the header and the delimiter. Or a position,
             from 1 or from -1 for the last; the table then needs no header.
         floats: store fractions as numbers, which loses their spelling and saves memory.
+        codes: columns that keep their spelling in any case.
     """
     if path.suffix.lower() in (".parquet", ".pq"):
         return _parquet(path)
@@ -153,7 +162,10 @@ def read(path: Path, label: str, *, floats: bool = False) -> Table:
     # The header may lack the delimiters that end the rows, or have more.
     usual = max(width, _usual_width(rows))
     layout = layout._replace(header=(layout.header + [""] * usual)[:usual])
-    layout = _with_floats(layout, rows) if floats else layout
+    if floats:
+        header = Table(path, dict.fromkeys(filter(None, names), ()), ())
+        spelled = {names.index(header.name_of(column)) for column in codes}
+        layout = _with_floats(layout, rows, spelled)
     columns, lines = _delimited.parse(path, content, layout, keeps)
     return _table(path, (names + [""] * usual)[:usual], columns, lines, notes)
 
@@ -180,6 +192,8 @@ def _layout(
         number = None if is_position else _row_with(label, rows)
         if number is not None and (delimiter != " " or _fit(rows[number:])):
             return _delimited.below(rows[number], delimiter), rows[number + 1 :], []
+    if not is_position and (rows := tops["\t"]) and _is_alone(label, rows[0]):
+        return _delimited.below(rows[0], "\t"), rows[1:], []  # a single column
     # Commas also mark decimals, so they come after the rarer delimiters.
     starts = {d: _start(tops[d]) for d in "\t;|, "}
     delimiter = next((d for d, rows in starts.items() if rows and _fit(rows)), None)
@@ -195,6 +209,10 @@ def _layout(
     if _is_header(cells, body, label):
         return _delimited.below(rows[0], delimiter), body, notes
     return Layout(delimiter, line, [""] * len(cells)), rows, notes
+
+
+def _is_alone(label: str, row: Row) -> bool:
+    return list(map(_key, row[1])) == [_key(label)]
 
 
 def _row_with(label: str, rows: Sequence[Row]) -> int | None:
@@ -256,7 +274,7 @@ def _is_header(cells: Sequence[str], body: Sequence[Row], label: str) -> bool:
     )
 
 
-def _with_floats(layout: Layout, rows: Sequence[Row]) -> Layout:
+def _with_floats(layout: Layout, rows: Sequence[Row], spelled: set[int]) -> Layout:
     """Mark the columns that begin with fractions whose mark is a decimal one."""
     even = (cells for _, cells in rows[:10] if len(cells) == len(layout.header))
     columns, found = list(zip(*even, strict=True)), {}
@@ -270,7 +288,7 @@ def _with_floats(layout: Layout, rows: Sequence[Row]) -> Layout:
             if any(map(fraction, cells)) and all(map(number, cells))
         }
     mark = max(found, key=lambda mark: len(found[mark]))
-    return layout._replace(floats=found[mark], decimal=mark)
+    return layout._replace(floats=found[mark] - spelled, decimal=mark)
 
 
 def _parquet(path: Path) -> Table:
@@ -285,6 +303,8 @@ def _parquet(path: Path) -> Table:
     except (pa.ArrowException, OSError) as error:
         raise ValueError(f"{path} is not a valid Parquet file: {error}") from None
     for place, column in enumerate(columns):
+        if pa.types.is_time(column.type):  # no notation has fractions of a second
+            column = column.cast(pa.time32("s"), safe=False)
         is_float = pa.types.is_floating(column.type)
         columns[place] = column.cast("float64") if is_float else _cells.strings(column)
     lines = np.arange(1, facts.num_rows + 1)

@@ -81,18 +81,18 @@ def _standardized(shards: Shards) -> tuple[Shards, float]:
     return shards._replace(train=train, validation=validation, test=test), deviation**2
 
 
-def _linear(shards: Shards) -> tuple[Tree, Callable, Callable]:
+def _linear(shards: Shards, intercept: bool) -> tuple[Tree, Callable, Callable]:
     """Return a linear model's start, its outputs, and its regularized weights."""
-    if shards.num_classes:
+    if shards.num_classes and not intercept:
         y0 = jnp.zeros((shards.train.inputs.shape[-1], shards.num_classes))
         return y0, lambda x, y, inputs: inputs @ y, lambda y: y
     _, head, network = _network(shards, None, 0)
     return head, lambda x, y, inputs: network((), y, inputs), lambda y: y["kernel"]
 
 
-def _penalized(head: Tree, classes: int) -> Tree:
+def _penalized(head: Tree, classes: int, intercept: bool) -> Tree:
     """Return the regularized part of a head; the offset of a regression is free."""
-    return head if classes else head["kernel"]
+    return head if classes and not intercept else head["kernel"]
 
 
 def _task(
@@ -155,6 +155,8 @@ def coefficient_tuning(
     ridge: float = 1.0,
     corruption: float = 0.0,
     seed: int = 0,
+    *,
+    intercept: bool = False,
 ) -> Task:
     r"""Tune one regularization strength per feature of a linear classifier.
 
@@ -179,6 +181,8 @@ def coefficient_tuning(
         corruption: probability that a training label is replaced by a random one, which
             may be the true one. Validation and test labels are never replaced.
         seed: of the replaced labels, in NumPy's default generator.
+        intercept: give a classifier a ``bias`` that is not regularized. y then holds
+            it and the ``kernel``, as in a regression.
 
     Returns:
         A task that starts at zero; it scores ``validation_loss``, ``test_loss`` and
@@ -199,7 +203,7 @@ def coefficient_tuning(
     shards, variance = _standardized(_distributed(shards, ridge, regression=True))
     d, c = shards.train.inputs.shape[-1], shards.num_classes
     shards = shards._replace(train=_corrupted(shards.train, c, corruption, seed)[0])
-    (y0, logits, weights), losses = _linear(shards), _losses_of(shards)
+    (y0, logits, weights), losses = _linear(shards, intercept), _losses_of(shards)
 
     def lower(x, y, batch):
         penalty = (
@@ -247,6 +251,8 @@ def hyper_cleaning(
     corruption: float = 0.5,
     ridge: float = 0.2,
     seed: int = 0,
+    *,
+    intercept: bool = False,
 ) -> Task:
     r"""Learn a weight for each training sample, so that wrong labels lose influence.
 
@@ -268,6 +274,7 @@ def hyper_cleaning(
             may be the true one. Validation and test labels are never replaced.
         ridge: :math:`c_r`, positive; there is no factor of one half.
         seed: of the replaced labels, in NumPy's default generator.
+        intercept: as in :func:`coefficient_tuning`.
 
     Returns:
         A task that starts at zero, where each weight is one half. It scores
@@ -290,7 +297,7 @@ def hyper_cleaning(
         all samples.
     """
     shards, variance = _standardized(_distributed(shards, ridge, regression=True))
-    (y0, logits, weights), losses = _linear(shards), _losses_of(shards)
+    (y0, logits, weights), losses = _linear(shards, intercept), _losses_of(shards)
     train, wrong = _corrupted(shards.train, shards.num_classes, corruption, seed)
     mask = np.asarray(train.mask, bool)  # samples are numbered node by node
     ids = jnp.asarray((np.cumsum(mask).reshape(mask.shape) - 1) * mask, jnp.int32)
@@ -312,6 +319,8 @@ def hyper_representation(
     backbone: Any = None,
     ridge: float = 0.01,
     seed: int = 0,
+    *,
+    intercept: bool = False,
 ) -> Task:
     r"""Learn features on which a regularized linear classifier does well.
 
@@ -331,6 +340,7 @@ def hyper_representation(
             without state; by default :func:`~dbojax.tasks.representation.mlp`.
         ridge: :math:`\mu`, the strong convexity of the lower level.
         seed: of the initial parameters.
+        intercept: do not regularize the bias of a classifier's head.
 
     Returns:
         A task whose ``x0`` is a tree of parameters and whose ``y0`` is zero, with the
@@ -350,7 +360,7 @@ def hyper_representation(
     losses, classes = _losses_of(shards), shards.num_classes
 
     def lower(x, y, batch):
-        weights = jax.tree.leaves(_penalized(y, classes))
+        weights = jax.tree.leaves(_penalized(y, classes, intercept))
         penalty = 0.5 * ridge * sum(jnp.sum(leaf**2) for leaf in weights)
         each = losses(logits(x, y, batch.inputs), batch)
         return masked_mean(each, batch.mask) + penalty
@@ -366,6 +376,7 @@ def supervised(
     *,
     centered: bool = False,
     random_head: bool = False,
+    intercept: bool = False,
 ) -> Task:
     r"""Train a classifier: the lower level alone, for single-level methods.
 
@@ -384,6 +395,7 @@ def supervised(
             features. Sparse rows are refused.
         random_head: start the head as PyTorch does, uniform within ±1 / √features,
             instead of at zero.
+        intercept: do not regularize the bias of a classifier's head.
 
     Returns:
         A task whose ``x0`` is empty, and whose ``y0`` holds ``backbone`` and ``head``.
@@ -404,7 +416,7 @@ def supervised(
         return network(y["backbone"], y["head"], inputs)
 
     def lower(x, y, batch):
-        weights = y["backbone"], _penalized(y["head"], classes)
+        weights = y["backbone"], _penalized(y["head"], classes, intercept)
         penalty = 0.5 * ridge * optax.tree.norm(weights, squared=True)
         each = losses(logits(x, y, batch.inputs), batch)
         return masked_mean(each, batch.mask) + penalty

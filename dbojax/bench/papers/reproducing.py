@@ -183,7 +183,7 @@ def _run(
     if part.tune and part.step_sizes:  # they are the result of the whole search
         changes = {"step_sizes": {}} if tune else {"search": (), "grid": {}}
         experiment = dataclasses.replace(part, **changes)
-    results = running.run(experiment, out=out and out / name, progress=bool(progress))
+    results = running.compare([experiment], out and out / name, progress=bool(progress))
     if progress and results.reused:
         progress(f"Runs: {results.computed} computed, {results.reused} reused.")
     comparisons = [

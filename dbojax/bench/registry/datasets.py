@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -12,6 +12,7 @@ from dbojax.bench._outcomes import Clients
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.registry import components
 from dbojax.data import Dataset, Source, loading
+from dbojax.data._source import origin_of
 
 # The options that `read` uses.
 OPTIONS = (
@@ -45,11 +46,27 @@ def natural_clients(e: Experiment) -> Any:
     return e.partition if loading.names_clients(e.partition) else None
 
 
-def read(e: Experiment) -> tuple[Source, tuple[int, ...], str]:
-    """Return flat rows, the shape of one example, and a report on a user's files."""
+class Read(NamedTuple):
+    """The data of an experiment."""
+
+    source: Source  # with flat rows
+    shape: tuple[int, ...]  # of one example
+    report: str  # on a user's files
+    rows: np.ndarray  # the number of each row among those that were read
+    features: list[str]  # their names, if the data are a table
+
+    @property
+    def is_table(self) -> bool:
+        """True if the data are a user's table."""
+        return origin_of(self.source) is not None
+
+
+def read(e: Experiment) -> Read:
+    """Return the rows and features that an experiment selects."""
     source = _loaded(e)
     is_file = isinstance(e.data, str) and e.data.replace("-", "_") not in data.names()
     report, shape = str(source) * is_file, source.train.inputs.shape[1:]
+    rows, names = _selected(len(source.train.labels), e.samples), source.feature_names
     train, clients = _rows(source.train, source.clients, e.samples)
     test, test_clients = source.test, source.test_clients
     if test is not None:
@@ -60,10 +77,12 @@ def read(e: Experiment) -> tuple[Source, tuple[int, ...], str]:
         test = test and _columns(test, kept, e.decoys, seed=1)
         train, test = _dense_if_faster(train, test)
         shape = train.inputs.shape[1:]  # images lose their shape
+        names = [names[k] for k in kept] if names else []
+        names += [f"decoy {k + 1} of {n}" for k in range(e.decoys or 0) for n in names]
     source = source._replace(
         train=train, test=test, clients=clients, test_clients=test_clients
     )
-    return source, shape, report
+    return Read(source, shape, report, rows, names)
 
 
 def _loaded(e: Experiment) -> Source:
@@ -93,11 +112,16 @@ def _loaded(e: Experiment) -> Source:
     return Source(parts[0], parts[1])
 
 
+def _selected(count: int, most: int | None) -> np.ndarray:
+    """Return at most so many row numbers; the same for all seeds."""
+    return np.sort(np.random.default_rng(0).permutation(count)[:most])
+
+
 def _rows(dataset: Dataset, clients: Any, most: int | None) -> tuple[Dataset, Any]:
-    """Return at most so many flat rows and their clients; the same for all seeds."""
+    """Return at most so many flat rows and their clients."""
     inputs, labels = dataset.inputs, dataset.labels
     if most is not None and most < len(labels):
-        kept = np.sort(np.random.default_rng(0).permutation(len(labels))[:most])
+        kept = _selected(len(labels), most)
         inputs, labels = inputs[kept], labels[kept]
         clients = None if clients is None else clients[kept]
     if inputs.ndim > 2:

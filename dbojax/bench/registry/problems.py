@@ -5,21 +5,23 @@ from __future__ import annotations
 import inspect
 import math
 import weakref
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from dbojax import _check, data, nodes
+from dbojax import _check, data, models, nodes
 from dbojax.base import Problem, Tree
 from dbojax.bench import tuning
 from dbojax.bench._outcomes import Clients
 from dbojax.bench.engine import layout, scoring
 from dbojax.bench.engine.instances import Instance, Objectives
 from dbojax.bench.experiment import NODES, Experiment
-from dbojax.bench.registry import clients, components, datasets
+from dbojax.bench.registry import clients, components, datasets, reference
 from dbojax.bench.registry.tasks import MODELS, TASKS, Family
 from dbojax.data import Dataset, Shards
+from dbojax.data.datasets import split_rows
 from dbojax.tasks import Task, representation
 
 # Each seed's task holds a copy of the data. Beside those of the runs at work, the
@@ -139,13 +141,16 @@ class Problems:
         self.report = ""  # on what was read from a user's files
         self.clients: Clients | None = None  # if the data define the nodes
         if self.recipe.takes_data:
-            self._source, shape, self.report = datasets.read(e)
+            self.read = datasets.read(e)
+            self._source, shape, self.report = self.read[:3]
             self.train, self.test = self._source.train, self._source.test
             self.partition = self._partition(e)
             # A user's function may ignore the default shards; `_build` looks for them.
             self.used_data = self.family.shared or bool(_data_options(e))
+        self.widths: Sequence[int] | None = ()  # of the network; None if it is no MLP
         self._model = self._network(e, shape)
         self._instances: dict[int, Instance] = {}  # the most recently used is last
+        self._references: dict[int, tuple[float, bool]] = {}
         self._objectives = weakref.WeakValueDictionary[Any, Objectives]()
         n = self.instance(0).task.n
         _check.that(
@@ -172,6 +177,11 @@ class Problems:
         """The name of the data that the task used; empty if it has its own."""
         return self.train.name if self.used_data else ""
 
+    @property
+    def fits_table(self) -> bool:
+        """True if a task of ours fits a model with an intercept to a user's table."""
+        return self.family.network is not None and self.read.is_table
+
     def instance(self, seed: int) -> Instance:
         """Return the task with this seed's split, partition and initial parameters."""
         if seed not in self._instances:
@@ -195,6 +205,14 @@ class Problems:
         is_large = may_sample and any(size > (_VALIDATION,) for size in sizes)
         sampled = _VALIDATION if is_large else None
         return Instance(seed, task, objectives, labels, seed < tuning.SEED, sampled)
+
+    def single_strength(self, seed: int) -> tuple[float, bool]:
+        """Return `reference.single_strength` of a seed's task."""
+        if seed not in self._references:
+            own = self.instance(seed)
+            score = own.scorer.main_score()
+            self._references[seed] = reference.single_strength(own.task, score)
+        return self._references[seed]
 
     def release(self) -> None:
         """Drop the tasks, which can be built again."""
@@ -241,6 +259,9 @@ class Problems:
         module = components.make(
             "model", MODELS, "mlp" if e.model is None else e.model, shape
         )
+        if module is not None:
+            is_plain = type(module) is models.MLP and module.classes is None
+            self.widths = module.widths if is_plain else None
         if name == "model" or isinstance(module, representation.Backbone):
             return {name: module}
         if module is None:
@@ -258,9 +279,9 @@ class Problems:
         arguments = {name: offered[name] for name in offered.keys() & parameters.keys()}
         if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
             arguments["seed"] = seed
-        task = self.family.build(
-            *shards, **arguments, **self._model, **self.recipe.keywords
-        )
+        keywords = {"intercept": True} if self.fits_table else {}
+        keywords |= self.recipe.keywords
+        task = self.family.build(*shards, **arguments, **self._model, **keywords)
         _check.that(
             isinstance(task, Task),
             f"The task {self.recipe.name} must return a `dbojax.tasks.Task`, e.g. from "
@@ -286,20 +307,30 @@ class Problems:
             return classes
         return classes._replace(train=nodes.place(classes.train, self.mesh, self.nodes))
 
-    def _shards(self, seed: int) -> Shards:
+    @property
+    def _fractions(self) -> tuple[float, float, float]:
         train, validation, test = self.family.fractions
         if self.test is not None:  # the larger part gets these examples, or both do
             share = (1 + np.sign(train - validation)) / 2
             train, validation = train + share * test, validation + (1 - share) * test
-        fractions = round(train, 9), round(validation, 9), test * (self.test is None)
+        return round(train, 9), round(validation, 9), test * (self.test is None)
+
+    def split(self, seed: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return the training, validation and test rows of a seed, node by node."""
+        given = self.nodes, self.partition, self._fractions, seed, self._source.clients
+        train, validation, rest = split_rows(self.train, *given)
+        return np.concatenate(train), np.concatenate(validation), rest
+
+    def _shards(self, seed: int) -> Shards:
         shards = data.distribute(
             self.train,
             self.nodes,
             self.partition,
-            fractions,
+            self._fractions,
             seed,
             self.test,
             scaled=self.family.scaled,
+            centered=self.fits_table and self.family.scaled,
             clients=self._source.clients,
         )
         if self.mesh is None:

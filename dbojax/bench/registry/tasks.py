@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from dbojax import _check, models, tasks
+from dbojax.base import Tree
 from dbojax.tasks import Task, logistic, unrolled
 
 
@@ -30,18 +31,43 @@ class Family(NamedTuple):
     precision: str | None = None  # that it needs
     controls: str = "first"  # "none" if the score depends on x alone
     flags: Mapping[str, Any] = {}  # defaults of the command that differ for this task
+    entries: str = ""  # what x holds: "strengths" of features, or "weights" of rows
+    # (x, y) -> the parameters of the network and of its linear head, for predictions
+    network: Callable[[Tree, Tree], tuple[Tree, Tree]] | None = None
+
+
+def _linear(x: Tree, y: Tree) -> tuple[Tree, Tree]:
+    return (), y
 
 
 TASKS = {
-    "coefficients": Family(tasks.coefficient_tuning, 10.0, adam_step=0.1),
+    "coefficients": Family(
+        tasks.coefficient_tuning,
+        10.0,
+        adam_step=0.1,
+        entries="strengths",
+        network=_linear,
+    ),
     # Scaling each word by its largest value would undo the weights of tf-idf.
     "word_coefficients": Family(
-        tasks.coefficient_tuning, 1000.0, 100.0, adam_step=0.3, scaled=False
+        tasks.coefficient_tuning,
+        1000.0,
+        100.0,
+        adam_step=0.3,
+        scaled=False,
+        entries="strengths",
+        network=_linear,
     ),
-    "representation": Family(tasks.hyper_representation, 0.1, 0.1),
+    "representation": Family(
+        tasks.hyper_representation, 0.1, 0.1, network=lambda x, y: (x, y)
+    ),
     # With the default ridge, inputs in [0, 1] would hardly move the classifier.
     "cleaning": Family(
-        functools.partial(tasks.hyper_cleaning, ridge=0.002), 1000.0, adam_step=0.1
+        functools.partial(tasks.hyper_cleaning, ridge=0.002),
+        1000.0,
+        adam_step=0.1,
+        entries="weights",
+        network=_linear,
     ),
     "condensation": Family(
         tasks.condensation,
@@ -58,6 +84,7 @@ TASKS = {
         bilevel=False,
         methods=("cd_adam", "amsgrad"),
         fractions=(0.7, 0.1, 0.2),  # validation data serve tuning alone
+        network=lambda x, y: (y["backbone"], y["head"]),
     ),
     "logistic": Family(
         logistic.nonconvex_logistic, bilevel=False, methods=("cd_adam", "amsgrad")

@@ -54,7 +54,7 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
     is_numeric = all(type(value) in (int, float) for value in values)
     places = np.array(values if is_numeric else range(len(values)), float)
     order, score = np.argsort(places), group[0].score
-    alike = (a for a in ax.figure.axes if a.get_ylabel() == tables.score_title(score))
+    alike = (a for a in ax.figure.axes if a.get_ylabel() == _score_label(group[0]))
     if not cost and (first := next(alike, None)):
         ax.sharey(first)
     for number, (row, style) in enumerate(_styled(group[0].outcomes)):
@@ -214,10 +214,16 @@ def _title(text: str) -> str:
     return for_figure(textwrap.fill(text, 42))
 
 
+def _score_label(comparison: Comparison) -> str:
+    seeds = len(comparison.outcomes[0].curves)
+    statistic = f"\nmedian and range of {seeds} seeds" * (seeds > 1)
+    return for_figure(tables.score_title(comparison.score)) + statistic
+
+
 def _score_axis(ax: Any, comparison: Comparison) -> None:
     """Label the axis of the score, which is logarithmic if it spans a decade."""
     score = comparison.score
-    ax.set_ylabel(for_figure(tables.score_title(score)))
+    ax.set_ylabel(_score_label(comparison))
     values = np.concatenate([[], *(line.get_ydata() for line in ax.lines)])
     values = values[np.isfinite(values)]
     if (

@@ -6,17 +6,19 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from dbojax import _check, _text
-from dbojax.bench import experiment_files
+from dbojax.bench import _predictor, experiment_files
 from dbojax.bench._outcomes import Comparison, Tables
 from dbojax.bench.directory import Directory
-from dbojax.bench.report import clients, figures, formats, page, tables
+from dbojax.bench.report import figures, formats, learned, page, tables
 
 _FIGURES = "curves", "sweep", "tuning"
 _TEXTS = "results.csv", "tuning.csv", "summary.md", "summary.tex", "report.html"
+_OF_TABLES = learned.FILE, _predictor.FILE
 FILES = (
     *_TEXTS,
     *(f"{name}.{kind}" for name in _FIGURES for kind in ("png", "pdf")),
     "experiment.toml",
+    *_OF_TABLES,
 )
 
 
@@ -27,8 +29,11 @@ def require() -> None:
 
 
 def names(swept: bool, tuned: bool) -> list[str]:
-    """Return the files of a benchmark with or without a sweep and tuning."""
-    absent = ("sweep.p",) * (not swept) + ("tuning.p",) * (not tuned)
+    """Return the files that a benchmark must be free to write.
+
+    A user's file with the name of one of `_OF_TABLES` moves aside instead.
+    """
+    absent = ("sweep.p",) * (not swept) + ("tuning.p",) * (not tuned) + _OF_TABLES
     return [name for name in FILES if not name.startswith(absent)]
 
 
@@ -43,6 +48,10 @@ def write(results: Tables, out: Directory) -> None:
         "report.html": page.render(results, footer(results.environment)),
         "experiment.toml": experiment_files.dumps(experiments, results.environment),
     }
+    if entries := list(learned.rows(results.comparisons)):
+        contents[learned.FILE] = _csv(entries, [])
+    if fitted := {c.title: c._fitted for c in results.comparisons if c._fitted}:
+        contents[_predictor.FILE] = _predictor.dumps(fitted)
     for name in _FIGURES:
         if panels := figures.panels(results, name):
             contents |= figures.files(figures.sheet(panels), name)
@@ -85,7 +94,7 @@ def as_text(results: Tables) -> str:
         parts.append(
             f"{caption}\n{formats.as_text(tables.briefly(tables.cells(*group)))}"
         )
-        for caption, cells in clients.captioned(group):
+        for caption, cells in page.details(group):
             parts.append(f"{formats.paragraph(caption)}\n{formats.as_text(cells)}")
         legends |= dict.fromkeys(tables.legend(*group, brief=True)[:-1].split(". "))
     counts = f"Runs: {results.computed} computed, {results.reused} reused."
@@ -102,7 +111,7 @@ def as_markdown(results: Tables) -> str:
         texts = group[0].heading, f"{tables.caption(*group)} {tables.legend(*group)}"
         heading, caption = map(formats.in_markdown, texts)
         parts += [f"## {heading}", caption, formats.as_markdown(tables.cells(*group))]
-        for caption, cells in clients.captioned(group):
+        for caption, cells in page.details(group):
             parts += [formats.in_markdown(caption), formats.as_markdown(cells)]
     return "\n\n".join([*parts, footer(results.environment)]) + "\n"
 

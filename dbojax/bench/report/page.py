@@ -13,7 +13,7 @@ import numpy as np
 
 from dbojax.bench import statistics
 from dbojax.bench._outcomes import COSTS, Comparison, Outcome, Tables
-from dbojax.bench.report import clients, formats, tables
+from dbojax.bench.report import clients, formats, learned, tables
 
 
 def render(results: Tables, footer: str) -> str:
@@ -39,13 +39,18 @@ def section(group: Sequence[Comparison], with_figures: bool) -> str:
     )
     nodes = (
         f"<p>{html.escape(text)}</p>\n{formats.as_html(cells)}"
-        for text, cells in clients.captioned(group)
+        for text, cells in details(group)
     )
     return (
         f"<section><h2>{html.escape(group[0].heading)}</h2>\n"
         f"<p>{html.escape(caption)}</p>\n{''.join(places)}"
         f"{formats.as_html(tables.cells(*group))}{''.join(nodes)}</section>"
     )
+
+
+def details(group: Sequence[Comparison]) -> list[tuple[str, tables.Cells]]:
+    """Return the captions and the tables that follow a table of scores."""
+    return [*clients.captioned(group), *learned.captioned(group)]
 
 
 def _numbers(comparison: Comparison) -> dict[str, Any]:

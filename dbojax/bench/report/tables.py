@@ -13,6 +13,7 @@ Cells = list[list[str]]  # the header, then one row for each method
 NOTES = "notes"  # the last column, if a row has any
 # Columns that the terminal and LaTeX leave out.
 _DETAILS = "mean model", "MB per link", "seconds", "step sizes", "tuning runs"
+_SINGLE, _CHOSEN = "best single strength", "chosen by the validation loss"
 
 
 def caption(*comparisons: Comparison) -> str:
@@ -62,7 +63,16 @@ def caption(*comparisons: Comparison) -> str:
     if first.outcomes[0].untrained and len(starts) == 1:
         start = statistics.shown(starts.pop(), first.score)
         remarks[f"The untrained model scores {start}."] = None
+    references = {tuple(each.single_strength) for each in comparisons}
+    if first.single_strength and len(references) == 1:
+        unit = " %" * statistics.is_percent(first.score)
+        remarks[f"The {_SINGLE}, {_CHOSEN}, scores {_reference(first)}{unit}."] = None
     return " ".join([f"{text[0].upper()}{text[1:]}.", *remarks])
+
+
+def _reference(comparison: Comparison) -> str:
+    scale = scale_of(comparison.score)
+    return statistics.spread([scale * each for each in comparison.single_strength])
 
 
 def _tuning(comparisons: Sequence[Comparison], origins: list[str]) -> Iterator[str]:
@@ -110,6 +120,8 @@ def cells(*comparisons: Comparison) -> Cells:
     A row that a swept value does not change stands once, without that value.
     """
     rows: dict[str, dict[str, str]] = {}
+    # A reference that all points share stands in the caption.
+    differs = len({tuple(each.single_strength) for each in comparisons}) > 1
     # The rows of one method stand together.
     for outcomes in zip(*(each.outcomes for each in comparisons), strict=True):
         for comparison, outcome in zip(comparisons, outcomes, strict=True):
@@ -119,6 +131,9 @@ def cells(*comparisons: Comparison) -> Cells:
                 if name != "compressor"  # the method's title has it
             }
             row = {"method": outcome.title} | swept | _row(comparison, outcome)
+            shown = differs and comparison.single_strength
+            row |= {_SINGLE: _reference(comparison) if shown else ""}
+            row |= {NOTES: row.pop(NOTES)}
             same = rows.setdefault(repr((outcome.title, outcome.curves)), row)
             same |= {name: "any" for name in swept if same[name] != row[name]}
     names = next(iter(rows.values()))
@@ -172,7 +187,8 @@ def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
         row[f"MB to {statistics.shown(target, score)}"] = reached
     sizes = [number(size) for size in outcome.step_sizes if size]
     sizes += [f"{name} {value}" for name, value in outcome.keywords.items()]
-    notes = statistics.failures(outcome, score), *outcome.notes
+    rising = "still improves at the end" * statistics.still_improves(outcome, score)
+    notes = statistics.failures(outcome, score), rising, *outcome.notes
     return row | {
         "MB per link": number(statistics.spent(outcome, "megabytes")),
         "seconds": number(statistics.spent(outcome, "seconds")),
