@@ -1,5 +1,6 @@
 """Settings and fixtures shared by the tests and the doctests."""
 
+import gc
 import os
 from importlib.metadata import version
 from pathlib import Path
@@ -14,6 +15,8 @@ if "XLA_FLAGS" not in os.environ:
     if version("jaxlib").startswith("0.10."):
         # Half the time of a program. Later versions know it no more, and would stop.
         os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
+
+gc.set_threshold(100_000, 20, 100)  # tracing makes many objects
 
 # Child processes import the package, the benchmarks and the helpers of this checkout.
 os.environ["PYTHONPATH"] = str(Path(__file__).parent)
@@ -33,6 +36,7 @@ CACHE = Path(__file__).parent / ".pytest_cache" / "xla"
 jax.config.update("jax_compilation_cache_dir", str(CACHE))
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.05)
 jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
+jax.config.update("jax_traceback_in_locations_limit", 0)
 jax.config.update("jax_enable_x64", True)
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")

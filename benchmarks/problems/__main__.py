@@ -1,6 +1,7 @@
 """Run methods on the collection in float32; print a table, and draw profiles.
 
     python -m benchmarks.problems [--methods ...] [--problems ...] [--plot FILE]
+    python -m benchmarks.problems --save    # 20 minutes on two cores
 
 A problem is solved if x closes 95 % of the gap from F(x0) to the referee's optimum.
 "further" is what the referee's descent from x gains, relative to F(x0) - F(x). Seconds
@@ -11,18 +12,22 @@ that a method solves within a factor of the smallest cost.
 
 import argparse
 import functools
+import itertools
 import time
 import warnings
 from typing import NamedTuple
 
 import jax
+import loky
 import numpy as np
 
 import dbojax as dbo
 from benchmarks import problems
+from benchmarks.common.report import ROOT, header, insert, table
 from benchmarks.problems import peer
 
 STEPS = 500
+PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 
 
 class Row(NamedTuple):
@@ -88,16 +93,30 @@ def rows_of(name, methods):
         yield Row(name, method, status, closed, further, *cost, seconds)
 
 
+def all_rows_of(name, methods):
+    warnings.filterwarnings("ignore", "`minimize` ended")
+    rows = [tuple(row) for row in rows_of(name, methods)]
+    jax.clear_caches()
+    return rows
+
+
 def summary(rows):
-    """Return the cells of one method's line."""
-    good = [row for row in rows if row.closed >= 0.99]
-    return (
-        f"{sum(row.closed >= 0.95 for row in rows)} of {len(rows)}",
-        sum(row.further > 0.05 for row in rows),
-        f"{sum(row.status != 'success' for row in good)} of {len(good)}",
-        f"{np.median([row.rounds for row in rows]):g}",
-        f"{sum(row.seconds for row in rows):.0f}",
-    )
+    """Return a table with a line for each method."""
+    lines = []
+    for method in dict.fromkeys(row.method for row in rows):
+        own = [row for row in rows if row.method == method]
+        good = [row.status != "success" for row in own if row.closed >= 0.99]
+        rounds = np.median([row.rounds for row in own])
+        line = {
+            "method": method,
+            "solved": f"{sum(row.closed >= 0.95 for row in own)} of {len(own)}",
+            "false success": sum(row.further > 0.05 for row in own),
+            "false failure": f"{sum(good)} of {len(good)}",
+            "median rounds": f"{rounds:g}" * bool(np.isfinite(rounds)),
+            "seconds": f"{sum(row.seconds for row in own):.0f}",
+        }
+        lines.append(line)
+    return table(lines)
 
 
 def profiles(rows, path):
@@ -122,32 +141,38 @@ def profiles(rows, path):
     figure.savefig(path)
 
 
-def show(*cells):
-    print("|", " | ".join(map(str, cells)), "|", flush=True)
-
-
 def main(arguments=None):
     names = problems.DEVELOPMENT + problems.HELD_OUT
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--problems", nargs="+", choices=names, default=names)
     parser.add_argument("--plot", help="file of the performance profiles")
+    parser.add_argument("--save", action="store_true", help="write the page")
     flags, rows = parser.parse_args(arguments), []
-    warnings.filterwarnings("ignore", "`minimize` ended")
-    show(*Row._fields)
-    show(*["---"] * len(Row._fields))
-    for name in flags.problems:
-        for row in rows_of(name, flags.methods):
-            rows.append(row)
-            show(*row[:3], *(f"{number:.4g}" for number in row[3:]))
-        jax.clear_caches()
-    print()
-    show("method", "solved", "false success", "false failure", "median rounds", "s")
-    show(*["---"] * 6)
-    for method in dict.fromkeys(row.method for row in rows):
-        show(method, *summary([row for row in rows if row.method == method]))
+    print(*Row._fields, sep="; ")
+    one_core = dict.fromkeys(("PJRT_NPROC", "OPENBLAS_NUM_THREADS"), "1")
+    with loky.ProcessPoolExecutor(loky.cpu_count(), env=one_core) as pool:
+        work = functools.partial(all_rows_of, methods=flags.methods)
+        for cells in itertools.chain.from_iterable(pool.map(work, flags.problems)):
+            rows.append(Row(*cells))
+            print(*cells[:3], *(f"{n:.4g}" for n in cells[3:]), sep="; ", flush=True)
+    lines = []
+    parts = {"development": problems.DEVELOPMENT, "held-out": problems.HELD_OUT}
+    for title, part in parts.items():
+        if own := [row for row in rows if row.problem in part]:
+            lines += [f"The {title} problems:", "", *summary(own), ""]
+    print("", *lines, sep="\n")
+    if flags.save:
+        insert(PAGE, "A collection of problems", [*lines, f"{header()}."])
+        PAGE.with_suffix(".csv").write_bytes(as_csv(rows))
+        profiles(rows, PAGE.with_suffix(".png"))
     if flags.plot:
         profiles(rows, flags.plot)
+
+
+def as_csv(rows):
+    lines = ([*row[:3], *(f"{n:.4g}" for n in row[3:])] for row in rows)
+    return "".join(",".join(line) + "\n" for line in (Row._fields, *lines)).encode()
 
 
 if __name__ == "__main__":

@@ -87,7 +87,11 @@ def compare(
         executor in (None, "ray") or hasattr(executor, "submit"),
         f'`executor` must be a `futures.Executor` or "ray", got {executor!r}.',
     )
-    tables = [list(jobs_of(each, executor is None)) for each in experiments]
+    tables = []
+    for experiment in experiments:
+        if len(tables) == 1 and executor is None:
+            _start_workers(tables[0])
+        tables.append(list(jobs_of(experiment, executor is None)))
     jobs, store = [job for table in tables for job in table], Store(path)
     rows = [row for job in jobs for row in job.rows]
     for text in dict.fromkeys(job.trainers.problems.report for job in jobs):
@@ -115,6 +119,13 @@ def compare(
         if claimed is not None:
             report.write(results, claimed)
     return results
+
+
+def _start_workers(jobs: Sequence[Job]) -> None:
+    """Let the workers of these jobs import JAX while the other tasks are built."""
+    with contextlib.ExitStack() as stack:
+        for worker in _workers(jobs, None, stack):
+            worker.submit(worker.request(type))
 
 
 def _workers(

@@ -155,6 +155,13 @@ def test_any_executor_gives_the_same_table_and_a_lost_run_is_repeated_once(tmp_p
         bench.run(experiment, executor="dask")
 
 
+def test_a_jitted_function_arrives_whole():
+    sent = jax.jit(lambda v, k: jax.nn.relu(v)[:k], static_argnums=1), jnp.tanh
+    f, tanh = parcels.unpack(parcels.pack(sent)[0], {}, {})
+    assert f.eval_shape(np.ones(3), 2).shape == (2,)
+    assert jax.eval_shape(tanh, np.ones(3)).shape == (3,)
+
+
 @pytest.mark.slow
 def test_executables_are_freed_before_the_mappings_run_out(monkeypatch):
     monkeypatch.setattr(executables, "_known", {})

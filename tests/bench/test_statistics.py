@@ -5,6 +5,7 @@ import math
 import numpy as np
 import pytest
 
+from dbojax.bench import Outcome
 from dbojax.bench import statistics as s
 from tests.bench.toys import outcome
 
@@ -139,3 +140,18 @@ def test_new_evidence_still_names_broken_runs():
     claim = s.reworded(s.higher("", SHAKY, SLOW), "Short.", [SHAKY, SLOW], SCORE)
     assert claim.held is False
     assert claim.evidence == f"Short. With shaky, {s.failures(SHAKY, SCORE)}."
+
+
+@pytest.mark.parametrize(
+    ("accuracies", "losses", "wanted"),
+    [
+        ([0.5, 0.6, 0.7, 0.8], [4, 3, 2, 1], True),
+        ([0.5, 0.7, 0.8, 0.801], [4, 3, 2, 1], False),
+        ([0.5, 0.8, 0.7, 0.8], [4, 1, 1, 1.1], False),  # the test score jitters
+    ],
+)
+def test_a_curve_that_still_rises_is_noticed(accuracies, losses, wanted):
+    curve = {"test_accuracy": accuracies, "validation_loss": losses}
+    start = {"test_accuracy": 0.1, "validation_loss": 5}
+    rising = Outcome("a", "a", False, (0, 0), [], [curve], [start])
+    assert s.still_improves(rising, "test_accuracy") == wanted

@@ -111,7 +111,7 @@ def test_the_reference_is_ridge_regression_and_predictions_have_units(tmp_path):
     best = max(fits, key=lambda fit: fit.score(*validation))
     variance = error / found.outcomes[0].mean("test_loss")
     wanted = variance * np.mean((best.predict(test[0]) - test[1]) ** 2)
-    assert found.single_strength == pytest.approx([wanted], rel=0.02)
+    assert found.single_strength == pytest.approx([float(wanted)], rel=0.02)
 
 
 def test_cleaning_names_the_lines_of_wrong_labels(tmp_path):
@@ -121,19 +121,18 @@ def test_cleaning_names_the_lines_of_wrong_labels(tmp_path):
     run(table, tmp_path, "stage", **options)
     rows = pd.read_csv(tmp_path / "out" / "learned_x.csv", dtype={"label": str})
     assert rows.label.tolist() == table.stage[rows.line - 2].tolist()
-    assert np.isin(rows.nsmallest(8, "x").line - 2, wrong).sum() >= 6
+    assert np.isin(rows.nsmallest(4, "x").line - 2, wrong).all()
 
 
 def test_a_network_predicts_for_a_table_without_a_header(tmp_path):
     table = patients()[["kg", "cost", "year"]]
     table.to_csv(path := tmp_path / "t.csv", index=False, header=False)
     experiment = bench.Experiment(
-        task="representation", model="mlp:8,4", data=str(path), label=2, nodes=4,
+        task="representation", model="mlp:8:4", data=str(path), label=2, nodes=4,
         methods=["soba"], step_sizes={"soba": (0.1, 0.1)}, controls="none", steps=40,
         seeds=1,
     )  # fmt: skip
     results = bench.run(experiment, out=tmp_path / "out")
-    assert "still improves at the end" in str(results)
     model = bench.Predictor.load(tmp_path / "out", node=3)
     rows = table.iloc[model.test_lines - 1]
     rows[["kg", "year"]].to_csv(path, index=False, header=False)

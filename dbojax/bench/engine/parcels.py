@@ -16,11 +16,14 @@ from collections.abc import Collection, Iterator, Mapping
 from types import CodeType, ModuleType
 from typing import Any
 
+import jax
+
 from dbojax import compressors
 from dbojax.base import Compressor
 
 # Workers import these, wherever they are installed.
 _IMPORTED = {"dbojax", "jax", "jaxlib", "optax", "flax", "numpy", "scipy", "__main__"}
+_JITTED: Any = type(jax.jit(abs))
 
 _alive: weakref.WeakValueDictionary[str, Shared] = weakref.WeakValueDictionary()
 
@@ -64,6 +67,9 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
         def reducer_override(self, obj: Any) -> Any:
             if isinstance(obj, CodeType):  # cloudpickle drops the name of its file
                 return marshal.loads, (marshal.dumps(obj),)
+            if isinstance(obj, _JITTED):  # JAX drops attributes that `eval_shape` needs
+                make, arguments, state, *_ = obj.__reduce_ex__(2)
+                return make, arguments, (state, vars(obj)), None, None, _restore
             return super().reducer_override(obj)
 
         def persistent_id(self, obj: Any) -> Any:
@@ -98,6 +104,11 @@ def unpack(data: bytes, parcels: Mapping[str, bytes], kept: dict[str, Shared]) -
             return kept[pid]
 
     return Unpickler(io.BytesIO(data)).load()
+
+
+def _restore(jitted: Any, state: tuple[Any, dict[str, Any]]) -> None:
+    jitted.__setstate__(state[0])
+    vars(jitted).update(state[1])
 
 
 def _constants() -> dict[int, tuple]:

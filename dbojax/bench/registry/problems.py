@@ -329,6 +329,8 @@ class Problems:
             self._fractions,
             seed,
             self.test,
+            # A partition of ours must not change the weights of a table's rows.
+            by_size=self.fits_table and self.clients is None,
             scaled=self.family.scaled,
             centered=self.fits_table and self.family.scaled,
             clients=self._source.clients,
