@@ -50,5 +50,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.demo --save
 	$(RUN) benchmarks.performance.network.wire --steps
 	$(RUN) benchmarks.tuning
+	$(RUN) benchmarks.problems --save
+	$(RUN) benchmarks.problems.large --save
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper || exit 1; \
 		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done

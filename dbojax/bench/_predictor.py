@@ -162,7 +162,7 @@ class Predictor:
             ValueError: if a column is missing, or if a cell is ambiguous.
         """
         table = self._encoder.read(Path(path).expanduser())
-        rows = self._encoder.encode(table, notes := list(table.notes))
+        rows = self._encoder.encode(table, notes := list(table.notes), is_fixed=True)
         if notes:
             warnings.warn(for_terminal(" ".join(notes)), stacklevel=2)
         outputs = Scaling(self._split.shift, self._split.width)(rows)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -60,8 +60,11 @@ class Encoder(NamedTuple):
         self.check(table, list(self.columns))
         return table
 
-    def encode(self, table: Table, notes: list[str]) -> Any:
-        """Return the rows of features, and add to the notes what was filled in."""
+    def encode(self, table: Table, notes: list[str], is_fixed: bool = False) -> Any:
+        """Return the rows of features, and add to the notes what was filled in.
+
+        With ``is_fixed``, a model needs the columns, so no error offers to ignore one.
+        """
         widths = [column.width for column in self.columns.values()]
         starts = dict(zip(self.columns, np.cumsum(widths) - widths, strict=True))
         dense, remarks = None, []
@@ -82,7 +85,8 @@ class Encoder(NamedTuple):
                 dense[rows, starts[name] + values[rows]] = 1
             return None
 
-        blocks = list(each_column(table, self.columns, block).values())
+        needed = self.columns if is_fixed else ()
+        blocks = list(each_column(table, self.columns, block, needed).values())
         notes += [f"In {table.path.name}, {'; '.join(remarks)}."] * bool(remarks)
         return scipy.sparse.hstack(blocks, "csr") if dense is None else dense
 
@@ -111,11 +115,11 @@ def each_column(
     table: Table,
     names: Iterable[str],
     function: Callable[[str, Cells], Any],
-    needed: str = "",
+    needed: Collection[str] = (),
 ) -> dict[str, Any]:
     """Call a function on some columns; one error names the faults of them all.
 
-    The error offers to ignore any column but the ``needed`` one.
+    The error offers to ignore any column but the ``needed`` ones.
     """
     results, faults = {}, []
     for name in names:
@@ -124,7 +128,7 @@ def each_column(
             results[name] = function(name, cells_of(table, own))
         except AmbiguityError as error:
             row, reason = error.args
-            other = ", or `ignore` the column" * (name != needed)
+            other = ", or `ignore` the column" * (name not in needed)
             faults.append(f"{table.cell(own, int(row))}, {reason}{other}.")
     _check.that(not faults, "\n".join(faults))
     return results

@@ -81,7 +81,7 @@ def contents(
             return _labels(cells, label_type)
         return _columns.fit(name, cells)
 
-    columns = each_column(train, [label, *names], fit, label)
+    columns = each_column(train, [label, *names], fit, [label])
     labels, label_type, notation, spellings = columns.pop(label)
     roles |= {name: column.role for name, column in columns.items()}
     unused = [f"{name!r} ({c.role})" for name, c in columns.items() if not c.width]
@@ -101,7 +101,7 @@ def contents(
     for test in tables[1:]:
         encoder.check(test, [label, *columns])
         found = each_column(
-            test, [label], lambda _, c: _test_labels(c, notation), label
+            test, [label], lambda _, c: _test_labels(c, notation), [label]
         )
         parts.append(Labeled(encoder.encode(test, notes), found[label]))
     sites = _clients(tables, clients) if clients else ()
@@ -243,7 +243,7 @@ def _clients(tables: Sequence[Table], name: str) -> list[np.ndarray]:
     def spellings(_: str, cells: Cells) -> dict[str, str]:
         return _columns.names(*_cells.distinct(cells))
 
-    known, found = each_column(tables[0], [name], spellings, name)[name], []
+    known, found = each_column(tables[0], [name], spellings, [name])[name], []
     for table in tables:
         if name.casefold() in map(str.casefold, table.columns):
             numbers = _columns.numbered(cells_of(table, table.name_of(name)), known)

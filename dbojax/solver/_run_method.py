@@ -135,8 +135,13 @@ def _built(build: Callable, problem: Problem, steps: int) -> Algorithm:
     )
     twice = {"problem", "steps"} & getattr(build, "keywords", {}).keys()
     _check.that(not twice, f"Pass {sorted(twice)} to `minimize`, not to `method`.")
-    plans = "steps" in inspect.signature(build).parameters
-    method = build(problem, steps=steps) if plans else build(problem)
+    signature = inspect.signature(build)
+    planned = {"steps": steps} if "steps" in signature.parameters else {}
+    try:
+        signature.bind(problem, **planned)
+    except TypeError as error:
+        raise ValueError(f"`method`: {error}. Bind it as in `{example}`.") from None
+    method = build(problem, **planned)
     _check.kind(method, Algorithm, "method(problem)", example)
     return method
 

@@ -184,6 +184,7 @@ def test_budgets_of_the_lower_level_and_of_the_check():
         ({"method": SOBA, "steps": 9, "bounds": (0, 1)}, "`bounds` cannot be used"),
         ({"method": SOBA}, "`steps` must be"),
         ({"method": dbo.algorithms.fg2u, "steps": 9}, "dbo.run"),
+        ({"method": dbo.algorithms.c2dfb_plus, "steps": 9}, "missing .* 'graph'"),
         ({"x": ZERO + np.nan}, "must be finite"),
     ],
 )

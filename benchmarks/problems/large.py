@@ -1,0 +1,92 @@
+"""`dbo.minimize` with a large y: cleaning 20 000 MNIST labels, and a million entries.
+
+python -m benchmarks.problems.large [--save]
+"""
+
+import argparse
+import time
+import warnings
+from unittest import mock
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+import dbojax as dbo
+from benchmarks.common.report import header, insert, table
+from benchmarks.problems.__main__ import PAGE
+from dbojax.solver._questions import Nodes
+
+RUNS = {
+    "Newton's method": {"max_rounds": 400},
+    "`ef_soba_plus`": {"method": dbo.algorithms.ef_soba_plus, "steps": 300},
+}
+
+
+def cleaning(pixels):
+    """Half of the labels are random; ten nodes share 5 000 clean validation images."""
+    train, test = (
+        part._replace(inputs=part.inputs.reshape(len(part.inputs), -1))
+        for part in dbo.data.load("mnist")
+    )
+    fractions = 1 / 3, 1 / 12, 7 / 12
+    shards = dbo.data.distribute(
+        train, 10, fractions=fractions, test=test, scaled=pixels == 1
+    )
+    task = dbo.tasks.hyper_cleaning(shards, ridge=0.002)
+    for name, options in RUNS.items():
+        begin = time.process_time()
+        given = task.problem, task.x0, task.y0, task.batch
+        result = dbo.minimize(*given, check_rounds=0, **options)
+        seconds = time.process_time() - begin
+        scores = task.score(result.x, result.y, task.batch, task.test)
+        print(result, flush=True)
+        yield {
+            "pixels": f"0 to {pixels}",
+            "method": name,
+            "status without a check": result.status,
+            "rounds": result.traffic.rounds,
+            "MB of a node, both ways": f"{result.traffic.total / 10 / 1e6:.1f}",
+            "seconds": f"{seconds:.0f}",
+            "test accuracy (%)": f"{100 * scores['test_accuracy']:.1f}",
+        }
+
+
+def copies_of_y(size=10**6):
+    """Return the most memory that arrays hold between two rounds, in copies of y."""
+    most, ask = 0, Nodes.ask
+
+    def measured(nodes, question):
+        nonlocal most
+        answer = ask(nodes, question)
+        most = max(most, sum(array.nbytes for array in jax.live_arrays()))
+        return answer
+
+    def lower(x, y, target):
+        return jnp.mean(jnp.linspace(1, 9, size) * (y - 3) ** 2 + jnp.exp(x) * y**2)
+
+    problem = dbo.Problem(lambda x, y, target: jnp.mean((y - target) ** 2), lower)
+    with mock.patch.object(Nodes, "ask", measured):
+        result = dbo.minimize(problem, 0.0, jnp.zeros(size), np.array([1.0, 1.5]))
+    assert result.success, result.message
+    return most / result.y.nbytes
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--save", action="store_true", help="write the page")
+    flags = parser.parse_args()
+    warnings.filterwarnings("ignore", "`minimize` ended")
+    memory = (
+        "With a million entries in y, the arrays of the solver and of the check hold "
+        f"at most {copies_of_y():.0f} copies of y."
+    )
+    rows = [*cleaning(1), *cleaning(255)]
+    lines = [*table(rows, left=3), "", memory, "", f"{header()}."]
+    print(*lines, sep="\n")
+    if flags.save:
+        insert(PAGE, "", lines, "large")
+
+
+if __name__ == "__main__":
+    main()
