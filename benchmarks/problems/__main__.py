@@ -137,7 +137,8 @@ def profiles(rows, path):
             within = np.isfinite(own) & (own <= factors[:, None] * costs.min(0))
             ax.semilogx(factors, within.mean(1), label=method)
         ax.set(xlabel=f"{cost}, relative to the fewest", ylabel="fraction solved")
-    axes[0].legend(frameon=False)
+    lines = axes[0].get_legend_handles_labels()
+    figure.legend(*lines, loc="outside lower center", ncols=6, frameon=False)
     figure.savefig(path)
 
 

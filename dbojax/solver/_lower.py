@@ -155,6 +155,7 @@ def _decide(settings: Settings, state: Lower) -> Lower:
     tolerance = max(tolerance, state.rounding(settings.eps))
     converging = state.iteration and decrement < state.decrement / 2
     rounded = state.decrement / 4 <= decrement <= _rounding(settings, state)
+    rounded = rounded and state.runaway < 3  # else the rounding has grown with y
     solved = not decrement or rounded or (converging and error <= tolerance)
 
     wanted, most = _TIGHT if accuracy.exact else _LOOSE

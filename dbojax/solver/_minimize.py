@@ -58,7 +58,8 @@ def minimize(
     and a server, which sees only means over the nodes. Each mean is one round.
 
     After any method, a check solves the lower level at x0 and at x, and takes exact
-    steps from x. It changes neither x nor y. A failure is a status and a warning.
+    steps from x, and long ones across plateaus. It changes neither x nor y. A failure
+    is a status and a warning.
 
     ==========================  ========================================================
     status                      meaning

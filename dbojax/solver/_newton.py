@@ -80,7 +80,8 @@ class State(NamedTuple):
     iteration: int = 0
     first: float = math.nan  # F(x0)
     gains: tuple[float, ...] = (math.inf,) * 10  # decreases of F in the latest steps
-    promise: float = 0.0  # largest decrease that the parabola of a rejected step had
+    parabola: float = math.inf  # its decrease, along the last rejected step
+    promise: float = 0.0  # the largest such decrease that shorter steps did not refute
 
 
 def init(settings: Settings, x: Vector, y: Vector) -> State:
@@ -144,12 +145,16 @@ def _judge(settings: Settings, state: State) -> State:
     gain = point.value - lower.value
     # Below the rounding of F, only its gradient can guide the steps.
     hidden = max(expected, -gain) <= point.rounding
-    if not state.size or gain > 1e-4 * expected or hidden:
+    # A step without curvature pairs has a guessed length, and may end on a plateau.
+    enough = (1e-4 if state.pairs.used else 0.1) * expected
+    if not state.size or gain > enough or hidden:
         return state._replace(phase="hypergradient")
-    promise = max(state.promise, expected * expected / (4 * (expected - gain) or 1))
-    return _backtrack(
-        settings, state._replace(promise=promise, obstacle=Obstacle(lower.x))
-    )
+    parabola = expected * expected / (4 * (expected - gain) or 1)
+    # At a kink it shrinks with the step. Once it stays, longer steps have misled.
+    is_smooth = state.size < 1 and parabola > state.parabola / 2
+    promise = parabola if is_smooth else max(state.promise, parabola)
+    changes = {"promise": promise, "parabola": parabola, "obstacle": Obstacle(lower.x)}
+    return _backtrack(settings, state._replace(**changes))
 
 
 def _accept(settings: Settings, state: State, gradient: Vector) -> State:

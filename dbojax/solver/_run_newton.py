@@ -74,7 +74,7 @@ def run_newton(
                     directory.save(state, history, len(history) - 1, stopped=True)
         except KeyboardInterrupt:
             end = End.INTERRUPTED
-    end = end or (End.STOPPED if stopped else _end(state.server, history))
+    end = end or (End.STOPPED if stopped else _end(state.server))
     loss = state.server.point.value if len(history) else state.server.lower.values.f
     x, y, _ = _point(nodes, state)
     return Run(x, y, loss, history, Traffic(*state.traffic), end, state, _ADVICE)
@@ -113,9 +113,10 @@ def _row(step: int, value: float, traffic: Traffic) -> dict[str, list]:
     }
 
 
-def _end(server: _newton.State, history: History) -> End:
+def _end(server: _newton.State) -> End:
     if server.phase == _newton.RUNAWAY:
         return End.RUNAWAY
     if server.phase in (_newton.CONVERGED, _newton.FAILED):
         return End.CONVERGED
-    return End.LOWER_BUDGET if server.lower.running and not history else End.BUDGET
+    at_start = not server.iteration and not server.size  # no other x was tried
+    return End.LOWER_BUDGET if at_start and server.lower.running else End.BUDGET

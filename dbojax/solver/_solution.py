@@ -20,7 +20,7 @@ class End(enum.Enum):
     CONVERGED = enum.auto()  # or it cannot continue
     RUNAWAY = enum.auto()
     BUDGET = enum.auto()
-    LOWER_BUDGET = enum.auto()  # before the first lower solve had ended
+    LOWER_BUDGET = enum.auto()  # all of it went into lower solves at x0
     DIVERGED = enum.auto()
     STOPPED = enum.auto()  # by a callback
     INTERRUPTED = enum.auto()

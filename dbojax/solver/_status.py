@@ -31,6 +31,7 @@ UNCHECKED = "unchecked"
 
 _STEPS = 100  # of the descent from x, at most
 _ROUNDINGS = 10  # changes of F within this many rounding errors do not count
+_LONG_STEPS = 0.03, 0.1, 0.3, 1, 2, 2, 2, 2, 2, 2, 2  # in units of x
 _FAILURES = {
     _lower.UNBOUNDED: "g is unbounded below in y: it fell to {:.3g} without slowing.",
     _lower.NOT_SMOOTH: "g is not smooth in y: along a short step, its gradient changes "
@@ -108,6 +109,8 @@ class Check:
         runaway = run.end == End.RUNAWAY or descent.phase == _newton.RUNAWAY
         if runaway and gain > noise:
             return Verdict(NO_MINIMUM, f"{self._runaway(descent.point.x)} {values}")
+        if gain <= tolerance:
+            gain = max(gain, value - self._beyond_plateau(descent, tolerance))
         if gain > tolerance:
             falls = f"{values} Exact steps lower it by at least {gain:.2g} more."
             return _unfinished(run, f"{falls} {wrong_y}".rstrip())
@@ -146,11 +149,15 @@ class Check:
         self.loss = end.value
         return first, rounding, seen, end
 
-    def _solved(self, state: Lower, where: str) -> Lower:
-        """Finish a lower solve; its failure decides the status."""
+    def _finished(self, state: Lower) -> Lower:
         while state.running:
             answer = self._ask(_lower.question(self.settings.lower, state))
             state = _lower.advance(self.settings.lower, state, answer)
+        return state
+
+    def _solved(self, state: Lower, where: str) -> Lower:
+        """Finish a lower solve; its failure decides the status."""
+        state = self._finished(state)
         if state.phase != _lower.SOLVED:
             raise self._failure(where, state.phase, state.evidence, state.x, state.y)
         return state
@@ -200,6 +207,29 @@ class Check:
                     break
             state, asked = _newton.update(self.settings, state, self._ask(asked))
         return state
+
+    def _beyond_plateau(self, state: _newton.State, tolerance: float) -> float:
+        """Return the least F on a path that follows only the signs of the gradient.
+
+        L-BFGS cannot see entries whose slope is tiny, such as the logarithm of a weak
+        penalty. As in Rprop, each entry takes growing steps until its slope turns.
+        """
+        point, lower, settings = state.point, state.lower, self.settings
+        signs = (point.gradient < 0) * 1.0 - (point.gradient > 0)
+        x, y, least = point.x, point.y, point.value
+        accuracy = Accuracy(0.1 * tolerance, exact=True, iterations=25)
+        for size in _LONG_STEPS:
+            trial = (x + size * settings.unit * signs).clip(settings.low, settings.high)
+            if not norm(trial - x) or point.value - least > tolerance:
+                break
+            lower = self._finished(_lower.restart(lower, trial, y, accuracy))
+            if lower.phase != _lower.SOLVED:
+                break
+            y, least = lower.y, min(least, lower.value + lower.error)
+            gradient = self._ask(Question("hypergradient", trial, y, (lower.z,)))
+            descends = signs * gradient < 0
+            x, signs = trial * descends + x * ~descends, signs * descends
+        return least
 
     def _check_descent(self, state: _newton.State, tolerance: float) -> None:
         """Require that the descent gained little because there is little to gain."""

@@ -1,10 +1,11 @@
 """The collection of problems, its referee and its command."""
 
+import jax
 import numpy as np
 import pytest
 
 from benchmarks import problems
-from benchmarks.problems.__main__ import main
+from benchmarks.problems.__main__ import main, rows_of
 
 
 def test_the_referee_finds_a_published_optimum():
@@ -22,3 +23,11 @@ def test_the_command_prints_a_table_and_draws_profiles(tmp_path, capsys):
     main([*names, "--methods", "newton", "soba_1", "--plot", str(plot)])
     assert "| newton | 2 of 2 | 0 | 0 of 2 |" in capsys.readouterr().out
     assert plot.stat().st_size
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:`minimize` ended")
+def test_a_plateau_is_no_success():
+    with jax.enable_x64(False):
+        [row] = rows_of("cancer_raw", ["newton"])
+    assert row.status == ("success" if row.closed > 0.95 else "stalled")

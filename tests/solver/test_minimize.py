@@ -149,6 +149,15 @@ def test_a_failure_has_its_status_and_cause(cause, hessian):
 
 
 @pytest.mark.slow
+def test_a_tiny_leaf_that_starts_at_zero_is_not_thrown_onto_a_plateau():
+    def f(x, y, target):  # F is flat beyond x = 0.01, and least at 0.001
+        return jnp.sum((jnp.tanh(1e3 * y) - np.tanh(1)) ** 2)
+
+    with jax.enable_x64(False):
+        np.testing.assert_allclose(minimize(f).x, 1e-3, rtol=0.02)
+
+
+@pytest.mark.slow
 def test_scales_change_no_status():
     data = np.array([[0.0, 1.0, 1, 1, 1], [2.0, 3.0, 1, 1, 1]])
 

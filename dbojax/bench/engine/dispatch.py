@@ -127,7 +127,7 @@ class Dispatcher:
             return self._failed(worker, call, str(result), True)
         else:
             call.error = result
-            lines = traceback.format_list([(*frame, None) for frame in reply.frames])
+            lines = traceback.format_list([(a, b, c, None) for a, b, c in reply.frames])
             result.__cause__ = WorkerTraceback("".join(["\n", *lines]))
         return True
 
