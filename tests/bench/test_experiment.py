@@ -111,7 +111,7 @@ REFUSED = {
     "--methods rabo:oracle=1": "inner_steps, personal, linear_step, clip",
     "--methods c2dfb:100": "Write `name=value`",
     "--methods soba:linear_step=fast": "`linear_step` of soba:linear_step=fast must be",
-    "--task cleaning:noise=1": "no keyword `noise`. It has corruption, ridge.",
+    "--task cleaning:noise=1": "`noise`. It has corruption, ridge, intercept.",
     "--task cleaning:corruption=2": "`corruption` must be in [0, 1]",
     "--task quadratic --data mnist": "brings its own data. Leave out `data`",
     "--sweep penalti=1,2": "`penalti` is no option, and no keyword",
