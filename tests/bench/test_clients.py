@@ -28,7 +28,8 @@ def test_each_node_is_scored_by_its_own_model_on_its_own_rows(file, tmp_path):
         found = problems.Problems(e).instance(0).scorer(jnp.zeros((3, 1)), y)
         return [np.asarray(found[k]).tolist() for k in (SCORES, ROWS)]
 
-    task, test = {"task": "word_coefficients"}, tmp_path / "test.csv"  # not scaled
+    task = {"task": "word_coefficients:intercept=False"}  # not scaled
+    test = tmp_path / "test.csv"
     assert scores(**task) == [[1, 0, 1], [6, 3, 2]]
     test.write_text("y,kind,site\nno,u,a\nyes,u,a\nyes,u,b\nyes,u,new\n")
     assert scores(**task, test=test) == [[0.5, 1, 0], [2, 1, 0]]
