@@ -64,7 +64,7 @@ class Lower(NamedTuple):
 
     @property
     def running(self) -> bool:
-        """Whether there is a next question."""
+        """True if there is a next question."""
         return self.phase in ("values", "products")
 
     @property

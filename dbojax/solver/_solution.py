@@ -55,7 +55,7 @@ class Solution:
 
     @property
     def success(self) -> bool:
-        """Whether the check found a local minimum, within the tolerance."""
+        """True if the check found a local minimum, within the tolerance."""
         return self.status == "success"
 
     def plot(self, x: str = "rounds", y: str = "hyperobjective", **options: Any) -> Any:
