@@ -1,0 +1,35 @@
+"""A bilevel method with a server, as the computations around its one exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import jax
+
+from dbojax.base import Algorithm, Channel, State, Tree, Variables
+
+Signals = Mapping[str, Tree]  # by the name of their channel
+
+
+class ServerStep(NamedTuple):
+    """One step: workers send signals, and everybody moves along their means.
+
+    No function has a node axis. The replica is the state that is equal everywhere.
+    """
+
+    channels: Mapping[str, Channel]
+    participants: int | None
+    init: Callable[[Tree, Tree], tuple[State, State]]  # (x, y) -> (replica, a worker's)
+    # The step's key -> keys of the channels and of "participants".
+    keys: Callable[[jax.Array], Mapping[str, jax.Array]]
+    # (the step's key, worker, replica, its state, its batch) -> (signals, its state)
+    work: Callable[..., tuple[Signals, State]]
+    move: Callable[[State, Signals], State]  # (replica, means) -> replica
+    variables: Callable[[State], Variables]  # of a replica
+
+
+def with_server_step(method: Algorithm, step: ServerStep) -> Algorithm:
+    """Attach the description of ``method.step`` that real clients run."""
+    vars(method.step)["server_step"] = step
+    return method
