@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import inspect
+from collections.abc import Callable, Iterable, Iterator
 from numbers import Number
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax.core import Tracer
 
-from dbojax.base import Channel, Compressor, Tree
+from dbojax.base import Channel, Compressor, Problem, Tree, by_level
 
 
 def that(condition: Any, message: str) -> None:
@@ -28,6 +31,18 @@ def kind(value: Any, kind: type, name: str, example: str) -> None:
         article = "an" if expected[0] in "AEIOaeio" else "a"
         message = f"`{name}` must be {article} {expected}, got {got}."
         raise TypeError(f"{message} Example: `{example}`.")
+
+
+def optimizer(value: Any) -> optax.GradientTransformation:
+    """Return an object with ``init`` and ``update`` as an optax transform."""
+    transform = optax.GradientTransformation
+    if not isinstance(value, transform) and {"init", "update"} <= set(dir(value)):
+        # E.g. `optax.MultiSteps`, which passes keywords on to its inner transform.
+        if inspect.getfullargspec(value.update).varkw:
+            transform = optax.GradientTransformationExtraArgs
+        return transform(value.init, value.update)
+    kind(value, transform, "optimizer", "optax.sgd(0.1)")
+    return value
 
 
 def count(value: Any, name: str, of: str = "nodes") -> None:
@@ -65,6 +80,34 @@ def function(value: Any, name: str, *arguments: str, advice="Use `def`.") -> Non
     except ValueError:  # some built-in functions have no signature
         return
     that(good, f"`{name}` must be a function of ({wanted}); got {got}. {advice}")
+
+
+def keywords(given: Iterable[str], receiver: Callable) -> None:
+    """Check keywords that are passed on to a function which the user does not call."""
+    for name in set(given) - set(inspect.signature(receiver).parameters):
+        raise TypeError(f"This method got an unexpected keyword argument {name!r}.")
+
+
+def scalar(value: Any, name: str) -> None:
+    """Check the result of an objective, or its shape."""
+    real = jnp.issubdtype(getattr(value, "dtype", int), jnp.floating)
+    message = f"`{name}` must return a float scalar, e.g. with `jnp.mean`; got {value}."
+    that(real and value.shape == (), message)
+
+
+@contextlib.contextmanager
+def outputs(problem: Problem, arguments: Callable[[], tuple]) -> Iterator[None]:
+    """If the block fails, check the objectives at ``arguments() -> (x, y, batch)``."""
+    try:
+        yield
+    except (TypeError, AttributeError):
+        with contextlib.suppress(TypeError, AttributeError):  # the first error stands
+            x, y, batch = arguments()
+            for name, f, own in zip(
+                Problem._fields, problem, by_level(batch), strict=True
+            ):
+                scalar(jax.eval_shape(f, x, y, own), f"problem.{name}")
+        raise
 
 
 def order(value: Any, name: str, *arguments: str) -> None:

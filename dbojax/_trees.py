@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _check
-from dbojax.base import Tree
+from dbojax.base import Traffic, Tree
 
 
 def arrays(
@@ -346,3 +346,12 @@ def _mean_of_rows(leaf: jax.Array) -> jax.Array:
     rows = widened(leaf.reshape(n, -1).astype(dtype))
     mean = jnp.dot(jnp.full((1, n), 1 / n, rows.dtype), rows, precision="highest")
     return mean.reshape(leaf.shape[1:]).astype(dtype)
+
+
+def senders(state: Tree) -> list[Tree]:
+    """Return the states of the transforms that communicate."""
+
+    def sends(node):
+        return isinstance(getattr(node, "traffic", None), Traffic)
+
+    return list(filter(sends, jax.tree.leaves(state, is_leaf=sends)))

@@ -692,8 +692,7 @@ def _check_parts(channel, optimizer):
 
 
 def _check_optimizer(optimizer):
-    kind = optax.GradientTransformation
-    _check.kind(optimizer, kind, "optimizer", "optax.sgd(0.1)")
+    _check.optimizer(optimizer)
 
 
 def _check_strategy(strategy, name):

@@ -158,7 +158,9 @@ def fg2u(
         keys = nodes.keys(key_slopes, state.x)
         if shared:
             keys = jnp.broadcast_to(key_slopes, (n, *key_slopes.shape))
-        slopes, y, _ = nodes.vmap(hyper.coefficients)(keys, state.x, state.y, per_node)
+        point = state.x, state.y
+        with _check.outputs(problem, lambda: nodes.one((*point, outer))):
+            slopes, y, _ = nodes.vmap(hyper.coefficients)(keys, *point, per_node)
         grads, memory, traffic = average(
             channel, hyper, key_channel, key_slopes, slopes, state
         )

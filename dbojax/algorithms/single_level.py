@@ -114,8 +114,7 @@ def _update(
     loss: Any,
 ) -> tuple[Tree, optax.OptState, dict[str, Any]]:
     """Return the updates, the optimizer's state, and the metrics of the bytes."""
-    senders = _senders(state)
-    if not senders:
+    if not _trees.senders(state):
         server = channels.server()
         means, _, traffic = server.send(key, gradients, server.init(gradients))
         return *tx.update(_first(means), state, y, value=loss), {"traffic": traffic}
@@ -128,23 +127,14 @@ def _update(
         beyond.append(warm * jnp.array([float(size) for size in more]))
 
     extra: dict[str, Any] = {"key": key, "value": loss}
-    if any(hasattr(sender, "warmup_traffic") for sender in senders):
+    if any(hasattr(sender, "warmup_traffic") for sender in _trees.senders(state)):
         extra["on_traffic"] = on_traffic
     updates, state = tx.update(gradients, state, y, **extra)
     traffic = Traffic()
-    for sender in _senders(state):  # one for each group of `optax.partition`
+    for sender in _trees.senders(state):  # one for each group of `optax.partition`
         traffic |= sender.traffic
     warm_up = {"extra_bytes": sum(beyond)} if beyond else {}
     return updates, state, {"traffic": traffic, **warm_up}
-
-
-def _senders(state: optax.OptState) -> list[Any]:
-    """Return the states of the transforms that communicate."""
-
-    def sends(node):
-        return isinstance(getattr(node, "traffic", None), Traffic)
-
-    return list(filter(sends, jax.tree.leaves(state, is_leaf=sends)))
 
 
 def _check_optimizer(tx: optax.GradientTransformationExtraArgs, y: Tree) -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from dbojax import _check
 from dbojax.base import Compressor, Problem, Tree, Variables
 from dbojax.federated._slots import Slots, assign, on_devices
 from dbojax.federated.coverage import counts, unit_marks
@@ -151,7 +153,9 @@ def at_clients(
 
     def at_level(number, slots, rows, shared):
         def one(client, kept, data, own):
-            return work(as_client(round_, number, client, kept, data), shared, own)
+            client = as_client(round_, number, client, kept, data)
+            with checking_client(client, round_.server):
+                return work(client, shared, own)
 
         try:
             return jax.vmap(one)(slots.clients, slots.kept, *slots.read(rows))
@@ -169,6 +173,16 @@ def at_clients(
 
     rows = round_.data, own
     return on_devices(round_.mesh, at_device, round_.slots, rows, shared=shared)
+
+
+def checking_client(client: Client, server: Variables) -> AbstractContextManager:
+    """Return a context that names a client's objective if it returns no scalar."""
+
+    def arguments():
+        point = client.start("x", server.x), client.start("y", server.y)
+        return *point, client.batch(client.key)
+
+    return _check.outputs(client.problem, arguments)
 
 
 def collect(round_: Round, results: list[jax.Array]) -> jax.Array:

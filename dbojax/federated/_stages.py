@@ -15,10 +15,10 @@ import numpy as np
 import optax
 
 from dbojax.base import Oracle, Payload, State, Tree, Variables
-from dbojax.federated._clients import Client, Local, Round
-from dbojax.federated._exchange import average, encode, submodel, uplink_memory
+from dbojax.federated._clients import Client, Local, Round, checking_client
+from dbojax.federated._exchange import average, decode, encode, submodel, uplink_memory
 from dbojax.federated._local_steps import LocalSettings, Quality, take_local_steps
-from dbojax.federated.submodels import FederatedChannel, Kept, put
+from dbojax.federated.submodels import FederatedChannel, Kept, put, take
 
 
 class Method(NamedTuple):
@@ -30,6 +30,7 @@ class Method(NamedTuple):
     oracle: Oracle  # of the whole model
     optimizers: dict[str, optax.GradientTransformation]  # of the shared variables
     project: Callable[[Tree], Tree]  # applied to a shared z
+    error_feedback: bool = False
 
     @property
     def personal(self) -> bool:
@@ -53,6 +54,7 @@ class Answer(NamedTuple):
     upper: jax.Array
     hyperobjective: jax.Array
     quality: Quality | None
+    unsent: dict[str, Tree] | None  # error-feedback buffers, at full width
 
 
 def begin(method: Method, start: Variables) -> Shared:
@@ -72,19 +74,33 @@ def send(method: Method, round_: Round, kept: Kept) -> dict[str, Tree]:
 
 
 def answer(
-    method: Method, round_: Round, client: Client, message: dict[str, Tree], own: Tree
+    method: Method,
+    round_: Round,
+    client: Client,
+    message: dict[str, Tree],
+    own: Tree,
+    unsent: dict[str, Tree] | None = None,
 ) -> Answer:
-    """Take the local steps of one client, and compress its moves."""
+    """Take the local steps of one client, and compress its moves plus ``unsent``."""
     units = method.channel.fleet.layout.units
 
     def widened(name, part):
         return put(getattr(round_.labels, name), units, client.kept, part)
 
-    def merged(name, old):  # entries outside the sub-model keep their values
-        part = getattr(result.last, name)
+    def merged(name, part, old):  # entries outside the sub-model keep their values
         held = widened(name, jax.tree.map(jnp.ones_like, part))
         new = widened(name, part)
         return jax.tree.map(lambda m, a, b: jnp.where(m > 0, a, b), held, new, old)
+
+    def compressed(name):
+        move, key = getattr(result.moves, name), _key(round_, name)
+        if unsent is None:
+            return encode(round_, key, client, move), None
+        before = take(getattr(round_.labels, name), units, client.kept, unsent[name])
+        move = optax.tree.add(move, before)
+        payload = encode(round_, key, client, move)
+        rest = optax.tree.sub(move, decode(round_, name, client.kept, payload))
+        return payload, merged(name, rest, unsent[name])
 
     first = dict(message)
     if not (method.local.extracted or method.local.keep):
@@ -92,13 +108,14 @@ def answer(
     personal = dict(zip("yz", own, strict=False))
     first |= {name: client.start(name, v) for name, v in personal.items()}
     settings = method.settings.at(round_.number)
-    result = take_local_steps(settings, client, Variables(**first))
-    payloads = {
-        name: encode(round_, _key(round_, name), client, getattr(result.moves, name))
-        for name in method.optimizers
-    }
-    own = tuple(merged(name, old) for name, old in personal.items())
-    return Answer(payloads, own, result.upper, result.hyperobjective, result.quality)
+    with checking_client(client, round_.server):
+        result = take_local_steps(settings, client, Variables(**first))
+    payloads, buffers = {}, {}
+    for name in method.optimizers:
+        payloads[name], buffers[name] = compressed(name)
+    own = tuple(merged(n, getattr(result.last, n), old) for n, old in personal.items())
+    losses = result.upper, result.hyperobjective
+    return Answer(payloads, own, *losses, result.quality, unsent and buffers)
 
 
 def aggregate(

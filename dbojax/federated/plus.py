@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from typing import Unpack
 
@@ -10,7 +11,7 @@ import numpy as np
 
 from dbojax import _check
 from dbojax.algorithms.settings import StepSize
-from dbojax.base import Algorithm, Problem, Tree
+from dbojax.base import Algorithm, Compressor, Problem, Tree
 from dbojax.federated import rules
 from dbojax.federated.labels import parse
 from dbojax.federated.rabo import rafbo
@@ -33,13 +34,14 @@ def rafbo_plus(
     r"""RAFBO+: :func:`rafbo` with a smaller step of z and static sub-models of y.
 
     This form is ours, not the paper's. It is for problems where y is the network, and
-    changes two defaults:
+    changes three defaults:
 
     - z takes 0.3 times the step of y. It is clipped only at the server, so with the
       full step it overshoots within a round, and x jumps.
     - In groups of units that occur only in y, a client holds the first units in every
       round. Groups that occur in x keep their rolling windows, as do vectors without
       ``labels``.
+    - A ``compressor`` that is a biased contraction gets error feedback.
 
     Args:
         problem: objectives of one client.
@@ -48,9 +50,9 @@ def rafbo_plus(
         labels: the groups of units in x and in y, as for :func:`rafbo`.
         upper_step: local step size of x, or a schedule of the round number.
         lower_step: the same for y.
-        settings: further arguments of :func:`rafbo`. ``linear_step`` and ``rule``
-            replace the two defaults. ``participants={1.0: k}`` leaves out all but k
-            clients of full capacity.
+        settings: further arguments of :func:`rafbo`. ``linear_step``, ``rule`` and
+            ``error_feedback`` replace the defaults. ``participants={1.0: k}`` leaves
+            out all but k clients of full capacity.
 
     Returns:
         An algorithm with the messages of :func:`rafbo`.
@@ -81,6 +83,18 @@ def rafbo_plus(
         is_pair = isinstance(labels, tuple | list) and len(labels) == 2
         _check.that(is_pair, "`labels` must be a pair: those of x, and those of y.")
         settings["rule"] = _static_outside(labels[0])
+    given = settings.get("compressor")
+    if isinstance(given, Compressor) and given.omega is None and given.delta:
+        settings.setdefault("error_feedback", True)
+    chosen = labels is not None or settings.get("rule") or settings.get("keep")
+    if not chosen and np.min(capacities) < 1:
+        warnings.warn(
+            "Without `labels`, a small client holds unrelated entries of x and y, and "
+            "computes with zeros for the others, which biases x. Give entries that "
+            'belong together one group, e.g. `labels=("unit", "unit")`, or pass '
+            "`keep=True`.",
+            stacklevel=2,
+        )
     return rafbo(
         problem,
         capacities=capacities,

@@ -79,7 +79,8 @@ def rafbo(
             a unit, each vector is cut independently of the others, and clients compute
             at full width.
         participants: number of clients in a round; by default all.
-        compressor: of the clients' messages; by default nothing is compressed.
+        compressor: of the clients' messages; by default nothing is compressed. A biased
+            one, e.g. ``top_k``, leaves an error in x unless ``error_feedback=True``.
         rule: selects the units of a client; by default ``dbo.federated.staggered()``.
         upper_step: local step size of x, or a schedule of the round number.
         lower_step: the same for y.
@@ -113,6 +114,7 @@ def rafbo(
         Our formulation of arXiv:2512.24667. The directions are our reading of FdeHBO,
         arXiv:2312.03807, without its momentum.
     """
+    _check.keywords(settings, federated)
     if oracle is None:
         oracle = _oracle(estimator, perturbation, lower_step)
     method = functools.partial(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -142,7 +143,7 @@ def _simulate(
 
     def at_client(client, server, own):
         message = _stages.send(method, round_._replace(server=server), client.kept)
-        return _stages.answer(method, round_, client, message, own)
+        return _stages.answer(method, round_, client, message, *own)
 
     def write(levels, new, rows):
         for slots, own in zip(levels, new, strict=True):
@@ -150,7 +151,8 @@ def _simulate(
         return rows
 
     own = (state.y, state.z) if method.personal else ()
-    answers = at_clients(round_, at_client, round_.server, own)
+    unsent = state.uplink if method.error_feedback else None
+    answers = at_clients(round_, at_client, round_.server, (own, unsent))
     counted = round_ if mask is None else only(round_, _present(method.channel, mask))
     values = {name: getattr(round_.server, name) for name in method.optimizers}
     shared = _stages.Shared(values, state.uplink, state.server)
@@ -161,6 +163,10 @@ def _simulate(
         new = [answer.own for answer in answers]
         y, z = on_devices(round_.mesh, write, counted.slots, new, own)
         state = state._replace(y=y, z=z)
+    if method.error_feedback:
+        new = [answer.unsent for answer in answers]
+        unsent = on_devices(round_.mesh, write, counted.slots, new, unsent)
+        state = state._replace(uplink=unsent)
     return state, counted, answers, move_x, up
 
 
@@ -262,6 +268,7 @@ def federated(
     keep: bool = False,
     by_coverage: bool = True,
     normalise: bool = False,
+    error_feedback: bool = False,
 ) -> Algorithm:
     r"""Take local steps on sub-models, and average each entry over its holders.
 
@@ -312,6 +319,8 @@ def federated(
         normalise: multiply :math:`D_i` by :math:`\bar K / K_i`, where :math:`K_i` is
             the client's number of local steps and :math:`\bar K` the participants'
             mean.
+        error_feedback: each client adds its last compression error to its move. It
+            keeps that error at full width. The uplink must be a contraction.
 
     Returns:
         An algorithm. ``init`` takes x and y with one row, or with one row per client.
@@ -346,12 +355,20 @@ def federated(
     whole_model = oracle(problem)
     calls = sum(whole_model.calls, start=Calls()) * max(steps)
     calls += Calls(gradients=1) * inner_steps
-    method = _stages.Method(channel, local, settings, whole_model, optimizers, project)
+    if error_feedback:
+        _check.contraction(channel.compressor, "error_feedback")
+    method = _stages.Method(
+        channel, local, settings, whole_model, optimizers, project, error_feedback
+    )
 
     def init(x, y):
         state = start(channel, whole_model, x, y, personal)
         first = Variables(*map(first_row, (state.x, state.y, state.z)))
-        return _with_shared(state, _stages.begin(method, first))
+        shared = _stages.begin(method, first)
+        if error_feedback:
+            zeros = optax.tree.zeros_like(shared.values)
+            shared = shared._replace(uplink=nodes.replicate(zeros, fleet.clients))
+        return _with_shared(state, shared)
 
     def step(key, state, batch, mask=None):
         round_ = begin_round(channel, local, key, state, batch, personal)
@@ -366,5 +383,14 @@ def federated(
         quality = _trust(round_, answers)
         return state, metrics._replace(hyperobjective=hyperobjective, **quality)
 
-    vars(step)["stages"] = lambda x, y: method  # for `dbo.federated.protocol`
+    def stages(x, y):  # for `dbo.federated.protocol`
+        if error_feedback:
+            warnings.warn(
+                "Clients on separate hosts keep no error feedback, so a biased "
+                "compressor leaves an error in x. Use an unbiased one, e.g. `qsgd`.",
+                stacklevel=2,
+            )
+        return method
+
+    vars(step)["stages"] = stages
     return Algorithm(init, step).with_solution(solution_of(whole_model))

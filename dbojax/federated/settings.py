@@ -36,6 +36,7 @@ class _Options(TypedDict, total=False):
     extracted: bool
     keep: bool
     by_coverage: bool
+    error_feedback: bool
 
 
 class Rounds(_Options, total=False):

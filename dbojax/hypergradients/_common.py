@@ -40,10 +40,7 @@ def check_objective(f: Callable, name: str, x: Tree, y: Tree, batch: Tree) -> No
             f"`problem.{name}(x, y, batch)` fails for one node's shapes {shapes}: "
             f"{type(error).__name__}: {error}"
         ) from error
-    real = jnp.issubdtype(getattr(value, "dtype", int), jnp.floating)
-    scalar = real and value.shape == ()
-    message = f"`problem.{name}` must return a float scalar, e.g. with `jnp.mean`; got "
-    _check.that(scalar, f"{message}{value}.")
+    _check.scalar(value, f"problem.{name}")
     if name == "upper":
         return
     used = rules.moves(lambda y, x, batch: f(x, y, batch), y, x, batch)

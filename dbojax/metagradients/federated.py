@@ -98,7 +98,7 @@ def federated_training(
         >>> result.forth.message == 20 * result.params.nbytes
         True
     """
-    _check.kind(optimizer, optax.GradientTransformation, "optimizer", "optax.sgd(0.1)")
+    optimizer = _check.optimizer(optimizer)
     _check.function(batches, "batches", "owner", "step")
     _check.count(owners, "owners", "clients")
     forth, back = (server() if link is None else link for link in (forth, back))

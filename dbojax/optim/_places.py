@@ -48,8 +48,8 @@ def find_mesh(
     traced = any(isinstance(leaf, Tracer) for leaf in leaves)
     if others and traced and jax.device_count() > 1:
         warnings.warn(
-            "`communicate` sees no mesh, so every device computes all workers. If your "
-            "batch is sharded, pass `communicate(..., mesh=mesh)`.",
+            "The optimizer sees no mesh, so every device computes all workers. If your "
+            "batch is sharded, create it with `mesh=mesh`.",
             stacklevel=3,
         )
     return None

@@ -1,4 +1,4 @@
-"""CD-Adam+: any optimizer at the server, with compressed gradients and steps."""
+"""CD-Adam+: an optax optimizer at the server, with compressed gradients and steps."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dbojax.channels._links import Link, over_server
 from dbojax.compressors import blockwise, identity
 from dbojax.compressors._balanced import balanced
 from dbojax.optim._guards import guarded
-from dbojax.optim._sides import chain, sides_of, with_sides
+from dbojax.optim._sides import chain, server_params, sides_of, with_sides
 from dbojax.optim.communicate import Place, communicate
 
 _RATE = 0.1  # of the control variates; a larger one fills them with sampling noise
@@ -27,7 +27,7 @@ def cd_adam_plus(
     downlink: Compressor | None = None,
     **place: Unpack[Place],
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Run any optimizer on two bits per entry to the server and one back (CD-Adam+).
+    r"""CD-Adam+: run an optimizer on two bits per entry to the server and one back.
 
     This form is ours, not the paper's; :func:`cd_adam` is the published one. Keep the
     learning rate of the uncompressed optimizer.
@@ -36,21 +36,25 @@ def cd_adam_plus(
         c_i &= C(g_i - h_i), \quad
         \hat g = \tfrac1n \textstyle\sum_i (h_i + c_i), \quad
         h_i \leftarrow h_i + c_i / 10, \\
-        u &= \mathrm{optimizer}(\hat g), \quad s = C'(u + e), \quad
+        u &= \mathrm{optimizer}(\hat g, x + e), \quad s = C'(u + e), \quad
         e \leftarrow u + e - s, \quad x \leftarrow x + s
 
-    Neither compressor shrinks its message, so nothing arrives late on average. The
-    server keeps the optimizer and sends its steps, so the noise of the downlink stays
-    out of the moments. Before C, a worker divides the rows and columns of each leaf by
-    their sizes, which it sends in a byte each. Then small gradients get small errors.
+    Both compressors are unbiased. The server keeps the optimizer and sends its updates,
+    so the noise of the downlink stays out of the moments. Before C, a worker divides
+    the rows and columns of each leaf by their magnitudes, which it sends in a byte
+    each. Then small gradients get small errors.
+
+    The optimizer sees x + e, the parameters without the error of the downlink. So
+    ``optax.keep_params_nonnegative`` constrains x + e. To constrain x in every step,
+    chain it after this transform, too. ``optax.lookahead`` goes around this transform.
 
     Parameters without a gradient move by the noise of the downlink. To freeze them, put
     this transform and :func:`frozen` into ``optax.partition``.
 
     Args:
         optimizer: an optax transform with its learning rate, e.g. ``optax.adamw(...)``.
-            It gets the estimate of the mean gradient, the parameters, and the further
-            keywords of ``update``.
+            It also gets the further keywords of ``update``. Its state, e.g. for
+            ``schedule_free_eval_params``, is ``optax.tree.get(state, "optimizer")``.
         compressor: C; by default ``dbo.compressors.blockwise(4, 128, unbiased=True)``.
             ``dbo.compressors.identity()`` sends everything.
         downlink: C'; by default ``dbo.compressors.blockwise(2, unbiased=True)``.
@@ -72,7 +76,8 @@ def cd_adam_plus(
         The uplink is DIANA, Mishchenko et al. (2019), arXiv:1901.09269. The downlink is
         EF21-P, Gruntkowska, Tyurin and Richtárik (2022), arXiv:2209.15218.
     """
-    _check.kind(optimizer, optax.GradientTransformation, "optimizer", "optax.adam(0.1)")
+    optimizer = _check.optimizer(optimizer)
+    _check.keywords(place, communicate)
     up = blockwise(4, 128, unbiased=True) if compressor is None else compressor
     down = blockwise(2, unbiased=True) if downlink is None else downlink
     for given, name in ((up, "compressor"), (down, "downlink")):
@@ -103,7 +108,10 @@ def _at_server(
 
         def serve(mean):
             nonlocal inner
-            steps, inner = optimizer.update(mean, inner, params, **extra)
+            exact = params
+            if params is not None:
+                exact = server_params(params, state.exchange.channel)
+            steps, inner = optimizer.update(mean, inner, exact, **extra)
             return steps
 
         steps, memory = exchange.update(

@@ -14,7 +14,7 @@ import optax
 from dbojax import _check, _trees
 from dbojax.base import Payload, RoundProtocol, State, Tree
 from dbojax.channels._links import Ends, ServerState
-from dbojax.optim._sides import chain, sides_of
+from dbojax.optim._sides import chain, server_params, sides_of
 
 
 class _Replica(NamedTuple):
@@ -143,7 +143,8 @@ def protocol(
     @jax.jit
     def aggregate_rows(state: _Server, rows: Payload, present: jax.Array):
         mean, counted, channel = ends.aggregate(rows, present, like, state.channel)
-        v, optimizer = at_server.update(mean, state.optimizer, state.replica.params)
+        exact = sides.at_server and server_params(state.replica.params, channel)
+        v, optimizer = at_server.update(mean, state.optimizer, exact)
         broadcast, channel = ends.broadcast(sides.key(params, state.round), v, channel)
         replica = updated(state.replica, broadcast)
         new = _Server(replica, channel, broadcast, state.round, optimizer)

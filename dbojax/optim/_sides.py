@@ -28,6 +28,11 @@ class Sides(NamedTuple):
     at_server: optax.GradientTransformation | None = None
 
 
+def server_params(params: Tree, channel: State) -> Tree:
+    """Return the parameters plus the updates that the downlink has yet to deliver."""
+    return jax.tree.map(lambda a, e: (a - e).astype(a.dtype), params, channel.down)
+
+
 def with_sides(tx: Any, sides: Callable[[], Sides]) -> Any:
     """Attach a function that returns the sides, or raises if there are none."""
     vars(tx.update)["sides"] = sides

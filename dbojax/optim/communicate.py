@@ -230,10 +230,7 @@ def _zeros(params, nodes, shared, apart):
     if apart:
         zeros = jax.tree.map(lambda a: a[None], zeros)
     elif shared:
-        if nodes is None:
-            raise ValueError(
-                "Give the number of workers: `communicate(channel, nodes=8)`."
-            )
+        _check.that(nodes is not None, "Give the number of workers, e.g. `nodes=8`.")
         zeros = node_axis.replicate(zeros, nodes)
     return node_axis.on_blocks(lambda rows: rows)(zeros)
 
@@ -248,6 +245,11 @@ def _own_key(seed, params):
 def _check_updates(updates, params, state, shared, apart):
     """Check that there is one update for each worker of the state."""
     _check.that(state and _trees.size(updates), _misfit(state, updates))
+    _check.that(
+        params is None or jax.tree.structure(params) == jax.tree.structure(updates),
+        "`params` must have the tree structure of the gradients. With "
+        "`optax.lookahead`, pass this optimizer to it as `fast_optimizer`.",
+    )
     n = len(state.skipped)
     _check.that(
         not apart or n == 1,
@@ -260,10 +262,10 @@ def _check_updates(updates, params, state, shared, apart):
     one = shapes[0] if shapes else ()
     _check.that(
         shapes != _shapes(updates),
-        f"`communicate` needs one update per worker, {(n, *one)}; got {one}. "
+        f"The optimizer needs one update per worker, {(n, *one)}; got {one}. "
         "Write `jax.vmap(jax.grad(loss), (None, 0))(params, batch)`. Average the "
         "gradients of several batches on each worker: `optax.MultiSteps` around "
-        "`communicate` is not supported.",
+        "this optimizer is not supported.",
     )
 
 

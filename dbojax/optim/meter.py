@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import jax
+import optax
 from jax.core import Tracer
 
 from dbojax import _check, _trees
@@ -23,17 +24,26 @@ class Sent(NamedTuple):
     minutes_parallel: float | jax.Array
 
 
-def sent(state: Any, params: Tree, every: int, link: float = 50.0) -> Sent:
-    """Return the megabytes and minutes of all exchanges of `local_updates` so far.
+def sent(
+    state: Any,
+    params: Tree,
+    every: int = 1,
+    link: float = 50.0,
+    *,
+    steps: int | jax.Array | None = None,
+) -> Sent:
+    """Return the megabytes and minutes of an optimizer's exchanges so far.
 
     Data-parallel training sends a gradient and receives the mean in every step. Only
     the time on the link counts, not that of the computation.
 
     Args:
-        state: state of :func:`local_updates` with a server, also inside other states.
-        params: stacked parameters, ``(n, ...)``.
+        state: state of an optimizer with a server, also inside other states.
+        params: the parameters; with :func:`local_updates` stacked, ``(n, ...)``.
         every: steps from one exchange to the next.
         link: megabits per second, in each direction.
+        steps: number of steps so far. By default it is the step of
+            :func:`local_updates`, or else the optimizer's ``count``, e.g. Adam's.
 
     Examples:
         >>> tx = dbo.optim.local_updates(
@@ -56,17 +66,20 @@ def sent(state: Any, params: Tree, every: int, link: float = 50.0) -> Sent:
     """
     _check.count(every, "every", "steps")
     _check.positive(link, "link")
-
-    def is_state(node):
-        return isinstance(node, _LocalState)
-
-    states = list(filter(is_state, jax.tree.leaves(state, is_leaf=is_state)))
-    _check.that(states, "`sent` needs the state of `dbo.optim.local_updates`.")
-    steps = jax.tree.leaves(states[0].step)[0]
+    states = _trees.senders(state)
+    _check.that(states, "`state` must be that of an optimizer of `dbo.optim`.")
+    _check.that(
+        not any(hasattr(each, "warmup_traffic") for each in states),
+        "`sent` cannot count a warm-up, whose length is not in `state`.",
+    )
+    is_local = isinstance(states[0], _LocalState)
+    if steps is None:
+        steps = jax.tree.leaves(states[0].step)[0] if is_local else _count(state)
     steps = steps if isinstance(steps, Tracer) else int(steps)
     exchanges = steps // every
     # Megabytes, since a number of bytes soon exceeds the integers of JAX.
-    own = _trees.nbytes(params) / jax.tree.leaves(params)[0].shape[0] / 1e6
+    rows = jax.tree.leaves(params)[0].shape[0] if is_local else 1
+    own = _trees.nbytes(params) / rows / 1e6
     up = sum(each.traffic.message for each in states) / 1e6
     down = sum(each.traffic.down for each in states) / 1e6
     speed = link / 8 * 60  # megabytes per minute
@@ -76,3 +89,12 @@ def sent(state: Any, params: Tree, every: int, link: float = 50.0) -> Sent:
         megabytes_parallel=steps * 2 * own,
         minutes_parallel=steps * own / speed,
     )
+
+
+def _count(state: Any) -> jax.Array:
+    """Return the optimizer's count; that inside `optax.MultiSteps` omits steps."""
+    counts, accumulates = (
+        optax.tree.get_all_with_path(state, name) for name in ("count", "mini_step")
+    )
+    _check.that(counts and not accumulates, "`state` counts no steps. Pass `steps`.")
+    return counts[0][1].max()

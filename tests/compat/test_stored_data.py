@@ -241,7 +241,8 @@ def test_a_half_finished_run_of_our_form_continues(name, tmp_path):
     shutil.unpack_archive(DATA / "v0_4/plus.zip", tmp_path)
     table = np.genfromtxt(tmp_path / name / "history.csv", delimiter=",", names=True)
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "`communicate` sees no mesh")
+        warnings.filterwarnings("ignore", "The optimizer sees no mesh")
+        warnings.filterwarnings("ignore", "Without `labels`")
         end, history = plus.solve(name, checkpoint=tmp_path / name)
     assert_agrees(end, pickle.loads((tmp_path / "whole").read_bytes())[name])
     # Times show which steps were not repeated.

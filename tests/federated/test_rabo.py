@@ -267,3 +267,48 @@ def test_rafbo_plus_is_rafbo_with_a_smaller_step_of_z_and_static_groups_of_y():
     ours = end(F.rafbo_plus(problem, **given))
     np.testing.assert_allclose(ours, end(F.rafbo(problem, rule=by_hand, **given_z)))
     assert not np.allclose(ours, end(F.rafbo_plus(problem, rule=F.static(), **given)))
+
+
+def test_error_feedback_delays_moves_and_loses_none():
+    """Constant directions: the server's x plus the buffers is the dense x."""
+    problem = dbo.Problem(lambda x, y, b: b @ x, lambda x, y, b: y @ y)
+    given = {"capacities": [1.0, 1.0], "upper_step": 1.0, "lower_step": 0.1}
+    method = F.rafbo_plus(problem, compressor=dbo.compressors.top_k(1), **given)
+    batch, x = jnp.array([[3.0, 2, 1], [1, 5, 7]]), jnp.zeros((1, 3))
+
+    def step(state, present):
+        mask = dbo.Participation(present, 2)
+        return method.step(jax.random.key(0), state, batch, mask=mask)[0], None
+
+    present = jnp.array([[True, True]] * 3 + [[True, False]])
+    end, _ = jax.jit(lambda: jax.lax.scan(step, method.init(x, x), present))()
+    # Client 0 sent entries 0, 1, 0 and 1; client 1 sent 2, 1 and 2.
+    np.testing.assert_allclose(end.uplink["x"], [[3, 0, 4], [3, 5, 0]])
+    np.testing.assert_allclose(-end.x[0], [9 / 2, 14 / 2 + 4, 21 / 2])
+    with pytest.warns(UserWarning, match="keep no error feedback"):
+        F.protocol(method, x[0], x[0])
+
+
+def test_rafbo_plus_warns_of_small_clients_without_labels(task):
+    given = {"capacities": [1.0, 0.5], "upper_step": 0.1, "lower_step": 0.1}
+    with pytest.warns(UserWarning, match="Without `labels`"):
+        F.rafbo_plus(task.problem, **given)
+    F.rafbo_plus(task.problem, keep=True, **given)
+    F.rafbo_plus(task.problem, labels=("unit", "unit"), **given)
+
+
+@pytest.mark.parametrize("name", ["upper", "lower"])
+@pytest.mark.parametrize("make", [F.rafbo_plus, F.fednest, dbo.algorithms.fg2u])
+def test_an_objective_with_auxiliary_outputs_is_named(make, name):
+    def loss(x, y, batch):
+        return jnp.sum((x - y) ** 2)
+
+    problem = dbo.Problem(loss, loss)._replace(**{name: lambda *a: (loss(*a), {})})
+    x, given = jnp.ones((1, 2)), {"upper_step": 0.1, "lower_step": 0.1}
+    if make is F.fednest:
+        given["channel"] = F.channel(F.fleet(F.coordinates(x[0], x[0]), [1.0]))
+    elif make is F.rafbo_plus:
+        given["capacities"] = [1.0]
+    method = make(problem, **given)
+    with pytest.raises(ValueError, match=f"`problem.{name}` must return a float"):
+        jax.eval_shape(lambda: method.step(jax.random.key(0), method.init(x, x), x))

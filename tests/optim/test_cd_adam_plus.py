@@ -49,7 +49,7 @@ def test_against_a_loop():
         x, h, momentum, e = START[name], 0, 0, 0
         for _ in range(6):
             c = 0.7 * (x - targets - h)
-            momentum = 0.5 * momentum + (h + c).mean(0) + 0.1 * x
+            momentum = 0.5 * momentum + (h + c).mean(0) + 0.1 * (x + e)
             s = 0.6 * (-0.2 * momentum + e)
             x, h, e = x + s, h + c / 10, -0.2 * momentum + e - s
         np.testing.assert_allclose(got[name], x, atol=1e-12)
@@ -119,10 +119,68 @@ def test_small_rows_and_columns_get_small_errors(key):
     assert np.abs(np.float32(got["zeros"])).max() < 1e-17
 
 
+def test_a_constraint_of_the_optimizer_holds_and_leaves_no_error_floor():
+    inner = optax.chain(optax.sgd(0.3), optax.keep_params_nonnegative())
+    targets = TARGETS["kernel"][:, 0]
+    params, _ = train(dbo.optim.cd_adam_plus(inner, **ALONE), 400, targets)
+    np.testing.assert_allclose(params, np.maximum(targets.mean(0), 0), atol=1e-6)
+
+
+def test_optimizers_that_wrap_others():
+    exact, rows, params = [K.identity()] * 2, jnp.ones((N, 3)), jnp.ones(3)
+
+    def two_steps(tx, params=params):
+        def step(carry, _):
+            updates, state = tx.update(rows, carry[1], carry[0])
+            return (optax.apply_updates(carry[0], updates), state), None
+
+        return jax.lax.scan(step, (params, tx.init(params)), length=2)[0]
+
+    def plus(optimizer, compressors=exact):
+        return dbo.optim.cd_adam_plus(optimizer, *compressors, **ALONE)
+
+    accumulated, state = two_steps(plus(optax.MultiSteps(optax.adam(0.1), 2)))
+    np.testing.assert_allclose(accumulated, 0.9)
+    with pytest.raises(ValueError, match="Pass `steps`"):
+        dbo.optim.sent(state, params)
+    assert dbo.optim.sent(state, params, steps=2).megabytes == 2 * 48e-6
+
+    synced = optax.LookaheadParams.init_synced(params)
+    with pytest.raises(ValueError, match=r"`optax.lookahead`, pass this optimizer"):
+        two_steps(plus(optax.lookahead(optax.sgd(0.1), 2, 0.5)), synced)
+    around = optax.lookahead(plus(optax.sgd(0.1)), 2, 0.5)
+    np.testing.assert_allclose(two_steps(around, synced)[0].slow, 0.9)
+
+    free = optax.contrib.schedule_free_sgd(0.1)
+    params, state = two_steps(plus(free))
+    inner = optax.tree.get(state, "optimizer")
+    averaged = optax.contrib.schedule_free_eval_params(inner, params)
+    np.testing.assert_allclose(averaged, 0.85, rtol=1e-6)  # of 0.9 and 0.8
+
+
+def test_the_meter_counts_the_optimizers_steps():
+    tx, params = dbo.optim.cd_adam_plus(optax.adam(0.1), **ALONE), jnp.ones(1000)
+    state = optax.tree.set(jax.eval_shape(tx.init, params), count=jnp.int32(50))
+    used, traffic = dbo.optim.sent(state, params), optax.tree.get(state, "traffic")
+    assert used.megabytes == pytest.approx(50e-6 * (traffic.message + traffic.down))
+    assert used.megabytes_parallel == pytest.approx(50e-6 * 2 * params.nbytes)
+
+
 @pytest.mark.parametrize(
-    ("arguments", "name"),
-    [((0.1,), "optimizer"), ((optax.sgd(0.1), "sign"), "compressor")],
+    ("arguments", "place", "message"),
+    [
+        ((0.1,), ALONE, "`optimizer` must be"),
+        ((optax.sgd(0.1), "sign"), ALONE, "`compressor` must be"),
+        ((optax.sgd(0.1),), {"workers": 8}, "unexpected keyword argument 'workers'"),
+        ((optax.sgd(0.1),), {}, "number of workers"),
+        ((optax.sgd(0.1),), ALONE, "one update per worker"),
+    ],
 )
-def test_refusals(arguments, name):
-    with pytest.raises((ValueError, TypeError), match=f"`{name}` must be"):
-        dbo.optim.cd_adam_plus(*arguments, nodes=2)
+def test_refusals_name_only_what_the_user_called(arguments, place, message):
+    def step(params):
+        tx = dbo.optim.cd_adam_plus(*arguments, **place)
+        return tx.update(params, tx.init(params), params)
+
+    with pytest.raises((ValueError, TypeError), match=message) as refusal:
+        jax.eval_shape(step, jnp.ones(3))
+    assert "communicate" not in str(refusal.value)

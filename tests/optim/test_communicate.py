@@ -406,9 +406,7 @@ def test_rates_that_would_climb_are_refused():
 
 
 def test_misfits_are_refused():
-    with pytest.raises(
-        ValueError, match=r"number of workers: `communicate\(channel, n"
-    ):
+    with pytest.raises(ValueError, match=r"number of workers, e.g. `nodes="):
         dbo.optim.cd_adam(0.1, SIGN).init(_params())
     with pytest.raises(ValueError, match="`ef21` needs a contraction"):
         dbo.optim.cd_adam(0.1, RANDOM, **HERE)
