@@ -39,7 +39,7 @@ bench: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors
 	$(RUN) benchmarks.performance.speed
 
-# The pages in benchmarks/results.
+# The pages in benchmarks/results; each keeps its section "Our interpretation".
 results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
 	$(RUN) benchmarks.performance.floors --save --hidden 1280 --only steps --turns 3
@@ -53,4 +53,5 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.large --save
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper || exit 1; \
+		{ echo; sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \
 		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done

@@ -19,7 +19,7 @@ _SHOWN = """in Python, after `import dbojax as dbo`:
   dbo.run                  run such a method, or your own step
   dbo.solve                hyperparameter optimization with automatic step sizes
   dbo.influence            influence scores of training examples
-  dbo.optim.local_updates  low-bandwidth training with any optax optimizer
+  dbo.optim.local_updates  low-bandwidth training with an optax optimizer
 
 `help(dbo.run)` shows arguments and an example. The manual is in the directory docs/ of
 the repository."""

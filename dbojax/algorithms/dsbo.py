@@ -74,7 +74,7 @@ def ma_dsbo(
 
     References:
         Our formulation of Chen, Huang, Ma and Balasubramanian (2023), arXiv:2210.12839,
-        Algorithms 2 to 4, written from memory.
+        Algorithms 2 to 4; not checked against their pseudocode.
     """
     lower_channel = lower_channel or channel
     upper_step, compose = under_rule(step_rule, upper_step, channel)

@@ -1,4 +1,4 @@
-"""Any optax optimizer as a method that trains y at a fixed x."""
+"""An optax optimizer as a method that trains y at a fixed x."""
 
 from __future__ import annotations
 

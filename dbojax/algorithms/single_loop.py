@@ -130,7 +130,7 @@ def sparkle(
         True
 
     References:
-        Our formulation of SPARKLE, NeurIPS 2024, written from memory.
+        Our formulation of SPARKLE, NeurIPS 2024; not checked against its pseudocode.
     """
     for name, rule in (("upper_rule", upper_rule), ("lower_rule", lower_rule)):
         advice = "Write `dbo.strategies.extra`, or pass a strategy to `single_loop`."
@@ -162,8 +162,8 @@ def d_soba(problem: Problem, **settings: Unpack[Averaged]) -> Algorithm:
             ``lower_rule``.
 
     References:
-        Our formulation of Kong, Zhu, Lu, Huang and Yuan (2025), JMLR 26(240), D-SOBA,
-        written from memory.
+        Our formulation of Kong, Zhu, Lu, Huang and Yuan (2025), JMLR 26(240), D-SOBA;
+        not checked against its pseudocode.
     """
     return sparkle(
         problem, upper_rule=diffusion_atc, lower_rule=diffusion_atc, **settings

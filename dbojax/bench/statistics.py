@@ -169,6 +169,11 @@ def at_start(outcome: Any, title: str) -> Any:
     return dataclasses.replace(outcome, title=title, curves=curves, untrained=[])
 
 
+def scored(outcome: _Outcome, score: str = "test_accuracy") -> str:
+    """Write the seeds' final scores, with the unit."""
+    return shown(final(outcome, score), score)
+
+
 def gain(outcome: _Outcome, control: _Outcome, score: str) -> np.ndarray:
     """Return by how much each seed is better than its control; positive is better."""
     with np.errstate(invalid="ignore"):
@@ -257,7 +262,7 @@ def higher(
     Args:
         statement: the claim in words.
         ours: the method's runs. A seed that diverged or collapsed refutes the claim.
-        rival: the rival's runs. Such a seed makes the claim inconclusive.
+        rival: the rival's runs. Such a seed makes a win inconclusive.
         score: the column to compare.
         by: the difference of the means must exceed this.
         factor: for a loss: the rival's must be more than this many times as large.
@@ -300,8 +305,8 @@ def higher(
     best = direction * max(direction * own.mean(), direction * theirs.mean())
     if least is not None and direction * (best - least) < 0:
         evidence += f" Neither reaches {shown(least, score)}."
-        return Claim(statement, None, evidence)
-    return _judged(Claim(statement, held, evidence), ours, rival, score)
+        held = None
+    return judged(Claim(statement, held, evidence), ours, rival, score)
 
 
 def within(
@@ -346,7 +351,7 @@ def cheaper(
         f"{rival.title}. Required: a factor of {factor:g}."
     )
     evidence = evidence[0].upper() + evidence[1:]
-    return _judged(Claim(statement, held, evidence), ours, rival, score)
+    return judged(Claim(statement, held, evidence), ours, rival, score)
 
 
 def reaches(
@@ -365,7 +370,7 @@ def reaches(
         f"{' on the worst seed' * every_seed}. Required: {shown(target, score)}."
     )
     held = sign(ours, score) * (end - target) >= 0
-    return _judged(Claim(statement, held, evidence), ours, None, score)
+    return judged(Claim(statement, held, evidence), ours, None, score)
 
 
 def at_equal(claim: Claim, ours: _Outcome, rival: _Outcome, cost: str) -> Claim:
@@ -385,13 +390,13 @@ def reworded(
     return claim._replace(evidence=evidence + "".join(broken))
 
 
-def _judged(claim: Claim, ours: _Outcome, rival: _Outcome | None, score: str) -> Claim:
-    """Overrule a verdict that rests on broken runs."""
-    for outcome, held in (rival, None), (ours, False):
-        if outcome is not None and (broken := failures(outcome, score)):
-            evidence = f"{claim.evidence} With {outcome.title}, {broken}."
-            return claim._replace(held=held, evidence=evidence)
-    return claim
+def judged(claim: Claim, ours: _Outcome, rival: _Outcome | None, score: str) -> Claim:
+    """Refute a claim if its own runs broke, and void a win over broken runs."""
+    if failures(ours, score):
+        claim = claim._replace(held=False)
+    elif claim.held and rival and failures(rival, score):
+        claim = claim._replace(held=None)
+    return reworded(claim, claim.evidence, filter(None, (ours, rival)), score)
 
 
 def all_of(statement: str, claims: Iterable[Claim], cause: str = "") -> Claim:
@@ -408,9 +413,5 @@ def _combined(statement: str, claims: list[Claim], cause: str, decisive: bool) -
     verdicts = {claim.held for claim in claims}
     held = None if None in verdicts or not claims else not decisive
     parts = (f"{c.statement}: " * bool(c.statement) + c.evidence for c in claims)
-    evidence = " ".join(parts)
-    # A criterion that all parts share stands once, at the end.
-    criteria = set(re.findall(r" Required: .*?\.(?= |$)", evidence))
-    if len(criteria) == 1:
-        evidence = evidence.replace(criterion := criteria.pop(), "") + criterion
-    return Claim(statement, decisive if decisive in verdicts else held, evidence, cause)
+    held = decisive if decisive in verdicts else held
+    return Claim(statement, held, " ".join(parts), cause)

@@ -3,13 +3,14 @@
 import dataclasses
 import functools
 import math
-from typing import get_args
+import re
+from typing import NamedTuple, get_args
 
 import pytest
 
 from dbojax import algorithms, federated, optim
 from dbojax.bench import Comparison, Experiment, sweeps
-from dbojax.bench.papers import PAPERS, Claim, Difference, Figure
+from dbojax.bench.papers import PAPERS, Claim, Difference, Figure, Table, csoba
 from dbojax.bench.papers.paper import Size
 from dbojax.bench.registry.entries import entries_of
 from dbojax.bench.report import figures
@@ -54,7 +55,22 @@ def rows_of(paper, size):
     }
 
 
-def comparison(swept, point, entries, ours, rivals):
+class World(NamedTuple):
+    """How made-up runs differ from those that a paper declares."""
+
+    seeds: int | None = None
+    steps: int | None = None
+    factor: float = 1.0  # of all scores and measurements
+    cost: float = 1e-3  # of our methods, relative to that of the others
+
+
+DECLARED = World()
+
+
+def comparison(swept, point, entries, ours, rivals, world):
+    point = dataclasses.replace(
+        point, seeds=world.seeds or point.seeds, steps=world.steps or point.steps
+    )
     score, start, little, best = SCORES.get(task_of(point).partition(":")[0], ACCURACY)
     if "cd_adam_plus" in point.methods and score == "squared_gradient":
         best = 1e-13
@@ -70,48 +86,67 @@ def comparison(swept, point, entries, ours, rivals):
     outcomes = []
     for entry in entries:
         own = is_ours(entry, point)
-        runs = [[ends[ours if own else rivals]] * 12] * point.seeds
-        cost = (1e-3 if own else 1) / point.nodes
-        made = toys.outcome(entry.name, *runs, score=score, start=start, megabytes=cost)
+        kind = ours if own else rivals
+        runs = [[world.factor ** (1 if own else 0.5) * ends[kind]] * 12] * point.seeds
+        cost = (world.cost if own else 1) / point.nodes
+        made = toys.outcome(
+            entry.name,
+            *runs,
+            score=score,
+            start=world.factor**2 * start,
+            megabytes=cost,
+        )
         others = {
-            "real_accuracy": 0.4,
+            "real_accuracy": 0.4 * world.factor,
             "unread_accuracy": 0.1,
-            "error_of_x": 0.01 if runs[0][0] == best else 0.9,
+            "error_of_x": (0.01 if kind == "best" else 0.9) * world.factor,
             "examples": [[0.0] * 784],
         }
         for curve in made.curves:
             curve |= {name: [value] * 12 for name, value in others.items()}
+            if score != "validation_loss":
+                curve["validation_loss"] = [
+                    v * world.factor for v in curve["validation_loss"]
+                ]
         outcomes.append(
             dataclasses.replace(
-                made, untrained=[made.untrained[0] | others] * len(runs)
+                made,
+                untrained=[made.untrained[0] | others | {"error_of_x": world.factor}]
+                * len(runs),
             )
         )
     return Comparison(point, "made up", "no tuning", outcomes, score, swept=swept)
 
 
-def measured(name, value):
+def measured(name, value, seeds):
     """Return a measurement; a broken one has zeros or NaN."""
     if name == "memory":
         rows = {"(FG)²U": [value, value], "reverse mode": [value, 9 * value]}
         return {"depths": [6, 96], "directions": 8, "rows": rows}
     if name == "fg2u-memory":
         rows = {"(FG)²U+": [value, value], "reverse mode": [value, 9 * value]}
-        return {"depths": [30, 3000], "rows": rows, "cosines": [[value]] * 2}
+        rows["binomial checkpoints"] = [value / 4] * 2
+        return {"depths": [30, 3000], "rows": rows, "cosines": [[value] * seeds] * 2}
     if name == "client_costs":
         costs = (
-            (c, dict.fromkeys(("bytes", "operations"), c * value)) for c in (1, 0.25)
+            (c, dict.fromkeys(("bytes", "operations"), value * c**value))
+            for c in (1, 0.25)
         )
         return [{"method": "rabo", "capacity": c} | each for c, each in costs]
     return [value]
 
 
-def report(paper, size, ours, rivals):
+def report(paper, size, ours, rivals, world=DECLARED):
     value = {"best": 1.0, "diverged": math.nan}.get(
         ours if rivals == "fair" else "", 0.0
     )
-    results = {name: measured(name, value) for name in PAPERS[paper].parts(size)}
+    value = (value if world == DECLARED else 1) * world.factor
+    results = {
+        name: measured(name, value, world.seeds or 1)
+        for name in PAPERS[paper].parts(size)
+    }
     for name, points in rows_of(paper, size).items():
-        group = [comparison(*point, ours, rivals) for point in points]
+        group = [comparison(*point, ours, rivals, world) for point in points]
         results[name] = group if points[0][0] else group[0]
     results = {k: v for k, v in results.items() if k not in PAPERS[paper].optional}
     return list(PAPERS[paper].report(results))
@@ -150,6 +185,75 @@ def test_each_claim_can_be_reproduced_but_not_against_a_broken_rival(paper):
     for rivals in "diverged", "untrained":
         for claim in claims(paper, "default", "best", rivals):
             assert claim.held is None or claim.statement.startswith(alone), claim
+
+
+WORLDS = World(3, 777, 0.97, 300.0), World(7, 888, 0.93, 500.0)
+# The sentences that may stay the same when all runs change: they define a task, a
+# column or a criterion. Explanations belong on the pages of the results.
+DEFINITIONS = (
+    *("Required:", "Tuning", "Gain:", "MB count", "MiB of", "The margin", "The last "),
+    *("x is one", "With x frozen", "The backbone", "The model takes", "The score is"),
+    *("The data are", "Decoys are", "A client draws", "Clients by", "The rate falls"),
+    *("All columns have", "RAFBO has its", "Gauss-Newton takes", "On ridge regression"),
+)
+# These list verdicts, or targets that were missed in both sets of runs.
+LISTS = re.compile(r"Missed:|Undecided:|Neither reaches|on 0 of \d tasks|never")
+# Claims that compare no baseline's runs with ours.
+ALONE = "The memory", "(FG)²U+ stays", "A small client", "Token weights", "C-SOBA has"
+DATA = "phishing", "mushrooms", "a9a", "w8a", "CIFAR", "Newsgroups", "transformer"
+
+
+def sentences(reported):
+    texts = [f"{c.evidence} {c.cause}" for c in reported if isinstance(c, Claim)]
+    texts += [each.caption for each in reported if isinstance(each, Table)]
+    return {s for text in texts for s in re.split(r"(?<=\.) ", text.strip())}
+
+
+@pytest.mark.parametrize("paper", PAPERS)
+@pytest.mark.parametrize("size", get_args(Size))
+@pytest.mark.parametrize(
+    ("ours", "rivals"), [("fair", "best"), ("diverged", "best"), ("fair", "diverged")]
+)
+def test_no_sentence_is_false_of_other_runs(paper, size, ours, rivals):
+    """Our methods lose and send more, with other seeds, steps and scores."""
+    reports = [report(paper, size, ours, rivals, world) for world in WORLDS]
+    points = [p for points in rows_of(paper, size).values() for _, p, _ in points]
+    ran = " ".join(f"{point.title} {point.task}" for point in points)
+    for world, reported in zip(WORLDS, reports, strict=True):
+        text = " ".join(sentences(reported)) + PAPERS[paper].reference
+
+        def counts(pattern, text=text):
+            return set(map(int, re.findall(pattern, text)))
+
+        assert counts(r"(\d+) (?:seeds|Gaussian)") <= {world.seeds}
+        assert counts(r"(\d+) of \d+ seeds diverged") <= {world.seeds}
+        assert counts(r"(?<!takes )\b(\d+) steps") <= {world.steps}
+        assert counts(r"(\d+) (?:workers|nodes)") <= {point.nodes for point in points}
+        assert not [name for name in DATA if name in text and name not in ran]
+        assert ("diverged" in text) <= ("diverged" in (ours, rivals))
+        assert "collapsed" not in text
+        assert "fewer" not in text
+        for claim in reported:
+            if isinstance(claim, Claim) and not claim.statement.startswith(ALONE):
+                assert claim.held is False or (
+                    rivals == "diverged" and not claim.held
+                ), claim
+    fixed = set.intersection(*map(sentences, reports))
+    assert not [
+        each
+        for each in fixed
+        if not (each.startswith(DEFINITIONS) or LISTS.search(each))
+    ]
+
+
+def test_the_variant_of_c_soba_is_chosen_by_validation_loss():
+    [point] = rows_of("csoba", "short")["mnist"]
+    made = comparison(*point, "best", "fair", DECLARED)
+    for curve in made.outcome("cm_soba").curves:
+        curve |= {"validation_loss": [0.5] * 12, "test_accuracy": [0.5] * 12}
+    for claim in csoba._savings(made):
+        assert "cm_soba" in claim.evidence
+        assert claim.held is False
 
 
 @pytest.mark.parametrize("paper", [name for name in PAPERS if name != "plus"])

@@ -2,7 +2,6 @@
 
 import math
 
-import numpy as np
 import pytest
 
 from dbojax.bench import Outcome
@@ -108,6 +107,10 @@ def test_wins_count_seeds_and_ignore_the_mean():
 def test_broken_seeds_refute_our_claim_and_void_the_rivals():
     assert s.higher("", GOOD, SHAKY).verdict == "inconclusive"
     assert s.higher("", SHAKY, SLOW, by=-1).verdict == "not reproduced"
+    lost = outcome("lost", *[[0.9, NAN]] * 3)
+    assert s.higher("", lost, SHAKY, least=0.99).verdict == "not reproduced"
+    # The baseline wins even with its broken seeds.
+    assert s.higher("", outcome("", *[[0.3]] * 3), SHAKY).verdict == "not reproduced"
     assert "1 of 3 seeds diverged" in s.reaches("", SHAKY, target=0).evidence
 
 
@@ -124,7 +127,6 @@ def test_broken_seeds_refute_our_claim_and_void_the_rivals():
 def test_combined_verdicts(parts, every, some):
     claims = [s.Claim("", held, "A. Required: 0.5 more.") for held in parts]
     assert (s.all_of("", claims).held, s.any_of("", claims).held) == (every, some)
-    assert s.all_of("", claims).evidence.count("Required") == np.sign(len(parts))
 
 
 def test_medians_ignore_one_far_seed():

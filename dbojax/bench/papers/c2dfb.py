@@ -12,7 +12,6 @@ from typing import Any
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import (
-    LEGEND,
     Claim,
     Difference,
     Figure,
@@ -20,6 +19,7 @@ from dbojax.bench.papers.paper import (
     Reported,
     Size,
     Table,
+    legend,
     stored_steps,
 )
 from dbojax.bench.report import figures
@@ -46,19 +46,6 @@ _FEW_POSTS_STEPS = {
     "ma_dsbo": (1000.0, 100.0, 10.0),
     "mdbo": (3160.0, 100.0),
     "frozen c2dfb": (0.0, 100.0, 100.0),
-}
-
-_DENSE_X = (
-    "C²DFB needs more steps, and most of its bytes are x and its tracker, which are "
-    "not compressed."
-)
-_INNER_ROUNDS = "MDBO has no inner rounds to pay for."
-# What happens if a rival's stored step sizes, at the edge of stability, are reduced.
-_STABLE = {
-    ("representation", "ma_dsbo"): "With a third of its step of z, no seed of MA-DSBO "
-    f"diverges, and it still needs fewer bytes than C²DFB. {_DENSE_X}",
-    ("word_coefficients", "mdbo"): "With a third of its step of x, no seed of MDBO "
-    f"diverges, and it still needs fewer bytes than C²DFB. {_INNER_ROUNDS}",
 }
 
 # Optional parts try our adaptive form, untuned, on other data, graphs and partitions.
@@ -160,32 +147,29 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         "Our formulation follows the paper's abstract, with the inner rounds of BEER's "
         "code. We have compared neither its listing nor its code. Sizes and criteria "
         "are ours. C²DFB is scored at z, since its y also trains on the validation "
-        "data. Only the full size judges all of 20 Newsgroups, whose steps are too "
-        "slow for tuning on two cores."
+        "data."
     )
     yield Figure(
         "c2dfb",
         "Accuracy of the nodes' own models: median and range of the seeds.",
         [functools.partial(figures.draw, each) for each in (mnist, *posts)],
     )
-    yield _fewer_bytes(mnist, 0.8, _DENSE_X)
+    yield _fewer_bytes(mnist, 0.8)
     remark = (
         "The backbone is x, and the linear head is y. Gain: over the same method with "
-        "x frozen. MDBO inverts each node's own Hessian, which is biased on non-IID "
-        f"data. {LEGEND}"
+        f"x frozen. {legend(mnist)}"
     )
-    yield _table(mnist, remark, "gain", "MB")
+    yield Table.brief(mnist, remark, "gain", "MB")
     for comparison in posts:
         yield from _newsgroups(comparison)
 
 
-def _fewer_bytes(comparison: Comparison, target: float, cause: str) -> Claim:
+def _fewer_bytes(comparison: Comparison, target: float) -> Claim:
     outcomes = ours, *rivals = [comparison.outcome(name) for name in _METHODS]
     claim = all_of(
         "C²DFB needs several times fewer bytes than MA-DSBO and MDBO "
         f"({comparison.title})",
         (cheaper("", ours, rival, target=target, factor=2) for rival in rivals),
-        cause,
     )
 
     def cost(outcome: Outcome) -> str:
@@ -205,23 +189,14 @@ def _fewer_bytes(comparison: Comparison, target: float, cause: str) -> Claim:
 def _newsgroups(comparison: Comparison) -> Iterator[Claim | Table]:
     ends = (statistics.final(comparison.outcome(name), _SCORE) for name in _METHODS)
     target = max(_LEARNED, round(0.95 * min(each.mean() for each in ends), 2))
-    yield _fewer_bytes(comparison, target, _INNER_ROUNDS)
+    yield _fewer_bytes(comparison, target)
     ours, control = map(comparison.outcome, ("c2dfb", "frozen c2dfb"))
     statement = f"Tuning x gains accuracy over frozen x ({comparison.title})"
     yield higher(statement, ours, control, by=0.01, least=_LEARNED)
     remark = "x is one regularization strength per word."
     if comparison.experiment.decoys:
         remark += " Decoys are the words of a random other post."
-    yield _table(comparison, remark, "MB")
-
-
-def _table(comparison: Comparison, remark: str, *columns: str) -> Table:
-    """Return the brief table, with the cause if stored step sizes diverge."""
-    for each in comparison.outcomes:
-        if statistics.failures(each, _SCORE) and not each.trials:
-            cause = _STABLE.get((str(comparison.experiment.task), each.name), "")
-            remark += f" {cause}"
-    return Table.brief(comparison, remark, *columns)
+    yield Table.brief(comparison, remark, "MB")
 
 
 PAPER = Paper(

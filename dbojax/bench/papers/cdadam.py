@@ -13,7 +13,6 @@ from dbojax.base import Compressor
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import (
-    LEGEND,
     Claim,
     Difference,
     Figure,
@@ -21,8 +20,10 @@ from dbojax.bench.papers.paper import (
     Reported,
     Size,
     Table,
+    legend,
 )
 from dbojax.bench.registry.methods import Method, minimizing
+from dbojax.bench.registry.problems import recipe_of
 from dbojax.bench.report import figures
 from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, cheaper, higher, within
@@ -38,12 +39,6 @@ _RATES = {  # of these methods, stored for the default size
 }
 _GRADIENT, _TARGET, _EARLY = "squared_gradient", 1e-6, 1e-4
 _LAST = 3  # evaluations, 20 steps apart, whose mean is the final gradient
-_OSCILLATION = (
-    "Error feedback delivers signs late, so CD-Adam oscillates unless its rate is a "
-    "tenth of AMSGrad's or less. On mushrooms, AMSGrad is as slow at that rate. On a9a "
-    "an oscillation remains, which a rotation before the sign removes. On the other "
-    "sets we have not checked this."
-)
 _REGRESSION = Experiment(
     methods=_METHODS,
     nodes=20,
@@ -156,7 +151,9 @@ def _savings(sets: list[Comparison], target: float) -> str:
     def ratio(c: Comparison) -> str:
         costs = (statistics.cost_to(o, _GRADIENT, target) for o in c.outcomes[:2])
         ours, dense = map(statistics.median, costs)
-        return f"{dense / ours:.2g}" if math.isfinite(ours) else "never"
+        if math.isinf(ours):
+            return "never"
+        return f"{dense / ours:.2g}" if math.isfinite(dense) else "AMSGrad never"
 
     return ", ".join(f"{ratio(c)} ({c.title})" for c in sets)
 
@@ -174,7 +171,7 @@ def _regression(sets: list[Comparison]) -> Iterator[Reported]:
         f"AMSGrad's bytes to a squared norm of 1e-6, over CD-Adam's: "
         f"{_savings(sets, _TARGET)}. Required: 2 on every set. To 1e-4: "
         f"{_savings(sets, _EARLY)}.",
-    )._replace(cause=_OSCILLATION)
+    )
     rivals = {"amsgrad+sign": "naive compression", "ef_amsgrad": "error feedback"}
     for rival, name in rivals.items():
         ratios = (_end(c.outcome(rival)) / _end(c.outcome("cd_adam")) for c in sets)
@@ -184,14 +181,15 @@ def _regression(sets: list[Comparison]) -> Iterator[Reported]:
             functools.partial(higher, least=1e-3, last=_LAST, medians=True),
             "Its final squared norm over CD-Adam's, on the same sets: "
             f"{', '.join(map(statistics.number, ratios))}. Required: above 1 on each.",
-        )._replace(cause="The likely cause is that of the first claim.")
+        )
     yield Figure(
         "cdadam",
         "Logistic regression: median and range of the starts.",
         [functools.partial(figures.draw, each) for each in sets],
     )
     e = sets[0].experiment
-    thinned = ", thinned to at most 12 000 rows" * ("most" in str(e.task))
+    most = recipe_of(e).keywords.get("most")
+    thinned = f", thinned to at most {most} rows" * bool(most)
     rows = [
         [c.title, *(f"{_end(o):.1e} ({o.step_sizes[1]:g})" for o in c.outcomes)]
         for c in sets
@@ -201,7 +199,7 @@ def _regression(sets: list[Comparison]) -> Iterator[Reported]:
         f"LIBSVM's training files{thinned}, in {e.nodes} contiguous shards; {e.steps} "
         "steps with full gradients. The rate falls tenfold after half and after three "
         f"quarters of them. Final squared gradient norm, median of {e.seeds} Gaussian "
-        "starts; in parentheses the rate, from a bracketing search on other starts.",
+        f"starts; in parentheses the rate. Tuning: {sets[0].tuning}.",
         [["data", *(outcome.title for outcome in sets[0].outcomes)], *rows],
     )
 
@@ -211,18 +209,15 @@ def _network(comparison: Comparison) -> Iterator[Reported]:
     statement = "CD-Adam trains a residual network as well as AMSGrad in as many steps"
     claim = within(statement, ours, dense, margin=0.01, least=0.25)
     saving = statistics.spent(dense) / statistics.spent(ours)
-    yield claim._replace(
-        evidence=f"{claim.evidence} It sends {saving:.0f} times fewer bytes.",
-        cause="With momentum, late signs need a tenth of AMSGrad's rate. At that rate "
-        "AMSGrad loses half of its lead; we have not isolated the rest.",
-    )
+    sent = f"AMSGrad sends {statistics.number(saving)} times CD-Adam's bytes."
+    yield claim._replace(evidence=f"{claim.evidence} {sent}")
     yield Difference(
         "The network has the authors' batch normalization, centered inputs, random "
         "head and schedule. They train ResNet-18 on 32 × 32 pixels for 200 epochs with "
         "batches of 128, crops and flips, and test with running averages; we do not "
         "augment, and test with the statistics of large batches."
     )
-    yield Table.brief(comparison, LEGEND, "worst seed", "MB")
+    yield Table.brief(comparison, legend(comparison), "worst seed", "MB")
     yield Figure(
         "cdadam_resnet",
         "The residual network: median and range of the seeds.",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -12,7 +13,6 @@ from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import csoba_quadratics as quadratics
 from dbojax.bench.papers.paper import (
-    LEGEND,
     Claim,
     Difference,
     Figure,
@@ -20,26 +20,18 @@ from dbojax.bench.papers.paper import (
     Reported,
     Size,
     Table,
+    legend,
     stored_steps,
 )
 from dbojax.bench.report import figures
 from dbojax.bench.results import Comparison, Outcome
-from dbojax.bench.statistics import all_of, any_of, cheaper, higher, within
+from dbojax.bench.statistics import all_of, cheaper, higher, within
 
 __all__ = ["PAPER"]
 
 _SCORE = "test_accuracy"
 _LOSS = 0.02  # of accuracy that still counts as "not severe"
 _LEARNED = 0.8  # below this accuracy, a comparison on MNIST says nothing
-_DENSE_ANSWERS = "The server's answers are dense, so a step saves half at most."
-_COARSE = (
-    "The grid of step sizes is coarse, and gives 8 workers twice the others' step per "
-    "worker. With the same step per worker the speedup is linear."
-)
-_EDGE = (
-    "The tuned steps of ternary EF-SOBA are at the edge of stability: its collapsed "
-    "seed learns with a tenth of the step of z, or a third of that of y."
-)
 
 # Of x, y and z (`linear_step`), stored for the default size.
 _STEP_SIZES = {
@@ -105,7 +97,8 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         "Our formulation follows the paper's abstract and the code of SOBA "
         "(benchmark_bilevel). We have compared neither its listings nor its code, and "
         "EF-SOBA is the least certain. Sizes and criteria are ours, z is not clipped, "
-        "and the server's answers are dense."
+        "and the downlink is dense. Claims on MNIST concern the variant with the "
+        "lowest validation loss."
     )
     yield Figure(
         "csoba",
@@ -117,39 +110,30 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     )
     for comparison in mnist:
         yield from _savings(comparison)
-        remark = f"The backbone is x, and the linear head is y. {LEGEND}"
-        ternary = comparison.outcome("ef_soba+ternary")
-        if statistics.failures(ternary, _SCORE) and not ternary.trials:
-            remark += f" {_EDGE}"
+        remark = f"The backbone is x, and the linear head is y. {legend(comparison)}"
         yield Table.brief(comparison, remark, "worst seed", "MB")
     yield from _floors(starting("floors-"))
     yield _speedup(speedup)
 
 
 def _savings(comparison: Comparison) -> Iterator[Claim]:
-    soba, *compressed = comparison.outcomes
-    random_k = [outcome for outcome in compressed if outcome.name.endswith("_soba")]
-    claim = any_of(
-        f"A tenth of the uploads causes no severe loss ({comparison.title})",
-        (within("", each, soba, margin=_LOSS, least=_LEARNED) for each in random_k),
-        "Random-k adds variance, which needs smaller step sizes than SOBA's.",
-    )
-    best = max(random_k, key=lambda each: statistics.final(each, _SCORE).mean())
-    evidence = within("", best, soba, margin=_LOSS, least=_LEARNED).evidence
-    yield claim._replace(evidence=evidence)
-    target = max(_LEARNED, statistics.final(soba, _SCORE).mean() - _LOSS)
-    for what, cost, cause in (
-        ("uploads", "megabytes", "Compressed methods need more steps."),
-        ("bytes, both ways", "total_megabytes", _DENSE_ANSWERS),
-    ):
-        criterion = {"target": target, "factor": 10, "cost": cost}
-        claim = any_of(
-            f"The same accuracy takes a tenth of the {what} ({comparison.title})",
-            (cheaper("", each, soba, **criterion) for each in compressed),
-            cause,
+    def best(variants: list[Outcome]) -> Outcome:  # never by the score that is judged
+        return min(
+            variants, key=lambda o: statistics.final(o, "validation_loss").mean()
         )
-        best = min(compressed, key=lambda each: each.cost_to(_SCORE, target, cost))
-        yield claim._replace(evidence=cheaper("", best, soba, **criterion).evidence)
+
+    soba, *compressed = comparison.outcomes
+    random_k = best([each for each in compressed if each.name.endswith("_soba")])
+    statement = f"A tenth of the uploads causes no severe loss ({comparison.title})"
+    yield within(statement, random_k, soba, margin=_LOSS, least=_LEARNED)
+    target = max(_LEARNED, statistics.final(soba, _SCORE).mean() - _LOSS)
+    for what, cost in ("uploads", "megabytes"), ("bytes, both ways", "total_megabytes"):
+        statement = (
+            f"The same accuracy takes a tenth of the {what} ({comparison.title})"
+        )
+        yield cheaper(
+            statement, best(compressed), soba, target=target, factor=10, cost=cost
+        )
 
 
 def _floors(floors: Mapping[str, list[Comparison]]) -> Iterator[Claim | Table]:
@@ -168,21 +152,25 @@ def _floors(floors: Mapping[str, list[Comparison]]) -> Iterator[Claim | Table]:
         "Error feedback removes the error floor of heterogeneous workers",
         (lower(each, plain, 100) for each in others),
     )
-    evidence = (
-        "See the error floors below. Required: that of C-SOBA is 100 times that of "
-        "EF-SOBA, and 100 times its own with identical workers."
+    ends = (
+        f"{each.title}: {quadratics.floor_of(each):.1e}" for each in (plain, *others)
     )
+    evidence = f"{'; '.join(ends)}. Required: the first is 100 times each other one."
     yield statistics.reworded(claim, evidence, [plain, *others], quadratics.SCORE)
     if "CM-SOBA-MSC" in floors:
         claim = lower(run("CM-SOBA-MSC", 1.0), run("CM-SOBA", 1.0), 2)
         yield claim._replace(statement="Multi-step compression lowers that floor")
     # The cases with noise decide nothing; `--only` prints them.
     rows = [
-        [name, *(f"{statistics.median(end):.1e}" for end in quadratics.ends(group)[:2])]
-        for name, group in floors.items()
+        [name, *(f"{quadratics.floor_of(run(name, h)):.1e}" for h in (0.0, 1.0))]
+        for name in floors
     ]
     header = ["method", "identical workers", "heterogeneous workers"]
-    yield Table("Error floors", quadratics.FLOORS, [header, *rows])
+    yield Table(
+        "Error floors",
+        quadratics.caption(floors["C-SOBA"][0].experiment),
+        [header, *rows],
+    )
 
 
 def _speedup(runs: Mapping[int, Outcome]) -> Claim:
@@ -196,9 +184,12 @@ def _speedup(runs: Mapping[int, Outcome]) -> Claim:
     claim = all_of(
         "C-SOBA has a linear speedup in the number of workers",
         itertools.starmap(faster, itertools.pairwise(runs)),
-        _COARSE,
     )
-    steps = (f"{quadratics.steps_of(each):g} with {n}" for n, each in runs.items())
+    needed = {n: quadratics.steps_of(each) for n, each in runs.items()}
+    steps = (
+        f"{f'{k:g}' if math.isfinite(k) else 'never'} with {n}"
+        for n, k in needed.items()
+    )
     evidence = (
         f"Steps to a hypergradient of {quadratics.TARGET} on the quadratic, with noise "
         f"and identical workers: {', '.join(steps)}. Required: 75 % of each ideal "
@@ -214,7 +205,7 @@ def _draw_speedup(runs: Mapping[int, Outcome], ax: Any) -> None:
     ax.loglog(workers, steps, "o", c="#0072B2", label="C-SOBA")
     ax.set_xticks(workers, list(map(str, workers)))
     ax.set_xticks([], minor=True)
-    ax.set(xlabel="workers", ylabel="steps to the target", title="Linear speedup")
+    ax.set(xlabel="workers", ylabel="steps to the target", title="Speedup")
 
 
 PAPER = Paper(

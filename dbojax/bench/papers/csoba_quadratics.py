@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import numpy as np
 import optax
 
 from dbojax import algorithms, oracles
@@ -23,11 +22,6 @@ LAST = 10  # evaluations, 20 steps apart, whose mean is a floor
 
 _STEP, _STEPS = 0.01, 3000
 _GRID = 1e-4, 2e-4, 4e-4, 8e-4, 16e-4  # upper step sizes, per worker
-FLOORS = (
-    "Task worker_quadratic with 8 workers and 20 entries in x and y, of which random-k "
-    f"sends 2; {_STEPS} steps of size {_STEP} for x, and 4 times that for y and z. "
-    "Norm of the true hypergradient in the last 200 steps, median over the seeds."
-)
 
 
 def _method(
@@ -105,9 +99,19 @@ def case(sweep: Sequence[Comparison], heterogeneity: float, noise: float) -> Out
     return next(each.outcomes[0] for each in sweep if each.swept == swept)
 
 
-def ends(sweep: Sequence[Comparison]) -> list[np.ndarray]:
-    """Return the seeds' floors in each case."""
-    return [statistics.final(case(sweep, *each), SCORE, LAST) for each in CASES]
+def floor_of(outcome: Outcome) -> float:
+    """Return the error floor of the median seed."""
+    return statistics.median(statistics.final(outcome, SCORE, LAST))
+
+
+def caption(e: Experiment) -> str:
+    """Describe the table of the error floors."""
+    return (
+        f"Task {e.task} with {e.nodes} workers and 20 entries in x and y, of which "
+        f"random-k sends 2; {e.steps} steps of size {_STEP} for x, and 4 times that "
+        f"for y and z. Norm of the true hypergradient in the last {LAST} evaluations, "
+        f"median of {e.seeds} seed{'s' * (e.seeds > 1)}."
+    )
 
 
 def steps_of(outcome: Outcome) -> float:
@@ -118,7 +122,7 @@ def steps_of(outcome: Outcome) -> float:
 def floors(method: str, seeds: int) -> list[float]:
     """Return the norm of the hypergradient at which a method stalls, for each case."""
     sweep = running.run(floors_of(method, seeds)).comparisons
-    return list(map(statistics.median, ends(sweep)))
+    return [floor_of(case(sweep, *each)) for each in CASES]
 
 
 def steps_to_target(workers: int, seeds: int) -> tuple[float, float]:

@@ -15,11 +15,6 @@ __all__ = ["Claim", "Difference", "Figure", "Measurement", "Paper", "Size", "Tab
 
 # For a first look; for two CPU cores; the paper's sizes, for an accelerator.
 Size = Literal["short", "default", "full"]
-# Of brief tables; a page gives it once.
-LEGEND = (
-    "Scores are mean ± deviation over the seeds 0, 1, ... at the end; MB count all "
-    "links, both ways."
-)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -100,6 +95,20 @@ class Paper(NamedTuple):
     parts: Callable[[Size], Mapping[str, Experiment | Measurement]]
     report: Callable[[Mapping[str, Any]], Iterable[Reported]]
     optional: Collection[str] = ()  # parts without a verdict, which only `--only` runs
+
+
+def over_seeds(*comparisons: Comparison) -> str:
+    """Say over how many seeds the scores of a table's rows are averaged."""
+    counts = [str(each.experiment.seeds) for each in comparisons]
+    if (distinct := set(counts)) == {"1"}:
+        return "Scores are those of 1 seed."
+    seeds = ", ".join(counts if len(distinct) > 1 else distinct)
+    return f"Scores are mean ± standard deviation over {seeds} seeds."
+
+
+def legend(comparison: Comparison) -> str:
+    """Define the columns of brief tables; a page does so once."""
+    return f"{over_seeds(comparison)} MB count all links, both ways."
 
 
 def stored_steps(rows: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]:

@@ -14,7 +14,6 @@ from dbojax import federated, nodes
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import (
-    LEGEND,
     Claim,
     Difference,
     Figure,
@@ -23,6 +22,7 @@ from dbojax.bench.papers.paper import (
     Reported,
     Size,
     Table,
+    legend,
     stored_steps,
 )
 from dbojax.bench.registry.problems import Problems
@@ -84,7 +84,7 @@ _LOSS_TUNING = Experiment(
     ),
     **_TUNED,
 )
-_SCORE, _LEARNED = "test_accuracy", 0.5  # below it, a comparison says nothing
+_LEARNED = 0.5  # below this accuracy, a comparison says nothing
 _NAMES = {"rabo": "RABO", "rafbo": "RAFBO"}
 
 
@@ -171,7 +171,8 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     yield Table.brief(
         few_shot,
         f"{fleet_in_words(few_shot)} A client draws one episode of its own characters "
-        f"per round. The score is 5-way 1-shot, on unseen characters. {LEGEND}",
+        f"per round. The score is 5-way 1-shot, on unseen characters. "
+        + legend(few_shot),
         "MB",
     )
     yield Table.brief(
@@ -203,8 +204,7 @@ def _small_clients(comparison: Comparison, name: str) -> Claim:
     )
     if f"{name}_full" not in comparison.experiment.methods:
         return claim
-    full = statistics.final(comparison.outcome(f"{name}_full"), _SCORE)
-    reached = statistics.shown(full, _SCORE)
+    reached = statistics.scored(comparison.outcome(f"{name}_full"))
     return claim._replace(cause=f"With full models the same clients reach {reached}.")
 
 

@@ -88,7 +88,7 @@ def figure(results: Tables, name: str) -> Any:
 
 def as_text(results: Tables) -> str:
     """Return all tables for the terminal, and the number of runs."""
-    parts, legends = [], {}
+    parts = []
     for group in results.groups():
         caption = formats.paragraph(_captioned(group))
         parts.append(
@@ -96,9 +96,8 @@ def as_text(results: Tables) -> str:
         )
         for caption, cells in page.details(group):
             parts.append(f"{formats.paragraph(caption)}\n{formats.as_text(cells)}")
-        legends |= dict.fromkeys(tables.legend(*group, brief=True)[:-1].split(". "))
     counts = f"Runs: {results.computed} computed, {results.reused} reused."
-    legend = formats.paragraph(f"{'. '.join(legends)}.")
+    legend = formats.paragraph(tables.legends(results.groups(), brief=True))
     return "\n\n".join(
         [*parts, legend, formats.paragraph(f"{counts} {footer(results.environment)}")]
     )
@@ -108,12 +107,13 @@ def as_markdown(results: Tables) -> str:
     """Return all tables in Markdown."""
     parts = []
     for group in results.groups():
-        texts = group[0].heading, f"{tables.caption(*group)} {tables.legend(*group)}"
+        texts = group[0].heading, tables.caption(*group)
         heading, caption = map(formats.in_markdown, texts)
         parts += [f"## {heading}", caption, formats.as_markdown(tables.cells(*group))]
         for caption, cells in page.details(group):
             parts += [formats.in_markdown(caption), formats.as_markdown(cells)]
-    return "\n\n".join([*parts, footer(results.environment)]) + "\n"
+    legend = formats.in_markdown(tables.legends(results.groups()))
+    return "\n\n".join([*parts, legend, footer(results.environment)]) + "\n"
 
 
 def as_html(results: Tables) -> str:

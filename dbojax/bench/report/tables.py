@@ -50,14 +50,9 @@ def caption(*comparisons: Comparison) -> str:
     where += (f"{name.replace('_', ' ')} {value}" for name, value in keywords.items())
     length = said(steps="{} steps", schedule="{} decay", precision="{}")
     length.append(f"{e.seeds} seed{'s' * (e.seeds > 1)}")
-    tunings = dict.fromkeys(each.tuning for each in comparisons)
-    parts = (
-        " ".join(what),
-        ", ".join(where),
-        ", ".join(length),
-        *_tuning(comparisons, [*tunings]),
+    text = "; ".join(
+        [" ".join(what), *map(", ".join, (where, length)), *_tuning(comparisons)]
     )
-    text = "; ".join(parts)
     remarks = dict.fromkeys(remark for each in comparisons for remark in each.remarks)
     starts = {statistics.untrained(c.outcomes[0], c.score).mean() for c in comparisons}
     if first.outcomes[0].untrained and len(starts) == 1:
@@ -75,19 +70,28 @@ def _reference(comparison: Comparison) -> str:
     return statistics.spread([scale * each for each in comparison.single_strength])
 
 
-def _tuning(comparisons: Sequence[Comparison], origins: list[str]) -> Iterator[str]:
-    """Yield the origins of the step sizes; the word ``tuned`` gets its numbers."""
-    outcomes = (outcome for each in comparisons for outcome in each.outcomes)
-    counts = sorted({len(outcome.trials) for outcome in outcomes} - {0})
-    for origin in origins:
-        if origin.startswith("tuned") and counts:
-            runs = " to ".join(map(str, sorted({counts[0], counts[-1]})))
+def _tuning(comparisons: Sequence[Comparison]) -> Iterator[str]:
+    """Yield the origins of the step sizes, with the numbers of any trials."""
+    for origin in dict.fromkeys(each.tuning for each in comparisons):
+        outcomes = (o for c in comparisons if c.tuning == origin for o in c.outcomes)
+        if counts := {len(outcome.trials) for outcome in outcomes} - {0}:
+            runs = " to ".join(map(str, sorted({min(counts), max(counts)})))
             origin += f", with {runs} run{'s' * (runs != '1')} for each row"
         yield origin
 
 
 def legend(*comparisons: Comparison, brief: bool = False) -> str:
     """Define the columns of a table."""
+    return legends([comparisons], brief)
+
+
+def legends(groups: Sequence[Sequence[Comparison]], brief: bool = False) -> str:
+    """Define the columns of several tables, each once."""
+    texts = (text for group in groups for text in _definitions(group, brief))
+    return " ".join(dict.fromkeys(texts))
+
+
+def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
     score, [outcome, *_] = comparisons[0].score, comparisons[0].outcomes
     header = (briefly if brief else list)(cells(*comparisons))[0]
     better = "higher" if statistics.sign(outcome, score) > 0 else "lower"
@@ -101,7 +105,7 @@ def legend(*comparisons: Comparison, brief: bool = False) -> str:
         in header,
         "MB: over all links, both ways.": True,
         "MB to a score: until the median seed reaches it.": any(
-            name.startswith("MB to") for name in header
+            each.target is not None for each in comparisons
         ),
         "MB per link: what one node sends.": "MB per link" in header,
         "Seconds exclude compilation.": "seconds" in header,
@@ -111,7 +115,7 @@ def legend(*comparisons: Comparison, brief: bool = False) -> str:
         "A diverged seed counts as the untrained model; a collapsed one ended no "
         "better than that.": broken,
     }
-    return " ".join(text for text, is_shown in parts.items() if is_shown)
+    return [text for text, is_shown in parts.items() if is_shown]
 
 
 def cells(*comparisons: Comparison) -> Cells:

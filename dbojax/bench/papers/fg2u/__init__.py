@@ -13,7 +13,6 @@ from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.fg2u import _measurements
 from dbojax.bench.papers.paper import (
-    LEGEND,
     Claim,
     Difference,
     Figure,
@@ -22,6 +21,7 @@ from dbojax.bench.papers.paper import (
     Reported,
     Size,
     Table,
+    over_seeds,
 )
 from dbojax.bench.report import figures
 from dbojax.bench.results import Comparison
@@ -218,13 +218,10 @@ def _tokens(long: Comparison, short: Comparison) -> Iterator[Claim | Table]:
     yield higher(statement, ours, uniform, every_seed=True, least=0.4)
     statement = "A long unroll with (FG)²U beats a short one with reverse mode"
     claim = higher(statement, ours, short.outcomes[0], every_seed=True, least=0.4)
-    reached = statistics.shown(statistics.final(exact, _SCORE), _SCORE)
-    yield claim._replace(
-        cause=f"Its directions are noisy; exact gradients reach {reached}."
-    )
+    yield claim._replace(cause=f"Exact gradients reach {statistics.scored(exact)}.")
     remark = (
         "The model takes a gradient step on each biography, and then answers cloze "
-        f"questions; x weights the tokens. {LEGEND}"
+        f"questions; x weights the tokens. {over_seeds(long)}"
     )
     yield _with_row(Table.brief(long, remark), short, f"{_SHORT_UNROLL} inner steps")
 
@@ -240,25 +237,21 @@ def _with_row(table: Table, other: Comparison, change: str) -> Table:
 
 def _condensation(images: Comparison, longer: Comparison) -> Iterator[Claim | Table]:
     ours, truncated, free, exact = images.outcomes
-    reached = statistics.shown(statistics.final(exact, _SCORE), _SCORE)
-    cause = f"Its directions are noisy; exact gradients reach {reached}."
+    cause = f"Exact gradients reach {statistics.scored(exact)}."
     claim = all_of(
         "Condensation: (FG)²U beats biased hypergradients at equal steps",
         (higher("", ours, rival, least=0.5) for rival in (truncated, free)),
         cause,
     )
     rows = ours, truncated, free
-    ends = (
-        f"{o.title}: {statistics.shown(statistics.final(o, _SCORE), _SCORE)}"
-        for o in rows
-    )
+    ends = (f"{each.title}: {statistics.scored(each)}" for each in rows)
     evidence = f"{'; '.join(ends)}. Required: the best mean."
     yield statistics.reworded(claim, evidence, rows, _SCORE)
     [rival] = longer.outcomes
     statement = "Condensation: (FG)²U beats biased hypergradients at equal time"
     claim = higher(statement, ours, rival, least=0.5)
     yield statistics.at_equal(claim._replace(cause=cause), ours, rival, "seconds")
-    real = statistics.shown(statistics.final(ours, "real_accuracy"), _SCORE)
+    real = statistics.scored(ours, "real_accuracy")
     remark = (
         "x is one image for each class. The score is that of 5 new networks that train "
         f"10 times as long; real images reach {real}."
@@ -306,7 +299,7 @@ def _draw_images(comparison: Comparison, ax: Any) -> None:
     rows = (np.reshape(o.curves[0]["examples"][-1], (-1, side, side)) for o in outcomes)
     ax.imshow(np.vstack([np.hstack(list(row)) for row in rows]), "gray", vmin=0, vmax=1)
     middles = side * (np.arange(len(outcomes)) + 0.5)
-    ax.set_yticks(middles, [each.title.partition(",")[0] for each in outcomes])
+    ax.set_yticks(middles, [each.title for each in outcomes])
     ax.set(title="Condensed MNIST", xticks=[])
 
 

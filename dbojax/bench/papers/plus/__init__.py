@@ -26,9 +26,8 @@ def _report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
 PAPER = Paper(
     "plus",
     'The "+" forms',
-    "These forms and claims are ours, not the papers'. Scores are the mean ± standard "
-    "deviation over the seeds 0 to 4, unless stated; bytes count all links, both ways. "
-    "The command also writes each task's whole setting, table and curves",
+    "These forms and claims are ours, not the papers'. Bytes count all links, both "
+    "ways",
     _parts,
     _report,
 )

@@ -89,12 +89,6 @@ _PARTS = {
         **_TEXT,
     ),
 }
-_CAPTION = (
-    "Test accuracy; the squared gradient on a9a; the test loss of the transformer, "
-    "whose text is Python's standard library. The residual network has ten seeds. All "
-    "forms have the learning rate that was chosen for the uncompressed optimizer, "
-    "which is AMSGrad unless stated."
-)
 
 
 def parts(size: Size) -> dict[str, Experiment | Measurement]:
@@ -107,21 +101,23 @@ def parts(size: Size) -> dict[str, Experiment | Measurement]:
 def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     """Yield the claim and the table of the experiments that have run."""
     found = {name: results[name] for name in _PARTS if name in results}
-    criterion = (
-        "Within 1.5 points (residual network), 1 point (MLP) or 2 % of the loss, or "
-        "below 1e-12 (a9a),"
-    )
     yield all_of(
         "CD-Adam+ ends as well as the uncompressed optimizer at its learning rate, and "
         "sends 15 times fewer bytes",
         [
-            summary.tally(criterion, map(_as_good, found, found.values())),
+            summary.tally("Within the margin", map(_as_good, found, found.values())),
             summary.saves(found.values(), "cd_adam_plus"),
         ],
     )
     header = "uncompressed optimizer", "CD-Adam", "CD-Adam+", "the same, uncompressed"
     cells = summary.cells(found.values(), header, "cd_adam_plus")
-    yield Table("CD-Adam+", _CAPTION, cells)
+    caption = (
+        f"{summary.caption(found.values())} All columns have the learning rate of the "
+        "uncompressed optimizer, which is AMSGrad unless stated. The margin is 1.5 "
+        "points for a residual network, 1 point for an MLP, 2 % of a loss, and 1e-12 "
+        "for a squared gradient."
+    )
+    yield Table("CD-Adam+", caption, cells)
 
 
 def _as_good(name: str, c: Comparison) -> Claim:

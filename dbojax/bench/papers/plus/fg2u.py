@@ -14,8 +14,7 @@ from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
 from dbojax.bench.registry.problems import Problems
-from dbojax.bench.results import Comparison, Outcome
-from dbojax.bench.statistics import all_of, higher
+from dbojax.bench.results import Comparison
 
 __all__ = ["parts", "report"]
 
@@ -119,11 +118,12 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     """Compare (FG)²U+ with the biased estimators, and check its memory."""
     found = [results[name] for name in _COMPARED if name in results]
     yield from map(_ahead, found)
+    e = found[0].experiment
     yield Table(
         _OURS,
-        "Test accuracy on MNIST at 14 × 14 pixels, with 30 inner steps. Condensation "
-        "learns one image for each class; in cleaning, half of the labels are random. "
-        "Each column has its own step sizes, from a bracketing search on other seeds.",
+        f"{summary.caption(found)} The data are MNIST at {e.side} × {e.side} pixels, "
+        f"with {e.keywords['inner_steps']} inner steps. Tuning of each column: "
+        f"{found[0].tuning}.",
         summary.cells(found, (_OURS, "truncated", "Hessian-free", "exact")),
     )
     if "fg2u-memory" in results:
@@ -131,17 +131,12 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
 
 
 def _ahead(comparison: Comparison) -> Claim:
-    def claim(outcome: Outcome) -> Claim:
-        return all_of(
-            "(FG)²U+ beats the truncated and the Hessian-free estimator in "
-            f"{comparison.title}",
-            (higher("", outcome, r, wins=seeds, least=0.5) for r in (truncated, free)),
-        )
-
-    ours, truncated, free, exact = comparison.outcomes
+    ours, *biased, exact = comparison.outcomes
+    statement = "(FG)²U+ beats the truncated and the Hessian-free estimator in "
     seeds = comparison.experiment.seeds
-    cause = "Exact gradients do not win on every seed either." * (not claim(exact).held)
-    return claim(ours)._replace(cause=cause)
+    claim = summary.beats(statement + comparison.title, ours, biased, seeds)
+    exactly = f"Exact gradients reach {statistics.scored(exact)}."
+    return claim._replace(evidence=f"{claim.evidence} {exactly}")
 
 
 def _memory(used: Mapping[str, Any]) -> Iterator[Claim | Table]:
@@ -155,7 +150,8 @@ def _memory(used: Mapping[str, Any]) -> Iterator[Claim | Table]:
         held if reverse[-1] > reverse[0] > 0 else None,
         f"{ours[0]:.2f} MiB at T = {first} and {ours[-1]:.2f} at T = {last}, where the "
         f"estimate is finite on {finite} of {len(cosines)} seeds. Required: within "
-        "1 %, and finite on every seed.",
+        "1 %, and finite on every seed. Exact binomial checkpoints take "
+        f"{rows[_EXACT][-1]:.2f} MiB.",
     )
     agreement = (
         "not finite" if None in each else statistics.spread(each)

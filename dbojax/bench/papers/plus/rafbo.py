@@ -9,7 +9,7 @@ from typing import Any
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
-from dbojax.bench.statistics import all_of, higher
+from dbojax.bench.papers.rabo import fleet_in_words
 
 __all__ = ["parts", "report"]
 
@@ -21,7 +21,7 @@ _STEP_SIZES = {
     "rafbo_capable": (0.1, 0.316),
 }
 _LOSS_TUNING = Experiment(
-    title="loss tuning",
+    title="loss tuning on long-tailed MNIST",
     task="loss_tuning",
     data="mnist",
     side=14,
@@ -50,20 +50,13 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     comparison = results[_PART]
     ours, *others = comparison.outcomes
     wins = comparison.experiment.seeds - comparison.experiment.seeds // 5
-    yield all_of(
-        "Loss tuning: clients with sub-models raise the accuracy of RAFBO+",
-        (
-            higher("", ours, rival, wins=wins, least=0.5)
-            for rival in others
-            if rival.name.endswith("_capable")
-        ),
-    )
+    statement = "Loss tuning: clients with sub-models raise the accuracy of RAFBO+"
+    rivals = [each for each in others if each.name.endswith("_capable")]
+    yield summary.beats(statement, ours, rivals, wins)
     header = "RAFBO+", "without small clients", "RAFBO", "without small clients"
     yield Table(
         "RAFBO+",
-        "Test accuracy on long-tailed MNIST, on ten seeds. Of ten clients, four hold "
-        "half of the network's width, and four a quarter. Each column has its own "
-        "step sizes, from a bracketing search on other seeds. RAFBO has its default "
-        "masks and step of z; tuning both, as on its own page, closes the gap.",
+        f"{summary.caption([comparison])} {fleet_in_words(comparison)} Tuning of each "
+        f"column: {comparison.tuning}. RAFBO has its default masks and step of z.",
         summary.cells([comparison], header),
     )

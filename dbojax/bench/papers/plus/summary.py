@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from dbojax.bench import statistics
-from dbojax.bench.papers.paper import Claim
+from dbojax.bench.papers.paper import Claim, over_seeds
 from dbojax.bench.report import tables
 from dbojax.bench.results import Comparison, Outcome
 
@@ -22,7 +22,10 @@ def _saving(comparison: Comparison, name: str) -> float:
 def saves(comparisons: Iterable[Comparison], name: str) -> Claim:
     """Claim that a method always sends 15 times fewer bytes than the first one."""
     least = min(_saving(each, name) for each in comparisons)
-    return Claim("", least >= _FEWER, f"At least {least:.1f} times fewer bytes.")
+    evidence = (
+        f"The baseline sends at least {statistics.number(least)} times the bytes."
+    )
+    return Claim("", least >= _FEWER, evidence)
 
 
 def tally(criterion: str, claims: Iterable[Claim], misses: int = 0) -> Claim:
@@ -41,6 +44,26 @@ def tally(criterion: str, claims: Iterable[Claim], misses: int = 0) -> Claim:
     return Claim("", held, evidence)
 
 
+def beats(statement: str, ours: Outcome, rivals: Sequence[Outcome], wins: int) -> Claim:
+    """Claim that a method is more accurate than each baseline on ``wins`` seeds."""
+    score, seeds = "test_accuracy", len(ours.curves)
+    claims = (statistics.higher("", ours, r, wins=wins, least=0.5) for r in rivals)
+    ends = [f"{ours.title}: {statistics.scored(ours)}"]
+    for rival in rivals:
+        behind = (statistics.gain(ours, rival, score) > 0).sum()
+        ends.append(f"{rival.title}: {statistics.scored(rival)}, behind on {behind}")
+    evidence = f"{'; '.join(ends)}. Required: {wins} of {seeds} seeds, and 50 %."
+    claim = statistics.all_of(statement, claims)
+    return statistics.reworded(claim, evidence, [ours, *rivals], score)
+
+
+def caption(comparisons: Iterable[Comparison]) -> str:
+    """Describe the scores of `cells`."""
+    group = list(comparisons)
+    steps = ", ".join(str(each.experiment.steps) for each in group)
+    return f"Test accuracy unless stated, after {steps} steps. {over_seeds(*group)}"
+
+
 def cells(
     comparisons: Iterable[Comparison], header: Sequence[str], ours: str | None = None
 ) -> tables.Cells:
@@ -48,11 +71,12 @@ def cells(
     rows = []
     for each in comparisons:
         scores = [_score(outcome, each.score) for outcome in each.outcomes]
-        fewer = [f"{_saving(each, ours):.1f}"] if ours else []
-        rows.append([each.heading, *scores, *fewer])
-    return [["task", *header, *["times fewer bytes"] * bool(ours)], *rows]
+        fewer = [statistics.number(_saving(each, ours))] if ours else []
+        score = f" ({tables.score_title(each.score)})" * (each.score != "test_accuracy")
+        rows.append([each.heading + score, *scores, *fewer])
+    return [["task", *header, *["byte ratio"] * bool(ours)], *rows]
 
 
 def _score(outcome: Outcome, score: str) -> str:
-    shown = statistics.shown(statistics.final(outcome, score), score)
+    shown = statistics.scored(outcome, score)
     return ", ".join(filter(None, [shown, statistics.failures(outcome, score)]))

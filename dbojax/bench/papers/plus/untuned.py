@@ -111,45 +111,31 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
         header = f"{form.rival_label}, tuned", form.label, "the same, uncompressed"
         yield Table(
             f"{form.label} {form.where}",
-            " ".join([_caption(found), *_remarks(form, found)]),
+            " ".join(_remarks(form, found)),
             summary.cells(found.values(), header, form.name),
         )
 
 
-def _caption(found: Mapping[str, Comparison]) -> str:
-    steps = ", ".join(str(each.experiment.steps) for each in found.values())
-    aside = (
-        " The last two tasks had no part in the choice of the rule, and decide no "
-        "verdict."
-    )
-    return (
-        "Test accuracy, or validation loss, of the nodes' own models after "
-        f"{steps} steps. The rival's two step sizes come from a bracketing search for "
-        f"each task, on other seeds.{aside * (SET_ASIDE.keys() <= found.keys())}"
-    )
-
-
 def _remarks(form: _Form, found: Mapping[str, Comparison]) -> Iterator[str]:
-    """Name further tuning, and what the runs show where the form loses a point."""
+    """Describe the tuning, and give further scores where one score may mislead."""
+    yield summary.caption(found.values())
+    yield f"Tuning of the baseline: {next(iter(found.values())).tuning}."
+    if aside := len(found.keys() & SET_ASIDE.keys()):
+        yield f"The last {aside} tasks decide no verdict."
     for name, c in found.items():
         if f"{form.place}-{name}" in _KEYWORDS:
-            yield f"On {c.heading}, the rival needs a third step size, for z."
+            yield f"On {c.heading}, the baseline has a third step size, for z."
         pair = c.outcome(form.name), c.outcomes[0]
-        if c.score != "test_accuracy" or statistics.gain(*pair, c.score).mean() > -0.01:
-            continue
-        own, theirs = (statistics.final(o, "validation_loss").mean() for o in pair)
-        ends, averaged = (
-            statistics.final(pair[0], of + c.score) for of in ("", "mean_model_")
-        )
-        if own < theirs:
+        scores = []
+        if c.score == "validation_loss":  # which x minimizes
+            scores = ["test_loss"] * ("test_loss" in c.scores)
+        elif statistics.gain(*pair, c.score).mean() < -0.01:
+            scores = ["validation_loss", f"mean_model_{c.score}"]
+        for score in scores:
+            own, theirs = (statistics.scored(each, score) for each in pair)
             yield (
-                f"On {c.heading}, x overfits: the validation loss is {own:.2f}, and "
-                f"the rival's {theirs:.2f}."
-            )
-        elif averaged.mean() > ends.mean() + 0.01:
-            yield (
-                f"On {c.heading}, the nodes still disagree: their mean model has "
-                f"{statistics.shown(averaged, c.score)}."
+                f"On {c.heading}, the {score.replace('_', ' ')} is {own}, and the "
+                f"baseline's {theirs}."
             )
 
 
@@ -174,11 +160,13 @@ def _as_good(form: _Form, found: Mapping[str, Comparison]) -> Claim:
 
 
 def _solves(form: _Form, comparison: Comparison) -> Claim:
-    errors = statistics.final(comparison.outcome(form.name), "error_of_x")
+    ours = comparison.outcome(form.name)
+    errors = statistics.final(ours, "error_of_x")
     median, worst = (statistics.number(100 * f(errors)) for f in (np.median, np.max))
-    return Claim(
+    claim = Claim(
         f"{form.label} finds x on the quadratic",
         statistics.median(errors) < _ERROR,
         f"The error is {median} % on the median seed, and {worst} % at most. Required: "
         f"a median below {100 * _ERROR:g} %.",
     )
+    return statistics.judged(claim, ours, None, "error_of_x")
