@@ -148,6 +148,7 @@ OUTCOME = """before => {
 }"""
 # Count the compilations of the kernel from now on.
 LISTEN = """
+import jax
 compiled = []
 jax.monitoring.register_event_duration_secs_listener(
     lambda event, *_, **__: compiled.append(event.endswith("backend_compile_duration")))
