@@ -16,6 +16,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 
 from dbojax import _check
 from dbojax.base import Traffic, Tree
@@ -265,6 +266,21 @@ def is_key(leaf: Any) -> bool:
     return isinstance(leaf, jax.Array) and jnp.issubdtype(
         leaf.dtype, jax.dtypes.prng_key
     )
+
+
+def is_traced(tree: Tree) -> bool:
+    """Return whether some leaves have no values yet."""
+    return any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree))
+
+
+def first(tree: Tree) -> Tree:
+    """Return the first row of each leaf."""
+    return jax.tree.map(lambda leaf: leaf[0], tree)
+
+
+def as_row(tree: Tree) -> Tree:
+    """Give each leaf a leading axis of length 1."""
+    return jax.tree.map(lambda leaf: leaf[None], tree)
 
 
 def threefry(key: jax.Array) -> jax.Array:

@@ -118,6 +118,27 @@ def timed(program: Program, done: jax.stages.Compiled) -> float:
     return statistics.median(map(once, range(7)))
 
 
+def executed(text: str) -> list[tuple[str, int]]:
+    """Return the instructions of a compiled program, with how often each one runs.
+
+    Those inside a fused kernel are left out. All branches of a choice are included.
+    """
+    bodies, entry = wire._computations(text)
+
+    def walk(name: str, times: int):
+        for line in bodies[name]:
+            yield line, times
+            if loop := wire._LOOP.search(line):
+                trips = wire._trips(line, bodies) or 1
+                for part in loop.groups():
+                    yield from walk(part, times * trips)
+            elif " conditional(" in line or " call(" in line:
+                for part in wire._called(line):
+                    yield from walk(part, times)
+
+    return list(walk(entry, 1))
+
+
 def instructions(text: str) -> dict[str, float]:
     """Return the predicted seconds of each instruction of a TPU program.
 
@@ -127,7 +148,7 @@ def instructions(text: str) -> dict[str, float]:
     not included.
     """
     found = {}
-    for line, trips in wire.executed(text):
+    for line, trips in executed(text):
         if not (parts := _INSTRUCTION.match(line)):
             continue
         name, result, kind = parts.groups()

@@ -57,27 +57,6 @@ def wire(compiled: Any) -> dict[str, int]:
     return dict(_count(entry, bodies, set()))
 
 
-def executed(text: str) -> list[tuple[str, int]]:
-    """Return the instructions of a compiled program, with how often each one runs.
-
-    Those inside a fused kernel are left out. All branches of a choice are included.
-    """
-    bodies, entry = _computations(text)
-
-    def walk(name: str, times: int):
-        for line in bodies[name]:
-            yield line, times
-            if loop := _LOOP.search(line):
-                trips = _trips(line, bodies) or 1
-                for part in loop.groups():
-                    yield from walk(part, times * trips)
-            elif " conditional(" in line or " call(" in line:
-                for part in _called(line):
-                    yield from walk(part, times)
-
-    return list(walk(entry, 1))
-
-
 def _trips(line: str, bodies: dict[str, list[str]]) -> int | None:
     """Return how often a loop runs: from its line, or from its condition on TPUs.
 

@@ -51,7 +51,7 @@ _VARIABLES = ("x", "y", "z")
 
 def as_optimizer(step: Step) -> optax.GradientTransformation:
     """Turn a step size or schedule into ``optax.sgd``; return a transform unchanged."""
-    if hasattr(step, "init"):
+    if isinstance(step, optax.GradientTransformation) or hasattr(step, "init"):
         return _check.optimizer(step)
     first = step(np.int32(0)) if callable(step) else step
     if not isinstance(first, numbers.Real | np.ndarray | jax.Array):

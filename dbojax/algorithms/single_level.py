@@ -81,7 +81,7 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         rows = jax.tree.map(lambda leaf: leaf[:1], (x, y))
         # As in `compose`: a donated state must not share arrays or have weak types.
         x, y = jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), rows)
-        return SingleLevelState(x, y, jax.tree.map(jnp.copy, tx.init(_first(y))))
+        return SingleLevelState(x, y, jax.tree.map(jnp.copy, tx.init(_trees.first(y))))
 
     @nodes.on_blocks
     def at_workers(samples, *, x, y):
@@ -93,12 +93,12 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         _check.kind(state, SingleLevelState, "state", "method.init(x, y)")
         _, samples = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)
         _check.stacked(samples, "batch")
-        x, y = _first((state.x, state.y))
+        x, y = _trees.first((state.x, state.y))
         check_objective(problem.lower, "lower", x, y, nodes.one(samples))
         losses, gradients = at_workers(samples, x=x, y=y)
         loss = nodes.node_mean(losses)
         updates, memory, sent = _update(tx, key, gradients, state.optimizer, y, loss)
-        y = jax.tree.map(lambda leaf: leaf[None], optax.apply_updates(y, updates))
+        y = _trees.as_row(optax.apply_updates(y, updates))
         metrics = {"lower": loss, "calls": Calls(gradients=1), **sent}
         return SingleLevelState(state.x, y, memory), metrics
 
@@ -117,7 +117,9 @@ def _update(
     if not _trees.senders(state):
         server = channels.server()
         means, _, traffic = server.send(key, gradients, server.init(gradients))
-        return *tx.update(_first(means), state, y, value=loss), {"traffic": traffic}
+        return *tx.update(_trees.first(means), state, y, value=loss), {
+            "traffic": traffic
+        }
 
     # The length of a warm-up is not in the state, so the optimizer reports it.
     beyond = []
@@ -141,7 +143,7 @@ def _check_optimizer(tx: optax.GradientTransformationExtraArgs, y: Tree) -> None
     """Trace one update, with the stacked y in place of the workers' gradients."""
 
     def trial(rows):
-        one = _first(rows)
+        one = _trees.first(rows)
         state = tx.init(one)
         updates, _, _ = _update(tx, jax.random.key(0), rows, state, one, 0.0)
         _check.like(updates, one, "updates", "y", dtypes=False)
@@ -151,7 +153,3 @@ def _check_optimizer(tx: optax.GradientTransformationExtraArgs, y: Tree) -> None
     except (ValueError, TypeError, IndexError) as error:
         advice = f"One that communicates needs `nodes={nodes.count(y)}`."
         raise ValueError(f"{_SHARED} {advice} A trial step failed: {error}") from error
-
-
-def _first(rows: Tree) -> Tree:
-    return jax.tree.map(lambda leaf: leaf[0], rows)

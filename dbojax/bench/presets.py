@@ -3,32 +3,32 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Sequence
 
 from dbojax.bench.experiment import Experiment
 
 # `dbojax bench --tune auto` finds these `step_sizes`.
+_tuned = functools.partial(Experiment, tune="auto")
 _TUNED_SYSTEMS = (
-    Experiment(
+    _tuned(
         title="C²DFB",
         task="cleaning",
         methods=("c2dfb", "c2dfb+none", "c2dfb_plus"),
         steps=60,
-        tune="auto",
         step_sizes={
             "c2dfb": (10000.0, 0.316),
             "c2dfb+none": (10000.0, 0.316),
             "frozen c2dfb": (0.0, 1.0),
         },
     ),
-    Experiment(
+    _tuned(
         title="C-SOBA, CM-SOBA, EF-SOBA",
         task="representation",
         model="mlp:32",
         methods=("c_soba", "cm_soba", "ef_soba", "soba", "ef_soba_plus"),
         batch_size=32,
         steps=300,
-        tune="auto",
         step_sizes={
             "c_soba": (0.1, 0.1),
             "cm_soba": (0.316, 0.1),
@@ -37,7 +37,7 @@ _TUNED_SYSTEMS = (
             "frozen c_soba": (0.0, 1.0),
         },
     ),
-    Experiment(
+    _tuned(
         title="RABO, RAFBO",
         task="representation",
         model="mlp:32",
@@ -46,7 +46,6 @@ _TUNED_SYSTEMS = (
         partition="iid",
         batch_size=32,
         steps=60,
-        tune="auto",
         step_sizes={
             "rabo": (10.0, 0.0316),
             "rafbo": (3.16, 0.316),
@@ -56,14 +55,13 @@ _TUNED_SYSTEMS = (
             "frozen rabo": (0.0, 1.0),
         },
     ),
-    Experiment(
+    _tuned(
         title="(FG)²U",
         task="cleaning",
         methods=("fg2u", "unrolled", "fg2u_plus"),
         nodes=4,
         partition="iid",
         steps=200,
-        tune="auto",
         step_sizes={
             "fg2u": (0.316, 3.16),
             "unrolled": (0.316, 3.16),
@@ -71,14 +69,13 @@ _TUNED_SYSTEMS = (
             "frozen fg2u": (0.0, 0.316),
         },
     ),
-    Experiment(
+    _tuned(
         title="CD-Adam",
         task="classification",
         model="mlp:32",
         methods=("cd_adam", "amsgrad", "cd_adam_plus"),
         batch_size=32,
         steps=400,
-        tune="auto",
         step_sizes={
             "cd_adam": (0.0, 0.01),
             "amsgrad": (0.0, 0.1),
@@ -88,14 +85,13 @@ _TUNED_SYSTEMS = (
 )
 _TUNED = (
     *_TUNED_SYSTEMS,
-    Experiment(
+    _tuned(
         task="representation",
         data="mnist",
         methods=("c2dfb", "ma_dsbo", "mdbo"),
         compressor="top_k:0.3",
         batch_size=64,
         steps=400,
-        tune="auto",
         step_sizes={
             "c2dfb": (0.1, 0.01),
             "ma_dsbo": (0.316, 0.001),

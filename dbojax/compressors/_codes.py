@@ -54,17 +54,16 @@ def pack(codes: jax.Array, levels: int) -> jax.Array:
     return jax.lax.platform_dependent(codes, cpu=neighbours, default=strided)
 
 
-def unpack(
-    words: jax.Array, levels: int, d: int, read: Read = lambda codes: codes
-) -> jax.Array:
-    """Undo :func:`pack` for ``d`` codes: ``read`` of (d,) uint32."""
-    return _unpack_leaves(words, levels, jax.ShapeDtypeStruct((d,), np.uint32), read)[0]
+def unpack(words: jax.Array, levels: int, d: int) -> jax.Array:
+    """Undo :func:`pack` for ``d`` codes; the result is (d,) uint32."""
+    like = jax.ShapeDtypeStruct((d,), np.uint32)
+    return _unpack_leaves(words, levels, like, lambda codes: codes)[0]
 
 
 def _unpack_leaves(
     words: jax.Array, levels: int, like: Tree, read: Read
 ) -> list[jax.Array]:
-    """Return the result of :func:`unpack` as a vector for each leaf of a tree."""
+    """Return ``read`` of the unpacked codes as a vector for each leaf of a tree."""
 
     def at_once(words):
         if levels == 3:
@@ -84,7 +83,7 @@ def _unpack_leaves(
 def _add_codes(
     words: jax.Array, levels: int, totals: list[jax.Array], read: Read
 ) -> list[jax.Array]:
-    """Add the result of :func:`unpack` to a vector for each leaf."""
+    """Add ``read`` of the unpacked codes to a vector for each leaf."""
 
     def at_once(words, totals):
         return list(map(jnp.add, totals, _unpack_leaves(words, levels, totals, read)))

@@ -52,6 +52,8 @@ from dbojax.oracles import soba
 
 __all__ = ["FederatedState", "federated"]
 
+first_row, one_row = _trees.first, _trees.as_row  # released under these names
+
 
 class FederatedState(NamedTuple):
     """State of the methods in ``dbo.federated``."""
@@ -95,16 +97,6 @@ def start(
     # Copy all leaves, because a state may be donated.
     x, y, z = jax.tree.map(jnp.copy, (x, y, z))
     return FederatedState(x, y, z, {}, {}, jnp.zeros((), jnp.int32))
-
-
-def first_row(tree: Tree) -> Tree:
-    """Return the server's value, or the value of client 0 if personal."""
-    return jax.tree.map(lambda leaf: leaf[0], tree)
-
-
-def one_row(tree: Tree) -> Tree:
-    """Undo :func:`first_row`."""
-    return jax.tree.map(lambda leaf: leaf[None], tree)
 
 
 def begin_round(
@@ -356,7 +348,8 @@ def federated(
     calls = sum(whole_model.calls, start=Calls()) * max(steps)
     calls += Calls(gradients=1) * inner_steps
     if error_feedback:
-        _check.contraction(channel.compressor, "error_feedback")
+        given = channel.compressor
+        _check.that(given and given.delta, "`error_feedback` needs a contraction.")
     method = _stages.Method(
         channel, local, settings, whole_model, optimizers, project, error_feedback
     )

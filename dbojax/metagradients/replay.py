@@ -12,7 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from etils import epath
-from jax.core import Tracer
 
 from dbojax import _check, _derivatives, _progress, _trees
 from dbojax._tracing import rules
@@ -201,11 +200,6 @@ class Trained(NamedTuple):
     end: Tree  # trained parameters
 
 
-def is_traced(tree: Tree) -> bool:
-    """Return whether some leaves have no values yet."""
-    return any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree))
-
-
 def forward(run: Run, x: Tree, params: Tree, keep: bool = False) -> Trained:
     """Train. With ``keep``, store the states for a backward pass."""
     state = run.start(x, params)
@@ -214,7 +208,7 @@ def forward(run: Run, x: Tree, params: Tree, keep: bool = False) -> Trained:
         "on the device use `dbo.hypergradients.nested`. `jax.vmap` and derivatives of "
         "second order are not supported either."
     )
-    _check.that(not is_traced((x, state)), message)
+    _check.that(not _trees.is_traced((x, state)), message)
     states, steps = None, run.spans[-1][1]
     if keep or run.directory:
         states = States(state, _origin(run, x, state))

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check
+from dbojax import _check, _trees
 from dbojax.base import Tree
 from dbojax.checkpoint import paths
 from dbojax.metagradients import replay
@@ -199,4 +199,4 @@ def _check_arguments(
         "`loss`, `optimizer` or `batches` uses a value that a `jax.grad` or `jax.jit` "
         "around `train` traces. Pass it in `x`."
     )
-    _check.that(not replay.is_traced((read, batch)), message)
+    _check.that(not _trees.is_traced((read, batch)), message)

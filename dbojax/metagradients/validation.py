@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.core import Tracer
 
+from dbojax import _trees
 from dbojax._tracing.cache import jit
 from dbojax.base import Tree
 from dbojax.data import tables
@@ -56,7 +56,7 @@ class Data:
             return
         # Inside `jax.grad` the arguments are tracers. This returns their values.
         x, params = jax.lax.stop_gradient((x, params))
-        if _is_traced((x, params)):
+        if _trees.is_traced((x, params)):
             return
         self._check_labels(samples, x, params)
         self._check_values(samples, x, params)
@@ -100,7 +100,7 @@ class Data:
             every = np.arange(batches.size, dtype=np.int32)
             return _Samples(batches.parts, batches.structure, every, batches.batch_size)
         batch = batches(0)
-        if not isinstance(batch, Sampled) or _is_traced(batch):
+        if not isinstance(batch, Sampled) or _trees.is_traced(batch):
             return None
         size = len(batch.index)
         leaves = jax.tree.leaves(batch.data, is_leaf=_is_sparse)
@@ -108,10 +108,6 @@ class Data:
             return None
         parts, structure = tables.read(batch.data, "batches(0).data")
         return _Samples(parts, structure, np.asarray(batch.index), size)
-
-
-def _is_traced(tree: Tree) -> bool:
-    return any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree))
 
 
 def _is_sparse(node: Any) -> bool:

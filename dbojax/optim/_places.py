@@ -7,7 +7,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.core import Tracer
 
 from dbojax import _check, _trees
 from dbojax import nodes as node_axis
@@ -45,8 +44,7 @@ def find_mesh(
             f"The updates lie on a mesh with axes {names}. Name the workers' axis: "
             f"`axis_name={names[0]!r}`."
         )
-    traced = any(isinstance(leaf, Tracer) for leaf in leaves)
-    if others and traced and jax.device_count() > 1:
+    if others and _trees.is_traced(leaves) and jax.device_count() > 1:
         warnings.warn(
             "The optimizer sees no mesh, so every device computes all workers. If your "
             "batch is sharded, create it with `mesh=mesh`.",
@@ -91,15 +89,10 @@ def leave_out(
     return _trees.where(finite, rows, absent), Participation(None, count)
 
 
-def first(rows: Tree) -> Tree:
-    """Return the first row of each leaf."""
-    return jax.tree.map(lambda leaf: leaf[0], rows)
-
-
 def dense_mean(rows: Tree, mask: Participation | None = None) -> tuple[Tree, Traffic]:
     """Average over the workers that are present, without compression."""
     channel = server()
     mean, _, traffic = channel.exchange(
         jax.random.key(0), rows, channel.init(rows), mask=mask
     )
-    return first(mean), traffic
+    return _trees.first(mean), traffic

@@ -14,7 +14,7 @@ import optax
 from dbojax import _check, _trees
 from dbojax import nodes as node_axis
 from dbojax.base import Channel, State, Traffic, Tree
-from dbojax.optim._places import find_mesh, first, is_apart, leave_out
+from dbojax.optim._places import find_mesh, is_apart, leave_out
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
     is_placeholder,
@@ -116,7 +116,7 @@ def communicate(
             options["serve"] = serve
         received, memory, _ = channel.send(key, rows, state.channel, **options)
         state = state._replace(key=jax.random.key_data(next_key), channel=memory)
-        return first(received) if shared else received, state
+        return _trees.first(received) if shared else received, state
 
     def like(placeholder) -> Any:
         memory = memory_like(channel, placeholder)
@@ -207,7 +207,7 @@ def over_workers(
         updates, params = jax.tree.map(jnp.asarray, (updates, params))
         apart = is_apart(axis_name)
         if not state and not _trees.size(updates):
-            return first(updates) if shared and not apart else updates, state
+            return _trees.first(updates) if shared and not apart else updates, state
         _check_updates(updates, params, state, shared, apart)
         placement = find_mesh(axis_name, mesh, updates, params, state)
         with node_axis.along(axis_name, placement):
@@ -219,7 +219,7 @@ def over_workers(
             state = state._replace(skipped=state.skipped + ~finite)
             rows, present = leave_out(rows, finite, mask, shared)
             out, state = step(rows, state, present, **extra)
-            return first(out) if apart and not shared else out, state
+            return _trees.first(out) if apart and not shared else out, state
 
     return optax.GradientTransformationExtraArgs(init, update)
 

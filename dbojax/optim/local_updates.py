@@ -18,7 +18,7 @@ from dbojax import nodes as node_axis
 from dbojax.base import Channel, Traffic, Tree
 from dbojax.channels.server import ErrorFeedback
 from dbojax.optim._inner import inner_step, inner_steps
-from dbojax.optim._places import dense_mean, find_mesh, first, is_apart, leave_out
+from dbojax.optim._places import dense_mean, find_mesh, is_apart, leave_out
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
     is_placeholder,
@@ -194,7 +194,7 @@ def local_updates(
             changes, state = _outer_step(
                 rule, parts, state, params, changes, mask, sync
             )
-            return first(changes) if is_apart(axis_name) else changes, state
+            return _trees.first(changes) if is_apart(axis_name) else changes, state
 
     sides = functools.partial(_sides, inner, rule, fragments, nodes, seed)
     return with_sides(optax.GradientTransformationExtraArgs(init, update), sides)
@@ -446,7 +446,7 @@ def _exchange(rule, key, mask, held, params):
             weights = jnp.where(own == 0, 0, own / dense_mean(own, present)[0])
             change = node_axis.scale(weights, change)
         mean, memory, _ = rule.channel.send(key, change, memory, mask=present)
-        gradient = first(mean)
+        gradient = _trees.first(mean)
     else:
         _check.that(mask is None, "Only channels with a server take a `mask`.")
         # Neighbors get the anchor in place of parameters that are not finite.

@@ -72,13 +72,13 @@ def sent(
         not any(hasattr(each, "warmup_traffic") for each in states),
         "`sent` cannot count a warm-up, whose length is not in `state`.",
     )
-    is_local = isinstance(states[0], _LocalState)
-    if steps is None:
-        steps = jax.tree.leaves(states[0].step)[0] if is_local else _count(state)
+    steps = _steps(state, states[0]) if steps is None else steps
     steps = steps if isinstance(steps, Tracer) else int(steps)
     exchanges = steps // every
     # Megabytes, since a number of bytes soon exceeds the integers of JAX.
-    rows = jax.tree.leaves(params)[0].shape[0] if is_local else 1
+    rows = (
+        jax.tree.leaves(params)[0].shape[0] if isinstance(states[0], _LocalState) else 1
+    )
     own = _trees.nbytes(params) / rows / 1e6
     up = sum(each.traffic.message for each in states) / 1e6
     down = sum(each.traffic.down for each in states) / 1e6
@@ -91,8 +91,10 @@ def sent(
     )
 
 
-def _count(state: Any) -> jax.Array:
+def _steps(state: Any, sender: Any) -> jax.Array:
     """Return the optimizer's count; that inside `optax.MultiSteps` omits steps."""
+    if isinstance(sender, _LocalState):
+        return jax.tree.leaves(sender.step)[0]
     counts, accumulates = (
         optax.tree.get_all_with_path(state, name) for name in ("count", "mini_step")
     )

@@ -16,7 +16,7 @@ from dbojax.base import Compressor, State, Traffic, Tree
 from dbojax.channels import Link, over_server
 from dbojax.compressors import sign
 from dbojax.optim._guards import check_decays, guarded, positive_rate
-from dbojax.optim._places import dense_mean, first
+from dbojax.optim._places import dense_mean
 from dbojax.optim._states import memory_like, state_like
 from dbojax.optim.cd_adam import decay, moments
 from dbojax.optim.communicate import Place, over_workers
@@ -117,7 +117,7 @@ def one_bit_adam(
             mu = jax.tree.map(lambda m: m[None], state.mu)
             mu = _trees.averaged(1 - b1, mu, rows)
             mean, memory, _ = signs.exchange(key, mu, memory, mask=mask)
-            mu = jax.tree.map(lambda m, v: m * (v > 0), first(mean), state.nu)
+            mu = jax.tree.map(lambda m, v: m * (v > 0), _trees.first(mean), state.nu)
             return mu, state.nu, memory
 
         def scaled(g, m, v):

@@ -124,14 +124,10 @@ def _empty(terms: Tree, num: int) -> _Table:
 
 def _per_sample(terms: Callable, data: Tree) -> Tree:
     """Compute the terms of each sample, with batches that hold a single sample."""
-
-    def with_axis(tree):
-        return jax.tree.map(lambda leaf: leaf[None], tree)
-
     if all(leaf.shape[0] == 1 for leaf in jax.tree.leaves(data)):
         # `vmap` would copy a large sample into another memory layout.
-        return with_axis(terms(data))
-    return jax.vmap(lambda sample: terms(with_axis(sample)))(data)
+        return _trees.as_row(terms(data))
+    return jax.vmap(lambda sample: terms(_trees.as_row(sample)))(data)
 
 
 def _refresh(table: _Table, drawn: IndexedBatch, now: Tree) -> tuple[Tree, _Table]:

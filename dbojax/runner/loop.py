@@ -11,7 +11,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.core import Tracer
 from jax.experimental import multihost_utils
 
 from dbojax import _check, _trees
@@ -165,7 +164,7 @@ def _check_inputs(key, state, batches, num_steps, every, measure):
         _check.count(count, name, "steps")
     advice = "For batches of the host, write `dbo.from_host(batch_at)`."
     _check.that(not isinstance(batches, Iterator), advice)
-    traced = any(isinstance(a, Tracer) for a in jax.tree.leaves((key, state, batches)))
+    traced = _trees.is_traced((key, state, batches))
     _check.that(not traced, "`run` cannot be traced. Scan `method.step` in `jax.jit`.")
     _check.key(key)
 

@@ -62,7 +62,7 @@ _FEW_SHOT = Experiment(
     ),
     **_TUNED,
 )
-_LOSS_TUNING = Experiment(
+LOSS_TUNING = Experiment(
     title="Loss tuning for long-tailed classes",
     task="loss_tuning",
     data="mnist",
@@ -89,7 +89,7 @@ _NAMES = {"rabo": "RABO", "rafbo": "RAFBO"}
 
 
 def _parts(size: Size) -> dict[str, Experiment | Measurement]:
-    few_shot, loss_tuning = _FEW_SHOT, _LOSS_TUNING
+    few_shot, loss_tuning = _FEW_SHOT, LOSS_TUNING
     if size == "short":
         few_shot = _shortened(few_shot, "rabo", "rabo_capable")
         loss_tuning = _shortened(loss_tuning, "rafbo", "rafbo_capable")

@@ -176,9 +176,7 @@ def _without(keywords: Mapping[str, Any]) -> dict[str, Any]:
 
 def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     yield Difference(
-        "The estimator was compared with the paper's equations 4 and 7 to 10, and with "
-        "the authors' code; as there, tangents use the Jacobians before each inner "
-        "step. The paper adapts GPT-2 to real texts; our small language model reads "
+        "The paper adapts GPT-2 to real texts; our small language model reads "
         "generated biographies. Condensation has the authors' solvers, and the paper's "
         "directions per entry of x, 512 for 7840. The paper has a convolutional "
         "network, 28 × 28 pixels, 100 inner and 10 000 outer steps. Its PDE runs take "

@@ -9,7 +9,7 @@ from typing import Any
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
-from dbojax.bench.papers.rabo import fleet_in_words
+from dbojax.bench.papers.rabo import LOSS_TUNING, fleet_in_words
 
 __all__ = ["parts", "report"]
 
@@ -20,21 +20,14 @@ _STEP_SIZES = {
     "rafbo": (0.316, 0.316),
     "rafbo_capable": (0.1, 0.316),
 }
-_LOSS_TUNING = Experiment(
+_LOSS_TUNING = dataclasses.replace(
+    LOSS_TUNING,
     title="loss tuning on long-tailed MNIST",
-    task="loss_tuning",
-    data="mnist",
-    side=14,
-    model="mlp:32",
     methods=tuple(_STEP_SIZES),
-    capacities=(1.0, 0.5, 0.5, 0.25, 0.25),
-    partition="iid",
-    batch_size=32,
-    steps=150,
-    evaluations=6,
     seeds=10,
     controls="none",
-    tune="auto",
+    search=(),
+    grid={},
     step_sizes=_STEP_SIZES,
 )
 
