@@ -163,16 +163,27 @@ class Variables(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """Signs of whether the rule for step sizes works; means over the nodes."""
+    """What C²DFB+ and EF-SOBA+ measure about a run.
 
-    pace: jax.Array  # factor of the steps of x; it falls from 1 while x circles
-    push: jax.Array  # how steadily x is pushed one way, from 0 to about 1
-    slope: jax.Array  # that steady part of its direction, divided by the largest so far
-    held: jax.Array  # the slope of the entries that the guard holds, which both omit
-    travel: jax.Array  # distance of an entry of x from its start, in units
-    far: jax.Array  # the longest move of an entry before L grew; 0 if L has not doubled
-    grown: jax.Array  # the length of x, divided by that of its start; 0 if that is 0
-    drift: jax.Array  # relative change of y, in about a tenth of the planned steps
+    ``push``, ``slope``, ``held``, ``far`` and ``drift`` are always 0.
+    """
+
+    pace: jax.Array  # step-size multiplier of x, from the residuals; 0 while x waits
+    push: jax.Array
+    slope: jax.Array
+    held: jax.Array
+    travel: jax.Array  # distance of x from its start, relative to a nonzero start
+    far: jax.Array
+    grown: jax.Array  # the norm of x, divided by that of its start; 0 if that is 0
+    drift: jax.Array
+    # The error of f that y causes, z·∇g, relative to the change of f since the start.
+    residual_y: jax.Array | None = None
+    residual_z: jax.Array | None = None  # z·(Hz - ∇f), relative to z·Hz or z·∇f
+    # The nodes' distance from their mean x, relative to its distance from the start.
+    disagreement: jax.Array | None = None
+    rise: jax.Array | None = None  # by how much f exceeds its start
+    restarts: jax.Array | None = None  # their number, after such rises
+    overrun: jax.Array | None = None  # number of steps beyond the method's `steps`
 
 
 class Metrics(NamedTuple):

@@ -261,7 +261,7 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
         memory_t = tracker_channel.init(direction)
         return _Tracking(tracker, direction, memory_v, memory_t, _start(optimizer, v))
 
-    def update(key, v, direction, state):
+    def update(key, v, direction, state, **extra):  # stacked, for the optimizer
         key_v, key_t = jax.random.split(key)
         change = optax.tree.sub(direction, state.direction)
         if combine_last:
@@ -273,7 +273,7 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
                 key_t, state.tracker, state.tracker_channel
             )
             t = _add(t, change)
-        step, optimizer_state = _step(optimizer, t, state.optimizer, v)
+        step, optimizer_state = _step(optimizer, t, state.optimizer, v, **extra)
         if combine_last:
             v, memory_v, traffic_v = channel.send(key_v, _add(v, step), state.channel)
             traffic = traffic_t + traffic_v
@@ -676,9 +676,13 @@ def _start(optimizer, v):
     return nodes.vmap(start)(v, nodes.own(np.arange(nodes.count(v)), v))
 
 
-def _step(optimizer, direction, state, v):
+def _step(optimizer, direction, state, v, **extra):
     """Apply the optax transform at each node; return the step and the new state."""
-    return nodes.vmap(optimizer.update)(direction, state, v)
+
+    def update(direction, state, v, extra):
+        return optimizer.update(direction, state, v, **extra)
+
+    return nodes.vmap(update)(direction, state, v, extra)
 
 
 def _add(v, change):

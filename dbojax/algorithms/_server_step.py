@@ -27,6 +27,9 @@ class ServerStep(NamedTuple):
     work: Callable[..., tuple[Signals, State]]
     move: Callable[[State, Signals], State]  # (replica, means) -> replica
     variables: Callable[[State], Variables]  # of a replica
+    # The channels of a step, if their compressors depend on the replica before `move`.
+    # Then `channels` only give the states and the shapes of the payloads.
+    channels_at: Callable[[State], Mapping[str, Channel]] | None = None
 
 
 def with_server_step(method: Algorithm, step: ServerStep) -> Algorithm:

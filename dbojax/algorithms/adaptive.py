@@ -78,7 +78,8 @@ def adaptive(
     with gradient tracking. With a server, all three move along the mean directions.
 
     With ``dbo.oracles.finite_difference`` and ternary messages, this is a variant of
-    C²DFB without inner rounds. It needs only gradients and sends 1.6 bits per number.
+    C²DFB without inner rounds. It sends 1.6 bits per number, and needs a
+    Hessian-vector product per step for the smoothness.
 
     Args:
         problem: objectives of one node; the lower one is strongly convex in y.

@@ -2,44 +2,55 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Literal
 
-import jax.numpy as jnp
 import numpy as np
-import optax
 
-from dbojax import (
-    _check,
-    _trees,
-    channels,
-    compressors,
-    nodes,
-    oracles,
-)
-from dbojax.algorithms._moves import Momentum, Speeds, lower_rule, upper_rule
-from dbojax.algorithms._smoothness import inner, normalized
-from dbojax.algorithms.c2dfb import EXACT_GAMMA, mix_of
-from dbojax.algorithms.compose import Phase, one_number
-from dbojax.base import (
-    Algorithm,
-    Channel,
-    Compressor,
-    Oracle,
-    Problem,
-    Progress,
-)
+from dbojax import _check, compressors
+from dbojax.algorithms._plus_graph import on_graph
+from dbojax.algorithms._plus_server import server_step, simulated
+from dbojax.algorithms._rule import Constants, Plan
+from dbojax.algorithms.c2dfb import mix_of
+from dbojax.base import Algorithm, Compressor, Problem
+from dbojax.hypergradients._bounds import Bounds
 from dbojax.mixing import Mix
-from dbojax.strategies import allreduce, gradient_tracking
 
 __all__ = ["c2dfb_plus", "ef_soba_plus"]
 
 Messages = Compressor | Literal["blockwise"] | None
 
-# With a server, compression makes all directions look like noise, so the momentum is
-# plain. On a graph, that would amplify the noise of a batch in all ten rounds. There x
-# takes longer steps, since each node's Adam divides by more noise.
-_SERVER = Speeds(3.5, 0.012, 0.8), Momentum(0.5, 9.0, 0.05, cautious=False)
-_GRAPH = Speeds(7.0, 0.01, 2.0), Momentum(0.3, 30.0, 0.01, cautious=True)
+SERVER = Constants(
+    step=0.5,
+    warm_up=15,
+    momentum=1.0,
+    memory=20,
+    boost=15,
+    trust=15,
+    equilibration=0.3,
+    rate=0.08,
+    average=0.1,
+    lag_y=0.05,
+    lag_z=3.0,
+    wait=15,
+    patience=10,
+)
+# A step has ten updates of y and z, whose momentum must not amplify disagreement.
+GRAPH = Constants(
+    step=0.3,
+    warm_up=3,
+    momentum=0.3,
+    memory=100,
+    boost=1,
+    trust=1e6,
+    equilibration=0.15,
+    rate=0.1,
+    average=0.2,
+    lag_y=0.07,
+    lag_z=3.0,
+    wait=4,
+    patience=8,
+    slow=0.15,
+)
 
 
 def ef_soba_plus(
@@ -48,25 +59,25 @@ def ef_soba_plus(
     *,
     compressor: Messages = "blockwise",
     reach: float = 1.0,
+    bounds: Bounds | None = None,
+    participants: int | None = None,
 ) -> Algorithm:
     r"""EF-SOBA+: SOBA with a server, without step sizes, compressed in both directions.
 
-    This form is ours, not the paper's. The workers send the directions of
-    :func:`soba`, and the server sends back their means, both with the error feedback of
-    :func:`~dbojax.channels.ef14`. Then every worker takes the same step:
+    This form is ours, not the paper's. The workers send the directions of :func:`soba`,
+    and the server sends back their means. Both directions have error feedback and the
+    control variates of :func:`~dbojax.channels.diana`. A step is one round.
 
-    - x moves by Adam, in units of the size of each leaf, or of 1 if x starts at zero.
-      The step size warms up, and decays to zero in the second half of the run. Steady
-      moves are slowed if the lower level is ill-conditioned, and all moves for good
-      while x circles.
-    - y and z move with momentum, in units of 1 / L. A power iteration measures L, the
-      smoothness of g. While L is above three times its first value, entries of x that
-      are four units from their start go no further.
-    - z shrinks while :math:`z^\top \nabla^2_{yy} g\, z > z^\top \nabla_y f`. At the
-      solution both are equal; a z that is too long makes x exploit its error.
+    - y and z move by Nesterov's method with a diagonal preconditioner, which random
+      probes of the lower Hessian equilibrate. A power iteration gives the step size.
+    - x moves by Adam. The learning rate of each leaf is scaled by its first size plus
+      the distance that it has gone, and decays to zero in the second half of the run.
+    - x slows down while y or z has a large residual. If the upper loss stays above its
+      start, x restarts with a tenth of the learning rate.
 
-    Multiplying an objective by a positive constant does not change the rule.
-    ``history.problems()`` says if the rule did not work, and what to change.
+    Multiplying an objective by a positive constant does not change the iterates.
+    ``history.problems()`` reports large residuals, and :func:`dbojax.minimize` checks
+    whether the result is a solution.
 
     Args:
         problem: objectives of one worker; the lower one is strongly convex in y.
@@ -75,11 +86,16 @@ def ef_soba_plus(
             levels in blocks of 256, see :func:`~dbojax.compressors.blockwise`. Those of
             y and z are rotated; those of x are not, since Adam would amplify the noise
             in small entries.
-        reach: factor of the units of x, e.g. 100 if its entries must move by hundreds.
+        reach: learning-rate multiplier for x, e.g. 100 if its entries start near zero
+            and must move by hundreds.
+        bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
+            x. The start is clipped to them.
+        participants: number of workers in each step, drawn at random; by default all.
 
     Returns:
-        An algorithm whose metrics have ``progress``. A step takes two Hessian-vector
-        products more than SOBA's, and three more numbers in each direction.
+        An algorithm whose metrics have ``progress``. A step takes three Hessian-vector
+        products more than SOBA's. It sends seven more numbers in each direction, and a
+        compressed vector of a quarter of the size of y.
 
     Examples:
         >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
@@ -90,19 +106,11 @@ def ef_soba_plus(
         >>> bool(loss < 1.01), history.problems()
         (True, [])
     """
-    _check_options(problem, steps, reach)
-    upper, lower = (
-        channels.ef14(each, each) if each else channels.server()
-        for each in _compressors(compressor)
-    )
-    speeds, momentum = _SERVER
-    x = allreduce(upper, upper_rule(speeds, steps, reach))
-    y = allreduce(lower, lower_rule(momentum, steps))
-    oracle, phase = _with_excess(oracles.soba(problem)), Phase(x=x, y=y, z=y)
-    method = normalized(
-        problem, oracle, phase, server=True, reduce=jnp.mean, watchful=True
-    )
-    return _watched(_shrinking(method), reach)
+    plan = _plan(SERVER, problem, steps, reach, bounds)
+    if participants is not None:
+        _check.count(participants, "participants", "workers")
+    sides = server_step(problem, plan, *_compressors(compressor), participants)
+    return simulated(problem, plan, sides)
 
 
 def c2dfb_plus(
@@ -113,6 +121,7 @@ def c2dfb_plus(
     compressor: Messages = "blockwise",
     reach: float = 1.0,
     inner_steps: int = 10,
+    bounds: Bounds | None = None,
 ) -> Algorithm:
     """C²DFB+: C²DFB without step sizes, and with all messages compressed.
 
@@ -122,24 +131,33 @@ def c2dfb_plus(
     :func:`~dbojax.oracles.finite_difference`, because the weight of a penalty has a
     unit. So y estimates the lower solution, and z solves the linear system.
 
-    The step sizes follow the rule of :func:`ef_soba_plus`, at each node. Here z does
-    not shrink, L is the largest of any node, and y and z get momentum only as far as
-    their directions agree over time. So a node with very few samples, whose L is large,
-    slows y and z everywhere.
+    The step sizes follow the rule of :func:`ef_soba_plus`. Each node has its own
+    preconditioner, which gossip keeps close to the others. The nodes agree on a few
+    numbers, with a delay of one step for every ``inner_steps + 1`` nodes; the
+    simulation never loses these. The smoothness is the largest of any node, so a node
+    with very few examples slows y and z everywhere.
 
     Args:
         problem: objectives of one node, with y in float32 or float64.
         steps: number of steps of the run. x does not move after them.
         graph: adjacency matrix of the nodes, e.g. ``dbo.topology.ring(10)``, which gets
-            Metropolis weights. For other weights pass ``dbo.mixing.mixer(w)``.
-        compressor: as in :func:`ef_soba_plus`. The consensus steps are fixed, and were
-            chosen for the default.
-        reach: factor of the units of x, e.g. 100 if its entries must move by hundreds.
+            Metropolis weights. For other weights, and for directed, time-varying or
+            lossy graphs, pass a ``dbo.mixing.Mix``.
+        compressor: a contraction for all messages, or None; by default
+            :func:`~dbojax.compressors.blockwise`. The consensus steps follow from the
+            weights and from its measured contraction. Sparse messages and directed
+            graphs lower the step sizes of y and z, so take about three times the steps.
+        reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`.
         inner_steps: number of rounds of y and z per step.
+        bounds: ``(low, high)`` of x, as in :func:`ef_soba_plus`.
 
     Returns:
-        An algorithm whose metrics have ``progress``. Beside gradients it takes two
+        An algorithm whose metrics have ``progress``. Beside gradients it takes three
         Hessian-vector products per step, for its step sizes.
+
+    Raises:
+        ValueError: if a directed graph loses messages, or changes over time and has a
+            compressor.
 
     Examples:
         >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
@@ -150,108 +168,36 @@ def c2dfb_plus(
         >>> bool(loss < 1.01), history.problems()
         (True, [])
     """
-    _check_options(problem, steps, reach)
+    plan = _plan(GRAPH, problem, steps, reach, bounds)
     _check.count(inner_steps, "inner_steps", "rounds")
     mix = mix_of(graph, "c2dfb_plus")
-
-    def gossip(compressor: Compressor | None, gamma: float) -> Channel:
-        if compressor is None:
-            return channels.exact(mix, gamma)
-        return channels.choco(mix, compressor, gamma)
-
-    # Adam moves the nodes apart, so x mixes fully. The rounds would be unstable then.
-    upper, lower = map(gossip, _compressors(compressor), (1.0, EXACT_GAMMA))
-    speeds, momentum = _GRAPH
-    x = gradient_tracking(upper, upper_rule(speeds, steps, reach))
-    y = gradient_tracking(lower, lower_rule(momentum, steps * inner_steps))
-    phases = Phase(x=x), Phase(y=y, z=y, times=inner_steps)
-    method = normalized(
-        problem,
-        _differences(problem),
-        *phases,
-        server=False,
-        guarded=True,
-        watchful=True,
+    _check.that(
+        compressor is None or mix.is_fixed() or mix.is_symmetric(),
+        "A directed `graph` that changes over time needs `compressor=None`.",
     )
-    return _watched(method, reach)
+    return on_graph(problem, plan, _compressors(compressor)[1], mix, inner_steps)
 
 
-def _check_options(problem: Problem, steps: int, reach: float) -> None:
+def _plan(
+    c: Constants, problem: Problem, steps: int, reach: float, bounds: Bounds | None
+) -> Plan:
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check.count(steps, "steps", "steps")
     _check.positive(reach, "reach")
+    pair = bounds is None or (isinstance(bounds, tuple) and len(bounds) == 2)
+    _check.that(pair, f"`bounds` must be a tuple (low, high), got {bounds!r}.")
+    return Plan(c, steps, reach, bounds)
 
 
 def _compressors(given: Messages) -> tuple[Compressor | None, Compressor | None]:
     """Return the compressors of x, and of y and z."""
+    if given is None:
+        return None, None
     if not isinstance(given, str):
+        _check.contraction(given, "compressor")
         return given, given
     _check.that(
         given == "blockwise",
         f"`compressor` must be 'blockwise', None or a Compressor, got {given!r}.",
     )
     return compressors.blockwise(rotate=False), compressors.blockwise()
-
-
-def _differences(problem: Problem) -> Oracle:
-    """Return finite differences that shift y by a hundredth of its length."""
-
-    def at(radius: Any) -> Oracle:
-        return oracles.finite_difference(problem, radius, reuse=True)
-
-    def directions(key, x, y, z, memory, batch):
-        radius = jnp.maximum(0.01 * _trees.norm(y), 1e-3)
-        return at(radius).directions(key, x, y, z, memory, batch)
-
-    return at(1.0)._replace(directions=directions)
-
-
-def _with_excess(oracle: Oracle) -> Oracle:
-    """Make z·d_z, which is z·Hz - z·∇f, the state of an oracle that has none."""
-
-    def init(x, y):
-        return oracle.init(x, y)[0], jnp.zeros(())
-
-    def directions(key, x, y, z, memory, batch):
-        (d_x, d_y, d_z), _ = oracle.directions(key, x, y, z, (), batch)
-        return (d_x, d_y, d_z), inner(z, d_z)
-
-    return oracle._replace(init=init, directions=directions)
-
-
-def _shrinking(method: Algorithm) -> Algorithm:
-    """Average z·Hz and z·d_z, and take from z what it was too long before the step."""
-
-    def step(key, state, batch):
-        new, metrics = method.step(key, state, batch)
-        along, excess = nodes.node_mean((new.memory.along_z, new.memory.oracle))
-        share = jnp.clip(excess / jnp.where(along > 0, along, jnp.inf), 0, 1)
-        z = optax.tree.sub(new.z, _trees.scaled(share, state.z))
-        memory = new.memory._replace(along_z=0 * new.memory.along_z + along)
-        traffic = metrics.traffic | one_number(metrics.traffic, nodes.count(z)) * 2
-        return new._replace(z=z, memory=memory), metrics._replace(traffic=traffic)
-
-    return method._replace(step=step)
-
-
-def _watched(method: Algorithm, reach: float) -> Algorithm:
-    """Tell the rule of x what a step has measured of g, and report the progress."""
-
-    def informed(upper, memory, z):
-        bound = memory.smoothness * inner(z, z)
-        ease = memory.along_z / jnp.where(bound > 0, bound, 1)
-        return upper._replace(growth=memory.growth, ease=ease)
-
-    def progress(upper, lower, x, y):
-        return Progress(**upper.signs(x, reach), drift=lower.drift(y))
-
-    def step(key, state, batch):
-        new, metrics = method.step(key, state, batch)
-        x, y = new.strategies["x"], new.strategies["y"]
-        upper = nodes.vmap(informed)(x.optimizer, new.memory, state.z)
-        signs = nodes.vmap(progress)(upper, y.optimizer, new.x, new.y)
-        strategies = new.strategies | {"x": x._replace(optimizer=upper)}
-        metrics = metrics._replace(progress=nodes.node_mean(signs))
-        return new._replace(strategies=strategies), metrics
-
-    return method._replace(step=step)

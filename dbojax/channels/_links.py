@@ -24,7 +24,8 @@ class Link(NamedTuple):
     # Both ends keep a control variate m, and the sender compresses v - m. With d
     # entries, m += rate(d) * sent. None: no control variate.
     rate: Callable[[int], float] | None = None
-    # Error feedback: the sender keeps the compression error, C(v) - v.
+    # Error feedback: the sender keeps the compression error, C(v) - v. With `rate`
+    # as well, its state is the pair of m and this error.
     residual: bool = False
     # The receiver's estimate of v is m + gain * sent. None: the updated m.
     gain: float | None = None
@@ -65,14 +66,25 @@ def _content(link: Link, v: Tree, memory: Tree) -> Tree:
     """Return what a sender compresses."""
     if not jax.tree.leaves(memory):
         return v
+    if link.residual and link.rate:
+        v, memory = optax.tree.sub(v, memory[0]), memory[1]
     return jax.tree.map(lambda a, m: a - link.decay * m, v, memory)
 
 
 def _remembered(link: Link, content: Tree, sent: Tree, memory: Tree) -> Tree:
     """Return the new state of a sender."""
-    if link.residual:
-        return jax.tree.map(jnp.subtract, sent, content)
-    return _decode(link, sent, memory)[1]
+    control = _decode(link, sent, _control(link, memory))[1]
+    if not link.residual:
+        return control
+    error = jax.tree.map(jnp.subtract, sent, content)
+    return (control, error) if link.rate else error
+
+
+def _control(link: Link, memory: Tree) -> Tree:
+    """Return the part of a sender's state that its receiver holds as well."""
+    if not link.rate:
+        return ()
+    return memory[0] if link.residual else memory
 
 
 def _encode(link: Link, key: jax.Array, v: Tree, memory: Tree) -> tuple:
@@ -171,9 +183,11 @@ def _decode(
 
 def _initial(link: Link, known: Tree) -> Tree:
     """Return the initial state of a sender."""
-    if link.residual:
-        return nodes.zeros(_trees.wide(known))
-    return _trees.wide(known) if link.rate else ()
+    control = _trees.wide(known) if link.rate else ()
+    if not link.residual:
+        return control
+    error = nodes.zeros(_trees.wide(known))
+    return (control, error) if link.rate else error
 
 
 def _keys(key: jax.Array) -> jax.Array:
@@ -186,7 +200,7 @@ def _ends(up: Link, down: Link, per_sender: bool) -> Ends:
 
     def init(zeros):
         def receiver(link):
-            return _initial(link, zeros) if link.rate else ()
+            return _control(link, _initial(link, zeros))
 
         server = ServerState((), receiver(up), _initial(down, zeros))
         return _initial(up, zeros), server, receiver(down)
@@ -243,7 +257,7 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
 
     def init(known):
         mean = nodes.mean(_trees.floating(known, "v"))
-        server = _initial(up, mean) if up.rate else ()
+        server = _control(up, _initial(up, mean))
         return ServerState(_initial(up, known), server, _initial(down, mean))
 
     def exchange(key, v, state, mask=None, serve=lambda mean: mean):
@@ -269,7 +283,7 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
         else:
             answer, received, memory = _encode(down, key_down, estimate, state.down)
             back = _trees.nbytes(answer)
-        result, _ = _decode(down, received, state.down)
+        result, _ = _decode(down, received, _control(down, state.down))
 
         if mask is not None:
             good = n * share > mask.least - 0.5  # enough messages are finite

@@ -126,22 +126,26 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
             "message. Use `dbo.channels.choco_links`."
         )
 
-    def refresh(key, v, copy):
-        sent = direct.roundtrip(compressor)(key, _trees.difference(v, copy), copy)
-        return (), jax.tree.map(jnp.add, copy, sent)
+    def refresh(key, given, copy):
+        v, units = given
+        difference = direct.divided(_trees.difference(v, copy), units)
+        sent = direct.roundtrip(compressor)(key, difference, copy)
+        return (), jax.tree.map(jnp.add, copy, direct.multiplied(sent, units))
 
-    def simulate(key, v, public):
-        """Exchange on one device, where no payload is needed."""
-        _, copies = visit(refresh, nodes.keys(key, v), v, public.own)
-        public = mixing.publish(mix, copies)
-        return mixing.pull(mix, public, v, gamma), public, _traffic(mix, compressor, v)
+    def read(message, copy, units=None):
+        return direct.multiplied(compressor.decompress(message, copy), units)
 
-    def exchange(key, v, public):
+    # `units` is a state of this channel. Differences are compressed in its units.
+    def exchange(key, v, public, units=None):
+        keys, own = nodes.keys(key, v), units and units.own
         if direct.is_direct(compressor) and nodes.mesh_of((v, public)) is None:
-            return simulate(key, v, public)
-        difference = _trees.difference(v, public.own)
-        message = nodes.vmap(compressor.compress)(nodes.keys(key, v), difference)
-        decoded = mixing.publish(mix, message, compressor.decompress, public)
+            _, copies = visit(refresh, keys, (v, own), public.own)  # without payloads
+            public = mixing.publish(mix, copies)
+            change = mixing.pull(mix, public, v, gamma)
+            return change, public, _traffic(mix, compressor, v)
+        difference = direct.divided(_trees.difference(v, public.own), own)
+        message = nodes.vmap(compressor.compress)(keys, difference)
+        decoded = mixing.publish(mix, message, read, *filter(None, (public, units)))
         # A node and its neighbors add the same decoded message to their copies.
         public = jax.tree.map(jnp.add, public, decoded)
         change = mixing.pull(mix, public, v, gamma)
@@ -205,9 +209,9 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         flat = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), message)
         return mix.fetch(mixing.other_end(mix.neighbours), links, flat, step)
 
-    def updated(decompress, delivered, message, copy):
+    def updated(decompress, delivered, message, copy, units):
         """Add a message to a copy, unless the message is lost."""
-        decoded = decompress(message, copy)
+        decoded = direct.multiplied(decompress(message, copy), units)
         return jax.tree.map(lambda a, q: jnp.where(delivered, a + q, a), copy, decoded)
 
     def pull(weights, received, sent, v):
@@ -223,7 +227,8 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         start = jnp.zeros((), jnp.int32)
         return _LinkCopies(sent, nodes.exchange(others, known), start)
 
-    def exchange(key, v, state):
+    def exchange(key, v, state, units=None):  # `units` as in `choco`
+        ours, theirs = units[:2] if units else (None, None)
         weights = nodes.own(mix.at(key, state.step), v)[:, 1:]
         delivered = weights > 0
         # `mix.at` draws the lost messages from the first half of the key.
@@ -234,11 +239,11 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         )
         on_one_device = nodes.mesh_of((v, state)) is None
         codec = direct.without_payload(compressor) if on_one_device else compressor
-        message = on_links(codec.compress)(keys, difference)
+        message = on_links(codec.compress)(keys, direct.divided(difference, ours))
         answer = from_other_end(message, state.step)
         update = on_links(partial(updated, codec.decompress))
-        sent = update(delivered, message, state.sent)
-        received = update(delivered, answer, state.received)
+        sent = update(delivered, message, state.sent, ours)
+        received = update(delivered, answer, state.received, theirs)
         change = jax.tree.map(partial(pull, weights), received, sent, v)
         traffic = _traffic(mix, compressor, v)
         return change, _LinkCopies(sent, received, state.step + 1), traffic

@@ -10,6 +10,7 @@ import jax
 import numpy as np
 
 from dbojax import _trees
+from dbojax._legacy import plus_states
 from dbojax._tracing.fingerprint import digest, named
 from dbojax.base import State, Tree
 
@@ -74,6 +75,8 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
         step: of the checkpoint.
         steps: of the whole run.
     """
+    if plus_states.migrates(saved["leaves"], ours["leaves"]):
+        saved, ours = _shared(saved, ours), _shared(ours, saved)
     changed = [n for n in ("method", "data", "start") if not _agree(saved, ours, n)]
     if saved["last_batch"] != ours["last_batch"] and "data" not in changed:
         changed.append("data")
@@ -104,6 +107,20 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
             f"is returned, but may be of another method. {FROM_SCRATCH}",
             stacklevel=6,
         )
+
+
+def _shared(run: Identity, other: Identity) -> Identity:
+    """Return an identity with only the leaves that another state has as well."""
+    leaves = {n: kind for n, kind in run["leaves"].items() if n in other["leaves"]}
+    sums = dict(
+        zip(run["leaves"], np.reshape(run["sums"]["start"], (-1, 2)), strict=False)
+    )
+    start = [f"{a:.3g}" for name in sorted(leaves) for a in sums.get(name, ())]
+    return run | {
+        "leaves": leaves,
+        "start": start,
+        "sums": run["sums"] | {"start": start and list(map(float, start))},
+    }
 
 
 def _agree(saved: Identity, ours: Identity, name: str) -> bool:

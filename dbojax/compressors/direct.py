@@ -85,3 +85,33 @@ def message_bytes(compressor: Compressor, like: Tree) -> int:
     """Return the size of the payload for one node's tree, which may be shapes."""
     key = jax.eval_shape(jax.random.key, 0)
     return _trees.nbytes(jax.eval_shape(compressor.compress, key, like))
+
+
+def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
+    """Return a compressor of ``v / units``, for units that both ends of a link know."""
+
+    def compress(key: jax.Array, v: Tree) -> Tree:
+        return compressor.compress(key, divided(v, units))
+
+    def decompress(payload: Tree, like: Tree) -> Tree:
+        return multiplied(compressor.decompress(payload, like), units)
+
+    def direct(key: jax.Array, v: Tree, like: Tree) -> Tree:
+        return multiplied(roundtrip(compressor)(key, divided(v, units), like), units)
+
+    made = Compressor(compress, decompress, compressor.delta, compressor.omega)
+    return with_roundtrip(made, direct) if is_direct(compressor) else made
+
+
+def divided(v: Tree, units: Tree | None) -> Tree:
+    """Return ``v / units`` in the dtypes of v; None stands for 1."""
+    if units is None:
+        return v
+    return jax.tree.map(lambda a, unit: a / unit.astype(a.dtype), v, units)
+
+
+def multiplied(v: Tree, units: Tree | None) -> Tree:
+    """Undo :func:`divided`."""
+    if units is None:
+        return v
+    return jax.tree.map(lambda a, unit: a * unit.astype(a.dtype), v, units)

@@ -6,9 +6,35 @@ from collections.abc import Iterator, Mapping
 
 import numpy as np
 
-from dbojax.base import Progress
-
 Columns = Mapping[str, np.ndarray]
+
+# A field of `Progress`, its largest good value, and the message beyond that.
+_LIMITS = (
+    (
+        "overrun",
+        0,
+        "x did not move in the last {:.0f} steps, which were beyond the method's `steps`. "
+        "Create the method with the number of steps of the whole run.",
+    ),
+    ("rise", 0, "The upper loss is {:.3g} above its value at the start."),
+    (
+        "residual_y",
+        0.1,
+        "y has not converged: its residual changes the upper loss by {:.2g} times the "
+        "decrease since the start. Increase `steps`.",
+    ),
+    (
+        "residual_z",
+        0.5,
+        "z has not converged: its relative residual is {:.2g}. Increase `steps`.",
+    ),
+    (
+        "disagreement",
+        0.2,
+        "The nodes disagree: their distance from the mean of x is {:.2g} times its "
+        "distance from the start. Use a graph with more links.",
+    ),
+)
 
 
 def problems_of(history: Columns, runs: int | None) -> list[str]:
@@ -74,41 +100,16 @@ def _far(history: Columns) -> str:
 
 def _of_rule(history: Columns) -> Iterator[str]:
     """Yield what the last `Progress` says against a run, or against any of several."""
-    names = [f"progress_{name}" for name in Progress._fields]
-    if not all(name in history for name in names):
-        return
-    rows = np.stack([history[name] for name in names], 1)
-    measured = rows[np.isfinite(rows).any(tuple(range(1, rows.ndim)))]
-    if not len(measured):
-        return
-    pace, push, slope, held, travel, far, grown, drift = measured[-1]
-    if np.any((pace < 0.2) & (push > 0.08) & (slope > 0.03)):
+
+    def last(name: str) -> np.ndarray:
+        column = history.get(f"progress_{name}", np.full(1, np.nan))
+        return column[np.isfinite(column).reshape(len(column), -1).any(1)][-1:]
+
+    for name, limit, message in _LIMITS:
+        if (last(name) > limit).any():
+            yield message.format(np.nanmax(last(name)))
+    if len(last("overrun")) and (last("pace") == 0).any():
         yield (
-            "x circled the solution, and had not settled at the end. It outran y and "
-            "z, as it does if the lower level is ill-conditioned. Raise `steps`."
-        )
-    if np.any((pace >= 0.2) & (push > 0.6) & (slope > 0.3)):
-        yield (
-            "x had not arrived: at the end it was still pushed one way. Raise `reach`, "
-            "e.g. tenfold; if x holds logarithms, raise `steps`."
-        )
-    if np.any(held > 0.4):
-        yield (
-            "x was held on its way, since the smoothness of the lower level had "
-            "tripled. Start x nearer to where it went, or standardize the inputs."
-        )
-    if np.any((far > 9) | (grown > 5)):
-        yield (
-            "x started far from the scale at which it acts, and parts of it may have "
-            "stayed behind. Standardize the inputs, or start x nearer to where it went."
-        )
-    if np.any(travel < 0.01) and not _standing(history):
-        yield (
-            "x has hardly moved. Unless it started at the solution, raise `reach`; or "
-            "the run ended long before the method's `steps`."
-        )
-    if np.any(drift > 0.3):
-        yield (
-            f"The lower level lags: near the end y still changed by "
-            f"{np.max(drift):.0%} of its length. Raise `steps`."
+            "x is at its start, since it was still waiting for y and z after "
+            f"{np.nanmax(last('restarts')):.0f} restarts."
         )

@@ -99,9 +99,10 @@ class History(Mapping[str, np.ndarray]):
         """Return reasons not to trust the result, in sentences; empty if all is well.
 
         They concern hypergradients that were zero or had a large error, a lower
-        variable that is far from its solution, and runs that are all alike. With a
-        method that needs no step sizes, they also concern an x that circles, has not
-        moved or has not arrived; each names the option to change.
+        variable that is far from its solution, and runs that are all alike. C²DFB+ and
+        EF-SOBA+ also report the residuals of y and z, the nodes' disagreement, an upper
+        loss above its start, and steps beyond their ``steps``. A history cannot show
+        whether x is optimal: :func:`minimize` measures that.
         """
         return problems_of(self, self.runs)
 

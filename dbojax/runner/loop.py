@@ -117,6 +117,7 @@ def run(
     step, batches = _sources(method, batches)
     runs = step.runs if isinstance(step, SweepStep) else None
     state = _trees.arrays(state, "state")
+    state = getattr(step, "upgraded", lambda state: state)(state)  # from a pickle
     callbacks = ordered(callbacks, evaluate, runs, seeds)
     replicated = batching.replicated_like(state)
     state = batching.copied(state, replicated)

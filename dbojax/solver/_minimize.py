@@ -17,7 +17,7 @@ from dbojax.hypergradients._bounds import Bounds, box
 from dbojax.runner.callbacks import ordered
 from dbojax.solver import _lower, _newton, _status
 from dbojax.solver._questions import Node, Nodes, flat
-from dbojax.solver._run_method import run_method
+from dbojax.solver._run_method import run_method, with_bounds
 from dbojax.solver._run_newton import run_newton
 from dbojax.solver._solution import End, Solution
 
@@ -83,8 +83,9 @@ def minimize(
         method: None for Newton's method, or a function of ``dbo.algorithms`` whose
             nodes share y. It gets ``problem``, and ``steps`` if it takes them. Bind its
             other arguments with ``functools.partial``.
-        bounds: ``(low, high)`` for Newton's method; each is None, a number, or a tree
-            or prefix like x. No objective is evaluated outside; ``x0`` is clipped.
+        bounds: ``(low, high)`` for Newton's method or one that takes ``bounds``; each is
+            None, a number, or a tree or prefix like x. No objective is evaluated
+            outside; ``x0`` is clipped.
         rtol: success means that exact steps lower F by at most
             ``rtol * (F(x0) - F(x))``, or by its rounding error. Newton's method runs
             until five iterations gain 200 times less than that.
@@ -145,10 +146,11 @@ def minimize(
         _check.count(max_rounds, "max_rounds", "rounds")
         run = run_newton(nodes, settings, max_rounds, **common)
     else:
-        _refuse("a `method` other than Newton's", bounds=bounds, max_rounds=max_rounds)
+        _refuse("a `method` other than Newton's", max_rounds=max_rounds)
         _check.count(steps, "steps", "steps")
         key = jax.random.key(0) if key is None else key
         _check.key(key)
+        method = with_bounds(method, bounds)
         run = run_method(nodes, method, steps or 0, batch_size, key, **common)
 
     check = _status.Check(nodes, settings, rtol, check_rounds)

@@ -14,6 +14,7 @@ import numpy as np
 from dbojax import _check, algorithms, runner
 from dbojax.base import Algorithm, Problem, State, Traffic, Tree, Variables
 from dbojax.data import samplers
+from dbojax.hypergradients._bounds import Bounds
 from dbojax.nodes import node_mean, replicate, start
 from dbojax.runner import History, batches
 from dbojax.runner.callbacks import Watcher, call
@@ -115,6 +116,20 @@ class _Record:
         loss = math.nan if losses is None or not self.done else float(losses[-1])
         x, y, _ = self.point()
         return Run(x, y, loss, history, traffic, end, self.state, advice)
+
+
+def with_bounds(build: Callable, bounds: Bounds | None) -> Callable:
+    """Pass the bounds on to a method. The check must know them, too."""
+    bound = getattr(build, "keywords", {}).get("bounds")
+    _check.that(bound is None, "Pass `bounds` to `minimize`, not to `method`.")
+    if bounds is None or not callable(build):
+        return build
+    _check.that(
+        "bounds" in inspect.signature(build).parameters,
+        "`bounds` cannot be used with this `method`. Newton's method, `ef_soba_plus` "
+        "and `c2dfb_plus` take them.",
+    )
+    return functools.partial(build, bounds=bounds)
 
 
 def _function(build: Callable) -> Callable:

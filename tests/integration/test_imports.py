@@ -68,6 +68,7 @@ def test_each_module_imports_only_from_earlier_layers():
             for name in names:
                 if name.startswith("dbojax."):
                     layer = LAYERS.index(name.split(".")[1])
-                    if (path[1], LAYERS[layer]) == ("checkpoint", "_legacy"):
+                    reads = path[1] in ("checkpoint", "algorithms")
+                    if reads and LAYERS[layer] == "_legacy":
                         continue  # the readers of earlier formats
                     assert layer <= LAYERS.index(path[1]), f"{file.name}: {name}"

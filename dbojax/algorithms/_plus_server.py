@@ -1,0 +1,222 @@
+"""The step of EF-SOBA+: one round with a server."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _check, _trees, channels, nodes, oracles
+from dbojax._legacy import plus_states
+from dbojax.algorithms import _measurements, _rule
+from dbojax.algorithms._measurements import Curvatures, Values
+from dbojax.algorithms._server_step import ServerStep, Signals, with_server_step
+from dbojax.algorithms.compose import BilevelState, Phase, _check_batch, _metrics
+from dbojax.base import (
+    Algorithm,
+    Channel,
+    Compressor,
+    InnerBatches,
+    Problem,
+    Traffic,
+    Tree,
+    Variables,
+)
+from dbojax.channels._links import DENSE, Link, over_server
+from dbojax.compressors.direct import in_units
+
+_TURNS = 4  # each step sends the probe's result for one in so many entries of y
+_NAMES = "x", "y", "z", "probe", "curvatures", "values", "participants"
+
+
+class _Rule(NamedTuple):
+    """State of the step sizes, equal at all workers."""
+
+    monitor: _rule.Monitor
+    log_norms: Tree  # of the preconditioner
+    upper: _rule.Upper
+    lower: tuple[_rule.Lower, ...]  # of y and z
+    settled: tuple[Tree, ...]  # y and z when x started to move
+    speed: jax.Array  # factor of all rates that error feedback delays
+
+
+class _Replica(NamedTuple):
+    variables: Variables
+    step: jax.Array
+    rule: _Rule
+
+
+class _Memory(NamedTuple):
+    rule: _Rule  # without a node axis
+    power: Tree  # (n, ...), the vectors of the workers' power iterations
+
+
+def _turns(tree: Tree) -> jax.Array:
+    """Return the entries of a tree as columns, one for each turn."""
+    flat = _trees.ravel(tree)
+    return jnp.pad(flat, (0, -flat.size % _TURNS)).reshape(-1, _TURNS)
+
+
+def server_step(
+    problem: Problem,
+    plan: _rule.Plan,
+    of_x: Compressor | None,
+    of_y: Compressor | None,
+    participants: int | None,
+) -> ServerStep:
+    """Return the two sides of EF-SOBA+, given the compressors of x, and of y and z."""
+    c, oracle = plan.constants, oracles.soba(problem)
+    upper, lower = _rule.upper_rule(plan), _rule.lower_rule(c)
+
+    def feedback(compressor: Compressor | None, units: Tree, rate: Any) -> Channel:
+        # Control variates remove the differences between the workers, which would keep
+        # the noise of compression and of sampling alive at the solution.
+        if compressor is None:
+            return channels.diana(DENSE, rate=1) if participants else channels.server()
+        link = Link(in_units(compressor, units), lambda size: rate, True, gain=1.0)
+        return over_server(link, link)
+
+    def channels_at(replica: _Replica | None) -> Mapping[str, Channel]:
+        x, y, rate = None, None, c.shift
+        if replica is not None:
+            x, rate = replica.rule.upper.denominator(c), rate * replica.rule.speed
+            y = jax.tree.map(lambda a: jnp.exp(a / 2), replica.rule.log_norms)
+        return {
+            "x": feedback(of_x, x, rate),
+            "y": feedback(of_y, y, rate),
+            "z": feedback(of_y, y, rate),
+            "probe": channels.server(of_x, of_x),
+            "curvatures": channels.server(),
+            "values": channels.ef21(DENSE) if participants else channels.server(),
+        }
+
+    def init(x: Tree, y: Tree) -> tuple[_Replica, Tree]:
+        x, (z, _) = plan.projected(x), oracle.init(x, y)
+        zeros = optax.tree.zeros_like(_trees.wide(y))
+        moves = upper.init(x), (lower.init(y), lower.init(z))
+        speed = jnp.minimum(1, _measurements.contraction(of_y, y) / 0.6)
+        rule = _Rule(_rule.Monitor.first(), zeros, *moves, (y, z), speed)
+        return _Replica(Variables(x, y, z), jnp.zeros((), jnp.int32), rule), zeros
+
+    def keys(key: jax.Array) -> Mapping[str, jax.Array]:
+        return {name: jax.random.fold_in(key, i + 1) for i, name in enumerate(_NAMES)}
+
+    def work(key, worker, replica: _Replica, power: Tree, batch: Tree):
+        (x, y, z), step, rule = replica
+        key = jax.random.fold_in(_trees.threefry(jax.random.fold_in(key, 0)), worker)
+        (d_x, *d), _ = oracle.directions(key, x, y, z, (), batch)
+        vectors = rule.log_norms, power, [state.velocity for state in rule.lower]
+        found, change, power = _measurements.curvatures(
+            problem, key, x, y, batch, *vectors, rule.monitor.probe_weight(c), step
+        )
+        signals = dict(zip("xyz", _trees.widened((d_x, *d)), strict=True))
+        signals["probe"] = _turns(change)[:, step % _TURNS]
+        signals["curvatures"] = jnp.stack(found)
+        signals["values"] = jnp.stack(_measurements.values(problem, x, y, z, d, batch))
+        return signals, power
+
+    def move_lower(rule: _Rule, monitor: _rule.Monitor, ws: Any, means: Signals):
+        size = monitor.step_size(c, monitor.curvatures.largest) * rule.speed**c.slow
+        extra = {"scales": _measurements.preconditioner(rule.log_norms), "size": size}
+        given = zip("yz", ws, rule.lower, monitor.curvatures[1:], strict=True)
+        for name, w, state, curvature in given:
+            move, state = lower.update(means[name], state, curvature=curvature, **extra)
+            yield optax.apply_updates(w, move), state
+
+    def move(replica: _Replica, means: Signals) -> _Replica:
+        (x, *ws), step, rule = replica
+        sizes = rule.upper.units(plan, x, rule.monitor), rule.upper.slopes(c)
+        seen = Curvatures(*means["curvatures"]), Values(*means["values"])
+        effect = _rule.unit_effect(x, *sizes)
+        monitor, restart = _rule.observe(plan, rule.monitor, *seen, effect)
+        moved, states = zip(*move_lower(rule, monitor, ws, means), strict=True)
+        move, adam = upper.update(means["x"], rule.upper, x, monitor=monitor, done=step)
+        new = Variables(plan.projected(optax.apply_updates(x, move)), *moved), states
+
+        waiting = (monitor.pace == 0) & ~restart
+        settled = optax.tree.where(waiting, tuple(ws), rule.settled)
+        origin = optax.tree.cast_like(adam.origin, x)
+        again = Variables(origin, *settled), optax.tree.zeros_like(states)
+        variables, states = optax.tree.where(restart, again, new)
+
+        turn = jnp.arange(_TURNS)[None] == step % _TURNS
+        change = jnp.where(turn, means["probe"][:, None], 0).ravel()
+        change = _trees.unravel(change, rule.log_norms)
+        log_norms = _measurements.equilibrated(rule.log_norms, change)
+        rule = _Rule(monitor, log_norms, adam, states, settled, rule.speed)
+        return _Replica(variables, step + 1, rule)
+
+    given = channels_at(None), participants, init, keys, work, move
+    return ServerStep(*given, lambda replica: replica.variables, channels_at)
+
+
+_first = nodes.on_blocks(_trees.first, equal=True)  # of rows that are equal
+
+
+@nodes.on_blocks
+def _repeated(like: Tree, *, value: Tree) -> Tree:
+    rows = len(jax.tree.leaves(like)[0])
+    return jax.tree.map(lambda a: jnp.broadcast_to(a, (rows, *a.shape)), value)
+
+
+def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
+    """Return the method of a `server_step` whose workers are rows of arrays."""
+    oracle = oracles.soba(problem)
+    calls = sum(oracle.calls, _measurements.CALLS)
+
+    @nodes.on_blocks
+    def work(power: Tree, batch: Tree, *, key: jax.Array, replica: _Replica):
+        def at_worker(worker, power, batch):
+            return sides.work(key, worker, replica, power, batch)
+
+        workers = nodes.own(jnp.arange(nodes.count(power)), power)
+        return _trees.by_row(at_worker, workers, power, batch)
+
+    @jax.jit
+    def begin(x: Tree, y: Tree) -> BilevelState:
+        (variables, step, rule), power = sides.init(*_first((x, y)))
+        zeros = optax.tree.zeros_like(_trees.wide(variables))
+        signals = zeros._asdict() | {
+            "probe": _turns(zeros.y)[:, 0],
+            "curvatures": jnp.zeros(len(Curvatures._fields)),
+            "values": jnp.zeros(len(Values._fields)),
+        }
+        rows, power, signals = _repeated(y, value=(variables, power, signals))
+        links = {name: own.init(signals[name]) for name, own in sides.channels.items()}
+        return BilevelState(*rows, _Memory(rule, power), links, step)
+
+    def init(x: Tree, y: Tree) -> BilevelState:
+        state = begin(*nodes.common(_trees.start(x, y)))
+        return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
+
+    def step(key: jax.Array, state: BilevelState, batch: Tree):
+        _check.key(key)
+        state = plus_states.upgraded(init, state, _Memory)
+        _check_batch(problem, [Phase()], state, batch)
+        samples = batch.outer if isinstance(batch, InnerBatches) else batch
+        keys, (rule, before), mask = sides.keys(key), state.memory, {}
+        replica = _Replica(_first(Variables(*state[:3])), state.step, rule)
+        signals, power = work(before, samples, key=key, replica=replica)
+        if sides.participants is not None:
+            n = nodes.count(power)
+            drawn = nodes.participation(keys["participants"], n, sides.participants)
+            power = _trees.where(nodes.own(drawn.mask, power), power, before)
+            mask = {"mask": drawn}
+        means, links, traffic = {}, {}, Traffic()
+        for name, channel in sides.channels_at(replica).items():
+            means[name], links[name], sent = channel.exchange(
+                keys[name], signals[name], state.strategies[name], **mask
+            )
+            traffic |= sent
+        variables, done, rule = sides.move(replica, _first(means))
+        rows = _repeated(power, value=variables)
+        state = BilevelState(*rows, _Memory(rule, power), links, done)
+        norm = _trees.norm(nodes.node_mean(signals["x"]))
+        metrics = _metrics(problem, oracle, state, batch, norm, traffic, calls)
+        at = rule.monitor, rule.upper.origin, variables.x, 0.0, done
+        return state, metrics._replace(progress=_rule.progress(plan, *at))
+
+    return with_server_step(plus_states.upgrading(init, step, _Memory), sides)

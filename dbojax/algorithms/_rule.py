@@ -1,0 +1,295 @@
+"""The step sizes of EF-SOBA+ and C²DFB+: two optax transforms, and their monitor.
+
+The transforms get their measurements as extra arguments. No constant has a unit.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _trees
+from dbojax.algorithms._measurements import Curvatures, Values, direction_of
+from dbojax.base import Progress, Tree
+from dbojax.hypergradients._bounds import Bounds, box
+
+
+class Constants(NamedTuple):
+    """The constants of the rule. They may be traced."""
+
+    step: Any  # of y and z, in units of 1 / L
+    warm_up: Any  # number of steps in which it grows twentyfold
+    momentum: Any  # weight of a step in the velocity
+    memory: Any  # number of updates over which the directions' agreement is measured
+    boost: Any  # the velocity gets full steps from an agreement of 1 / this
+    trust: Any  # the same for the step itself
+    equilibration: Any  # weight of a probe in the preconditioner after 100 steps
+    rate: Any  # learning rate of x in a run of 300 steps, in units
+    average: Any  # weight of the newest value in the moving averages of a step
+    lag_y: Any  # x has half its speed if y lags behind by this many units of x,
+    lag_z: Any  # or if z has this relative residual
+    wait: Any  # x starts when its step-size multipliers add up to this
+    patience: Any  # number of steps with f above its start that cause a restart
+    friction: Any = 0.01  # the least one of the velocity
+    growth: Any = 1.0  # weight of the distance from the start in the units of x
+    floor: Any = 0.2  # of Adam's denominator, relative to that of the leaf
+    shift: Any = 0.1  # rate of the control variates of a server's links
+    power: Any = 0.75
+    forget: Any = 4.0
+    decay: Any = 2.0
+    slow: Any = 1.0
+    damping: Any = 0.5
+
+
+class Plan(NamedTuple):
+    """The arguments of a run that the rule reads."""
+
+    constants: Constants
+    steps: Any
+    reach: Any
+    bounds: Bounds | None
+
+    def projected(self, x: Tree) -> Tree:
+        """Clip x to the bounds."""
+        if self.bounds is None:
+            return x
+        return jax.tree.map(jnp.clip, x, *box(self.bounds, x))
+
+
+def _average(old: Tree, new: Tree, weight: Any, count: jax.Array) -> Tree:
+    """Return a moving average, which is the plain mean of its first values."""
+    return _trees.averaged(jnp.maximum(weight, 1 / (count + 1)), old, new)
+
+
+def _rms(tree: Tree) -> jax.Array:
+    finite = jax.tree.map(lambda a: jnp.where(jnp.isinf(a), 0, a), tree)
+    return (_trees.norm(finite) / math.sqrt(max(1, _trees.size(tree)))).astype(float)
+
+
+def _ratio(a: jax.Array, b: jax.Array) -> jax.Array:
+    return jnp.clip(a / jnp.where(b > 0, b, 1), -1e6, 1e6)
+
+
+class Monitor(NamedTuple):
+    """What the nodes conclude from their common measurements; equal at all nodes."""
+
+    count: jax.Array  # steps since the start or the last restart
+    restarts: jax.Array
+    pace: jax.Array  # step-size multiplier of x; 0 before x starts
+    clock: jax.Array  # sum of the multipliers that the residuals allowed
+    ceiling: jax.Array  # upper estimate of F at the start
+    above: jax.Array  # number of successive steps with f above it
+    curvatures: Curvatures  # the latest ones; L falls slowly
+    means: Values  # moving averages
+    magnitudes: Values  # those of the absolute values
+
+    @staticmethod
+    def first() -> Monitor:
+        """Return the state before the first step."""
+        zeros = Values(*[jnp.zeros(())] * 4)
+        return Monitor(*zeros, *zeros[:2], Curvatures(*zeros[:3]), zeros, zeros)
+
+    def warm_up(self, c: Constants) -> jax.Array:
+        """Return a factor of all steps that grows to 1 while L is still uncertain."""
+        return 20 ** jnp.minimum(0, self.count / c.warm_up - 1)
+
+    def step_size(self, c: Constants, smoothness: jax.Array) -> jax.Array:
+        """Return the step size of y and z for the preconditioned Hessian."""
+        return c.step * self.warm_up(c) / jnp.where(smoothness == 0, 1, smoothness)
+
+    def probe_weight(self, c: Constants) -> jax.Array:
+        """Return the weight of a probe in the preconditioner."""
+        return jnp.minimum(0.6, c.equilibration * 10 / jnp.sqrt(self.count + 1))
+
+    def residuals(self) -> tuple[jax.Array, jax.Array]:
+        """Return the residual of y in units of f, and the relative residual of z.
+
+        Up to half of the mean magnitude counts as noise.
+        """
+        means, magnitudes = self.means, self.magnitudes
+        y = jax.nn.relu(2 * jnp.abs(means.y) - magnitudes.y)
+        z = jax.nn.relu(2 * jnp.abs(means.z) - magnitudes.z)
+        return y, _ratio(z, jnp.minimum(abs(means.z + means.slope), magnitudes.slope))
+
+
+def observe(
+    plan: Plan, old: Monitor, curvatures: Curvatures, values: Values, effect: jax.Array
+) -> tuple[Monitor, jax.Array]:
+    """Return the monitor after a step's measurements, and whether to restart.
+
+    x waits until y and z have small residuals, for at most a fifth of the run.
+    Meanwhile f gives an estimate of F at the start. If f later stays above it, the run
+    restarts with smaller units of x. ``effect`` is that of :func:`unit_effect`.
+    """
+    c, absolute = plan.constants, Values(*map(jnp.abs, values))
+    (largest, *along), (before, *known) = curvatures, old.curvatures
+    along = [jnp.where(a == 0, b, a) for a, b in zip(along, known, strict=True)]
+    new = old._replace(
+        count=old.count + 1,
+        curvatures=Curvatures(jnp.maximum(largest, 0.9 * before), *along),
+        means=_average(old.means, values, c.average, old.count),
+        magnitudes=_average(old.magnitudes, absolute, c.average, old.count),
+    )
+    y, z = new.residuals()
+    lags = (_ratio(y, effect) / c.lag_y) ** 2 + (z / c.lag_z) ** 2
+    pace = old.warm_up(c) / (1 + lags)
+    waiting = (old.clock < c.wait) & (5 * old.count < plan.steps)
+    bound = values.upper + absolute.y
+    bound = jnp.where(2 * old.clock > c.wait, jnp.maximum(old.ceiling, bound), bound)
+    new = new._replace(
+        pace=jnp.where(waiting, 0, pace),
+        clock=old.clock + pace,
+        ceiling=jnp.where(waiting, bound, old.ceiling),
+    )
+    new = new._replace(above=jnp.where(~waiting & (_rise(new) > 0), old.above + 1, 0))
+    restart = new.above > c.patience
+    again = Monitor.first()._replace(
+        restarts=old.restarts + 1, curvatures=new.curvatures
+    )
+    return optax.tree.cast_like(optax.tree.where(restart, again, new), old), restart
+
+
+def _rise(monitor: Monitor) -> jax.Array:
+    """Return by how much f exceeds its start, beyond rounding and the error of y."""
+    least = monitor.means.upper - monitor.magnitudes.y
+    return least - monitor.ceiling - 1e-5 * jnp.abs(monitor.ceiling)
+
+
+class Lower(NamedTuple):
+    """State of :func:`lower_rule`."""
+
+    velocity: Tree
+    heading: Tree  # moving average of the normalized directions
+    count: jax.Array
+
+
+def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
+    """Return Nesterov's method with a diagonal preconditioner, for y or z.
+
+    The friction follows the square root of the curvature along the velocity. Steps
+    shrink as far as successive directions disagree. The extra arguments are the
+    preconditioner S, the step size for S H S, and that curvature.
+    """
+
+    def init(params: Tree) -> Any:
+        zeros = optax.tree.zeros_like(_trees.wide(params))
+        return Lower(zeros, zeros, jnp.zeros((), jnp.int32))
+
+    def update(updates, state, params=None, *, scales, size, curvature) -> Any:
+        del params
+        scaled = optax.tree.mul(scales, updates)
+        heading = _average(
+            state.heading, direction_of(scaled), 1 / c.memory, state.count
+        )
+        agreement = _trees.norm(heading) ** 2  # 0 for noise, 1 for a steady direction
+        root = c.damping * jnp.sqrt(c.momentum * size * jnp.abs(curvature))
+        keep = 1 - jnp.clip(2 * root / (1 + root), c.friction, 1)
+        direction = optax.tree.mul(scales, scaled)
+
+        def pushed(velocity: Tree, factor: jax.Array) -> Tree:
+            push = _trees.scaled(size * factor, direction)
+            return optax.tree.sub(_trees.scaled(keep, velocity), push)
+
+        boost = c.momentum * jnp.minimum(1, c.boost * agreement)
+        velocity = pushed(state.velocity, boost)
+        move = pushed(velocity, jnp.minimum(1, c.trust * agreement))
+        return move, Lower(velocity, heading, state.count + 1)
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+class Upper(NamedTuple):
+    """State of :func:`upper_rule`."""
+
+    mean: Tree  # moving average of the directions
+    square: Tree  # that of the squares of `mean`
+    origin: Tree  # x before it started to move
+
+    def denominator(self, c: Constants) -> Tree:
+        """Return the typical magnitude of each entry's direction; 1 before any."""
+
+        def of_leaf(square: jax.Array) -> jax.Array:
+            root = jnp.sqrt(square)
+            root += (c.floor * _rms(root)).astype(root.dtype)
+            return jnp.where(root > 0, root, 1)  # also where squares underflow
+
+        return jax.tree.map(of_leaf, self.square)
+
+    def slopes(self, c: Constants) -> Tree:
+        """Return the typical magnitude of each leaf's direction."""
+        return jax.tree.map(_rms, self.denominator(c))
+
+    def units(self, plan: Plan, x: Tree, monitor: Monitor) -> Tree:
+        """Return each leaf's first size, plus the distance that it has gone."""
+        size = _rms(self.origin)  # a leaf of zeros borrows it, up to 1
+        borrowed = jnp.where(size > 0, jnp.minimum(size, 1), 1)
+        factor = jnp.maximum(plan.reach, 1) * 0.1**monitor.restarts
+
+        def unit(origin: jax.Array, change: jax.Array) -> jax.Array:
+            first = jnp.where(_rms(origin) > 0, _rms(origin), borrowed)
+            return factor * first + plan.constants.growth * _rms(change)
+
+        return jax.tree.map(unit, self.origin, _trees.difference(x, self.origin))
+
+
+def unit_effect(x: Tree, units: Tree, slopes: Tree) -> jax.Array:
+    """Return the change of F if all entries of x move by a unit, to first order."""
+    each = jax.tree.map(lambda a, unit, slope: a.size * unit * slope, x, units, slopes)
+    return sum(jax.tree.leaves(each), jnp.zeros(()))
+
+
+def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
+    """Return Adam, whose learning rate is scaled by the units of each leaf.
+
+    The extra arguments are the monitor, and the number of steps so far.
+    """
+    c = plan.constants
+
+    def init(params: Tree) -> Any:
+        origin = _trees.wide(params)
+        zeros = optax.tree.zeros_like(origin)
+        return Upper(zeros, zeros, origin)
+
+    def update(updates, state, params=None, *, monitor: Monitor, done) -> Any:
+        x, count = _trees.widened(params), jnp.maximum(monitor.count - 1, 0)
+        mean = _average(state.mean, updates, c.average, count)
+        # Early directions are soon forgotten, since z was still wrong.
+        weight = jnp.maximum(0.01, c.forget / (monitor.clock + c.forget))
+        square = _trees.averaged(weight, state.square, jax.tree.map(jnp.square, mean))
+        at_start = (monitor.pace == 0) & (monitor.count > 0) & (monitor.restarts == 0)
+        state = Upper(mean, square, optax.tree.where(at_start, x, state.origin))
+        rate = c.rate * (300 / jnp.maximum(plan.steps, 100)) ** c.power
+        rate *= jnp.clip(c.decay * (1 - done / plan.steps), 0, 1) ** 2
+        rate *= monitor.pace * jnp.minimum(plan.reach, 1)
+
+        def move(unit, mean, denominator):
+            return _trees.times(-rate * unit, jnp.clip(mean / denominator, -1, 1))
+
+        units = state.units(plan, x, monitor)
+        return jax.tree.map(move, units, mean, state.denominator(c)), state
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def progress(
+    plan: Plan, monitor: Monitor, origin: Tree, x: Tree, spread: Any, done: jax.Array
+) -> Progress:
+    """Return what a history keeps; ``spread`` is the nodes' distance from their mean."""
+    (y, z), zero = monitor.residuals(), jnp.zeros(())
+    moved, start = _rms(_trees.difference(x, origin)), _rms(origin)
+    scale = jnp.abs(monitor.ceiling - monitor.means.upper)
+    return Progress(*[zero] * 8)._replace(
+        pace=monitor.pace,
+        travel=_ratio(moved, start),
+        grown=_ratio(_rms(x), start) * (start > 0),
+        residual_y=_ratio(y, scale + 1e-4 * jnp.abs(monitor.ceiling)),
+        residual_z=z,
+        disagreement=_ratio(spread, moved + 1e-3 * start),
+        rise=jax.nn.relu(_rise(monitor)) * (monitor.pace > 0),
+        restarts=monitor.restarts,
+        overrun=jax.nn.relu(done - plan.steps).astype(float),
+    )
