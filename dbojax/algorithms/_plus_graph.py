@@ -84,9 +84,8 @@ def _gossip(
 def _consensus_step(mix: Mix, compressor: Compressor | None, like: Tree) -> jax.Array:
     """Return δ / max(1 - W_ii), at most 1, for the measured contraction δ.
 
-    Compression delays a value by 1 / δ rounds. A delay of that length is stable for
-    steps up to 2δ Re μ / |μ|², over the eigenvalues μ of I - W. Gershgorin's discs bound
-    that from below.
+    Compression delays a value by 1 / δ rounds. Such a delay is stable for steps up to
+    2δ Re μ / |μ|², over the eigenvalues μ of I - W, which Gershgorin's discs bound.
     """
     outflow = 1 - mix.weights[:, :, 0].min()
     delta = _measurements.contraction(compressor, like)
@@ -123,7 +122,8 @@ def on_graph(
 
     def rounds(x: Strategy, y: Strategy, z: Strategy) -> Algorithm:
         x = x if plan.bounds is None else projected(x, plan.projected)
-        return compose(problem, oracle, Phase(x=x), Phase(y=y, z=z, times=inner_steps))
+        # x moves last, so that y and z meet the smoothness that was measured.
+        return compose(problem, oracle, Phase(y=y, z=z, times=inner_steps), Phase(x=x))
 
     plain = gossip(compressor)
     at_rest = rounds(*(gradient_tracking(plain, tx) for tx in (upper, lower, lower)))
@@ -139,7 +139,7 @@ def on_graph(
             for units in (numbers.units, numbers.slopes)
         )
         x = gradient_tracking(value, upper, tracker)
-        # Gradient tracking is unstable with full consensus steps, unless Adam bounds it.
+        # Gradient tracking with momentum is unstable with full consensus steps.
         gamma = jnp.minimum(old.gammas[1], EXACT_GAMMA)
         value, tracker = (
             gossip(compressor, gamma, _exp(power, old.channel)) for power in (-0.5, 0.5)
@@ -148,10 +148,11 @@ def on_graph(
         # The common L is a step old, and may have grown tenfold since.
         size = monitor.step_size(c, jnp.maximum(monitor.curvatures.largest, largest))
         # On a directed graph, disagreement circulates and resonates with the momentum.
-        size *= gamma / EXACT_GAMMA * (1 if mix.is_symmetric() else c.slow)
+        speed = gamma / EXACT_GAMMA * (1 if mix.is_symmetric() else 0.12)
+        size, slowed = speed * size, monitor._replace(pace=monitor.pace * speed**0.5)
         extra = {"scales": _measurements.preconditioner(old.log_norms), "size": size}
         return rounds(
-            _given(x, monitor=each(monitor), done=each(done)),
+            _given(x, monitor=each(slowed), done=each(done)),
             *(_given(move, curvature=each(a), **extra) for a in monitor.curvatures[1:]),
         )
 

@@ -119,7 +119,7 @@ def server_step(
         return signals, power
 
     def move_lower(rule: _Rule, monitor: _rule.Monitor, ws: Any, means: Signals):
-        size = monitor.step_size(c, monitor.curvatures.largest) * rule.speed**c.slow
+        size = monitor.step_size(c, monitor.curvatures.largest) * rule.speed**0.5
         extra = {"scales": _measurements.preconditioner(rule.log_norms), "size": size}
         given = zip("yz", ws, rule.lower, monitor.curvatures[1:], strict=True)
         for name, w, state, curvature in given:

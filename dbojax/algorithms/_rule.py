@@ -30,19 +30,15 @@ class Constants(NamedTuple):
     equilibration: Any  # weight of a probe in the preconditioner after 100 steps
     rate: Any  # learning rate of x in a run of 300 steps, in units
     average: Any  # weight of the newest value in the moving averages of a step
-    lag_y: Any  # x has half its speed if y lags behind by this many units of x,
-    lag_z: Any  # or if z has this relative residual
+    lag_y: Any  # x has half its speed if y lags behind by this many units of x
     wait: Any  # x starts when its step-size multipliers add up to this
     patience: Any  # number of steps with f above its start that cause a restart
+    forget: Any  # Adam's squares remember the last 1 / this of the run so far
+    lag_z: Any = 2.0  # the relative residual of z that halves the speed of x
     friction: Any = 0.01  # the least one of the velocity
-    growth: Any = 1.0  # weight of the distance from the start in the units of x
+    growth: Any = 0.7  # weight of the distance from the start in the units of x
     floor: Any = 0.2  # of Adam's denominator, relative to that of the leaf
     shift: Any = 0.1  # rate of the control variates of a server's links
-    power: Any = 0.75
-    forget: Any = 4.0
-    decay: Any = 2.0
-    slow: Any = 1.0
-    damping: Any = 0.5
 
 
 class Plan(NamedTuple):
@@ -186,7 +182,7 @@ def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
             state.heading, direction_of(scaled), 1 / c.memory, state.count
         )
         agreement = _trees.norm(heading) ** 2  # 0 for noise, 1 for a steady direction
-        root = c.damping * jnp.sqrt(c.momentum * size * jnp.abs(curvature))
+        root = jnp.sqrt(c.momentum * size * jnp.abs(curvature)) / 2  # half critical
         keep = 1 - jnp.clip(2 * root / (1 + root), c.friction, 1)
         direction = optax.tree.mul(scales, scaled)
 
@@ -262,8 +258,8 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
         square = _trees.averaged(weight, state.square, jax.tree.map(jnp.square, mean))
         at_start = (monitor.pace == 0) & (monitor.count > 0) & (monitor.restarts == 0)
         state = Upper(mean, square, optax.tree.where(at_start, x, state.origin))
-        rate = c.rate * (300 / jnp.maximum(plan.steps, 100)) ** c.power
-        rate *= jnp.clip(c.decay * (1 - done / plan.steps), 0, 1) ** 2
+        rate = c.rate * (300 / jnp.maximum(plan.steps, 100)) ** 0.75
+        rate *= jnp.clip(2 * (1 - done / plan.steps), 0, 1) ** 2
         rate *= monitor.pace * jnp.minimum(plan.reach, 1)
 
         def move(unit, mean, denominator):
@@ -278,7 +274,7 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
 def progress(
     plan: Plan, monitor: Monitor, origin: Tree, x: Tree, spread: Any, done: jax.Array
 ) -> Progress:
-    """Return what a history keeps; ``spread`` is the nodes' distance from their mean."""
+    """Return what a history keeps; ``spread`` is the nodes' distance from x."""
     (y, z), zero = monitor.residuals(), jnp.zeros(())
     moved, start = _rms(_trees.difference(x, origin)), _rms(origin)
     scale = jnp.abs(monitor.ceiling - monitor.means.upper)

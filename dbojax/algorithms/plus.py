@@ -20,36 +20,35 @@ __all__ = ["c2dfb_plus", "ef_soba_plus"]
 Messages = Compressor | Literal["blockwise"] | None
 
 SERVER = Constants(
-    step=0.5,
+    step=0.7,
     warm_up=15,
     momentum=1.0,
     memory=20,
-    boost=15,
-    trust=15,
+    boost=25,
+    trust=25,
     equilibration=0.3,
     rate=0.08,
-    average=0.1,
+    average=0.17,
     lag_y=0.05,
-    lag_z=3.0,
     wait=15,
     patience=10,
+    forget=1.0,
 )
 # A step has ten updates of y and z, whose momentum must not amplify disagreement.
 GRAPH = Constants(
     step=0.3,
     warm_up=3,
-    momentum=0.3,
-    memory=100,
-    boost=1,
+    momentum=0.4,
+    memory=130,
+    boost=6,
     trust=1e6,
     equilibration=0.15,
-    rate=0.1,
-    average=0.2,
-    lag_y=0.07,
-    lag_z=3.0,
+    rate=0.165,
+    average=0.3,
+    lag_y=0.04,
     wait=4,
     patience=8,
-    slow=0.15,
+    forget=3.0,
 )
 
 
@@ -125,8 +124,8 @@ def c2dfb_plus(
 ) -> Algorithm:
     """C²DFB+: C²DFB without step sizes, and with all messages compressed.
 
-    This form is ours, not the paper's. As in :func:`c2dfb`, a step moves x once and
-    then y and z in inner rounds, all by gradient tracking over
+    This form is ours, not the paper's. As in :func:`c2dfb`, a step moves y and z in
+    inner rounds and x once, all by gradient tracking over
     :func:`~dbojax.channels.choco`. The directions are the finite differences of
     :func:`~dbojax.oracles.finite_difference`, because the weight of a penalty has a
     unit. So y estimates the lower solution, and z solves the linear system.
@@ -146,7 +145,7 @@ def c2dfb_plus(
         compressor: a contraction for all messages, or None; by default
             :func:`~dbojax.compressors.blockwise`. The consensus steps follow from the
             weights and from its measured contraction. Sparse messages and directed
-            graphs lower the step sizes of y and z, so take about three times the steps.
+            graphs lower all step sizes, so take about three times the steps.
         reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`.
         inner_steps: number of rounds of y and z per step.
         bounds: ``(low, high)`` of x, as in :func:`ef_soba_plus`.

@@ -13,7 +13,7 @@ _LIMITS = (
     (
         "overrun",
         0,
-        "x did not move in the last {:.0f} steps, which were beyond the method's `steps`. "
+        "x did not move in the last {:.0f} steps, beyond the method's `steps`. "
         "Create the method with the number of steps of the whole run.",
     ),
     ("rise", 0, "The upper loss is {:.3g} above its value at the start."),

@@ -83,7 +83,7 @@ def minimize(
         method: None for Newton's method, or a function of ``dbo.algorithms`` whose
             nodes share y. It gets ``problem``, and ``steps`` if it takes them. Bind its
             other arguments with ``functools.partial``.
-        bounds: ``(low, high)`` for Newton's method or one that takes ``bounds``; each is
+        bounds: ``(low, high)``, for Newton's method or one that takes them; each is
             None, a number, or a tree or prefix like x. No objective is evaluated
             outside; ``x0`` is clipped.
         rtol: success means that exact steps lower F by at most
