@@ -10,19 +10,20 @@ marks a standard form that was written from memory.
 
 import numpy as np
 
-from benchmarks.problems import development, held_out
+from benchmarks.problems import development, held_out, later
 from benchmarks.problems.case import Case
 from benchmarks.problems.referee import Referee
 
-__all__ = ["DEVELOPMENT", "HELD_OUT", "Case", "Referee", "load"]
+__all__ = ["DEVELOPMENT", "HELD_OUT", "LATER", "Case", "Referee", "load"]
 
 DEVELOPMENT = tuple(development.REFERENCE)  # the defaults were chosen on these
 HELD_OUT = tuple(held_out.REFERENCE)
+LATER = tuple(later.REFERENCE)
 
 
 def load(name, seed=0):
     """Return a problem. Seeds other than 0 draw other data, and have no reference."""
-    module = development if name in DEVELOPMENT else held_out
+    module = next(m for m in (development, held_out, later) if name in m.REFERENCE)
     build, reference = getattr(module, name), None if seed else module.REFERENCE[name]
     case = build(np.random.default_rng(seed))
     return case._replace(name=name, source=build.__doc__, reference=reference)

@@ -52,13 +52,13 @@ def newton(case, hessian):
 
 
 def stepping(case, method, **options):
-    if case.bounds:
-        return None
-    method = functools.partial(method, **options)
-    return minimize(case, method=method, steps=STEPS, batch_size=case.batch_size)
+    run = {"steps": STEPS, "batch_size": case.batch_size, "bounds": case.bounds}
+    return minimize(case, method=functools.partial(method, **options), **run)
 
 
 def soba(case, step):
+    if case.bounds:
+        return None
     steps = {"upper_step": step, "lower_step": step}
     return stepping(case, dbo.algorithms.soba, channel=dbo.channels.server(), **steps)
 

@@ -1,0 +1,139 @@
+"""Run EF-SOBA+ and C²DFB+ on the collection with three keys, and remove their parts.
+
+    python -m benchmarks.problems.plus [--problems ...] [--save]    # 20 minutes
+
+The constants of the rule are arguments of one program for each problem and form.
+"""
+
+import argparse
+import functools
+
+import jax
+import jax.numpy as jnp
+import loky
+import numpy as np
+
+import dbojax as dbo
+from benchmarks import problems
+from benchmarks.common.report import ROOT, header, insert, table
+from dbojax.algorithms import _plus_graph, _plus_server, _rule, plus
+from dbojax.runner.loop import take_step
+
+PAGE = ROOT / "benchmarks" / "results" / "problems.md"
+FORMS = {"EF-SOBA+": (plus.SERVER, 1000), "C²DFB+": (plus.GRAPH, 300)}
+WHOLE = "nothing"
+REMOVED = {
+    WHOLE: {},
+    "the preconditioner": {"equilibration": 0},
+    "momentum of y and z": {"momentum": 0},
+    "their shorter steps under noise": {"boost": 1e9, "trust": 1e9},
+    "growth of the units of x": {"growth": 0},
+    "waiting for y": {"lag_y": np.inf},
+    "waiting for z": {"lag_z": np.inf},
+    "the floor of Adam": {"floor": 1e-6},
+    "control variates": {"shift": 0},
+    "restarts": {"patience": np.inf},
+}
+
+
+def train(form, case, constants, key, start, data):
+    problem, steps = dbo.Problem(case.upper, case.lower), FORMS[form][1]
+    plan = _rule.Plan(constants, steps, 1.0, case.bounds)
+    of_x, of_y = plus._compressors("blockwise")
+    if form == "EF-SOBA+":
+        sides = _plus_server.server_step(problem, plan, of_x, of_y, None)
+        method = _plus_server.simulated(problem, plan, sides)
+    else:
+        mix = plus.mix_of(dbo.topology.ring(case.nodes), form)
+        method = _plus_graph.on_graph(problem, plan, of_y, mix, 10)
+    with jax.ensure_compile_time_eval():
+        sampler = case.batch_size and dbo.data.samplers.minibatches(
+            dbo.Batch(*case.data), case.batch_size
+        )
+
+    def step(state, t):
+        state, metrics = take_step(method.step, sampler, t, key, state, data)
+        return state, metrics.progress
+
+    state, progress = jax.lax.scan(step, method.init(*start), jnp.arange(steps))
+    return dbo.node_mean((state.x, state.y)), progress
+
+
+def runs_of(name):
+    """Return the fraction of the gap and `problems()` of three runs of each variant."""
+    case, referee = problems.load(name), problems.Referee(problems.load(name))
+    start = dbo.replicate(jax.tree.map(np.float32, (case.x0, case.y0)), case.nodes)
+
+    def judged(point, progress):
+        columns = {f"progress_{n}": a for n, a in progress._asdict().items()}
+        try:
+            closed = np.nan_to_num(referee.score(*point)["closed"], nan=-np.inf)
+        except (ValueError, np.linalg.LinAlgError):  # the referee overflows at x
+            closed = -np.inf
+        return float(closed), dbo.History(columns).problems()
+
+    found = {}
+    for form, (constants, _) in FORMS.items():
+        run = jax.jit(functools.partial(train, form, case))
+        for part in REMOVED if name in problems.DEVELOPMENT else [WHOLE]:
+            changed = jax.tree.map(np.float32, constants._replace(**REMOVED[part]))
+            given = [(changed, jax.random.key(k), start) for k in range(3)]
+            ends = jax.device_get([run(*a, dbo.Batch(*case.data)) for a in given])
+            found[form, part] = [judged(*end) for end in ends]
+    jax.clear_caches()
+    return found
+
+
+def cell(results, names, form, part):
+    closed = np.array([[run[0] for run in results[n][form, part]] for n in names])
+    return f"{(np.median(closed, 1) >= 0.95).sum()} ({(closed < 0).sum()})"
+
+
+def report(results):
+    lines = []
+    if seen := [name for name in results if name in problems.DEVELOPMENT]:
+        rows = [
+            {"without": part} | {f: cell(results, seen, f, part) for f in FORMS}
+            for part in REMOVED
+        ]
+        lines += [f"Solved of {len(seen)}, and runs above their start:", ""]
+        lines += [*table(rows), ""]
+    percent = {
+        name: {f: np.median([run[0] for run in own[f, WHOLE]]) for f in FORMS}
+        for name, own in results.items()
+    }
+    rows = [
+        {"gap closed (%)": name} | {f: f"{100 * a:.0f}" for f, a in own.items()}
+        for name, own in percent.items()
+        if name not in seen or min(own.values()) < 0.95
+    ]
+    runs = [run for own in results.values() for f in FORMS for run in own[f, WHOLE]]
+    good, bad = ([bool(s) for c, s in runs if (c >= 0.95) == a] for a in (True, False))
+    alarms = f"{sum(good)} of {len(good)} solved runs, and {sum(bad)} of {len(bad)}"
+    lines += [*table(rows), ""] if rows else []
+    return [*lines, f"`problems()` reports something in {alarms} others.", ""]
+
+
+def main(arguments=None):
+    names = problems.DEVELOPMENT + problems.LATER
+    parser = argparse.ArgumentParser(description=__doc__)
+    choices = names + problems.HELD_OUT
+    parser.add_argument("--problems", nargs="+", choices=choices, default=names)
+    parser.add_argument("--save", action="store_true", help="write the page")
+    flags, results = parser.parse_args(arguments), {}
+    one_core = dict.fromkeys(("PJRT_NPROC", "OPENBLAS_NUM_THREADS"), "1")
+    with loky.ProcessPoolExecutor(loky.cpu_count(), env=one_core) as pool:
+        found = pool.map(runs_of, flags.problems)
+        for name, own in zip(flags.problems, found, strict=True):
+            results[name] = own
+            for (form, part), runs in own.items():
+                closed = (f"{run[0]:.3f}" for run in runs)
+                said = {text for run in runs for text in run[1] if part == WHOLE}
+                print(name, form, part, *closed, *said, sep="; ", flush=True)
+    print("", *(lines := report(results)), sep="\n")
+    if flags.save:
+        insert(PAGE, "A collection of problems", [*lines, f"{header()}."], "plus")
+
+
+if __name__ == "__main__":
+    main()
