@@ -4,26 +4,50 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Hashable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _trees
 from dbojax.base import Tree
 
 
-def of_program(content: Hashable, arrays: Tree) -> str:
+def of_program(
+    content: Hashable, arrays: Tree, numbers: Counter[float] | None = None
+) -> str:
     """Return a digest of a traced function that is the same in every Python process.
 
     Args:
-        content: ``Program.content``, by which compiled programs are sha again.
+        content: ``Program.content``, by which compiled programs are found again.
         arrays: the arrays that the program reads from elsewhere.
+        numbers: if given, it counts the floating-point constants and the lengths of
+            loops, and the digest has their positions in it in place of their values.
     """
     known: dict[frozenset, str] = {}  # calls of one jitted function share their content
 
+    def position(constant: Any) -> Any:
+        if numbers is None or not jnp.issubdtype(constant.dtype, jnp.floating):
+            return constant
+        values = np.asarray(constant, float).ravel()
+        if not np.isfinite(values).all():
+            return constant
+        if values.size != 1:  # a mean without cancellation, in which signs still count
+            values = (abs(values) + values / 2) * np.linspace(1, 2, values.size)
+        numbers[number := float(values.sum() / max(values.size, 1))] += 1
+        return np.int64(list(numbers).index(number))
+
     def text(value: Any) -> str:
+        match value if numbers is not None else None:
+            case (tuple(), np.dtype() as dtype, bytes() as data):
+                return digest(repr(value[:2]), position(np.frombuffer(data, dtype)))
+            case (type() as kind, str() as number) if issubclass(kind, float):
+                return digest(position(np.float64(number)))
+            case ("length", int() as length):
+                return digest(position(np.float64(length)))
         if isinstance(value, frozenset):
             if value not in known:
                 known[value] = text(tuple(sorted(map(text, value))))
@@ -34,7 +58,7 @@ def of_program(content: Hashable, arrays: Tree) -> str:
             return hashlib.sha256(value).hexdigest()
         return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
 
-    return digest(text(content), arrays)
+    return digest(text(content), jax.tree.map(position, arrays))
 
 
 def digest(*trees: Tree) -> str:

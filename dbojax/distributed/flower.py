@@ -7,6 +7,7 @@ authentication; :mod:`dbojax.distributed.rounds` keeps both sides consistent.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Mapping
@@ -17,9 +18,18 @@ import jax
 from dbojax import _check
 from dbojax.base import RoundProtocol, Tree
 from dbojax.checkpoint import listing, lock, paths
-from dbojax.distributed.rounds import Load, Packet, Report, Server, check_options, reply
+from dbojax.distributed import _means
+from dbojax.distributed.rounds import (
+    Load,
+    Objectives,
+    Packet,
+    Report,
+    Server,
+    check_options,
+    reply,
+)
 
-__all__ = ["client_app", "server_app"]
+__all__ = ["client_app", "clients", "server_app"]
 
 _LOG = logging.getLogger("flwr")  # `flwr run --stream` shows it
 _POLL = 0.5  # seconds
@@ -99,7 +109,9 @@ def server_app(
         while server.round < rounds:
             connected = clients.wait_for(min_clients)
             report = server.finish(clients.ask(server.requests(connected)))
-            _log(report, rounds, set(range(protocol.clients)) - set(connected))
+            _log(report, f" of {rounds}")
+            if offline := sorted(set(range(protocol.clients)) - set(connected)):
+                _LOG.warning("Clients %s are absent: not connected", offline)
             if callback is not None:
                 callback(server.model, report)
             failures = 0 if report.counted else failures + bool(report.absent)
@@ -116,27 +128,53 @@ def server_app(
     return app
 
 
-def client_app(protocol: RoundProtocol, load: Load) -> Any:
-    """Return a ``flwr.clientapp.ClientApp`` that answers :func:`server_app`.
+def clients(grid: Any, count: int, *, timeout: float = 600.0) -> Tree:
+    """Return the SuperNodes, which ``dbo.minimize`` takes in place of the data.
+
+    Call it in the main function of a ``ServerApp``. The SuperNodes run
+    ``client_app(rounds.Objectives(problem, x0, y0), load)``.
+    :func:`dbojax.distributed.rounds.clients` says what happens if one fails.
+
+    Args:
+        grid: the first argument of that main function.
+        count: number of clients. They have equal weights.
+        timeout: seconds for which a round waits for an absent client.
+    """
+    nodes = _Clients(grid, count, timeout)
+
+    def exchange(requests: Mapping[int, Packet]) -> dict[int, Packet | str]:
+        connected = nodes.wait_for(0)
+        replies = nodes.ask({c: requests[c] for c in connected if c in requests})
+        return {c: "not connected" for c in requests if c not in connected} | replies
+
+    return _means.clients(count, exchange, timeout=timeout, callback=_log)
+
+
+def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
+    """Return a ``flwr.clientapp.ClientApp`` that answers the server.
 
     Start each SuperNode with ``--node-config 'partition-id=0 directory="/data"'``.
     ``partition-id`` is the number of the client, from 0. The client saves its state in
     a subdirectory of ``directory``, or of ``checkpoint`` if that key is given.
 
     Args:
-        protocol: the same as the server's.
+        protocol: that of :func:`server_app`; for :func:`clients`, an instance of
+            :class:`~dbojax.distributed.rounds.Objectives`.
         load: function ``(client, round, directory) -> batch``. It returns the client's
             row of the batch that the simulation gets.
     """
-    _check.kind(protocol, RoundProtocol, "protocol", "dbo.optim.protocol(...)")
+    count = math.inf  # the server of `dbo.minimize` alone knows it
+    if not isinstance(protocol, Objectives):
+        _check.kind(protocol, RoundProtocol, "protocol", "dbo.optim.protocol(...)")
+        count = protocol.clients
     _check.function(load, "load", "client", "round", "directory")
     app = _flwr("clientapp").ClientApp()
 
     def identity(config: Mapping[str, Any]) -> tuple[int, str]:
         client, directory = config.get("partition-id"), config.get("directory")
-        if not (_is_client(client, protocol.clients) and isinstance(directory, str)):
+        if not (_is_client(client, count) and isinstance(directory, str)):
             raise ValueError(
-                f"A SuperNode needs a `partition-id` below {protocol.clients} and a "
+                f"A SuperNode needs a `partition-id` in [0, {count}) and a "
                 f"`directory`. Start it with `{_NODE_CONFIG}`."
             )
         return config["partition-id"], directory
@@ -236,23 +274,21 @@ class _Clients:
         return replies
 
 
-def _is_client(value: Any, count: int) -> bool:
+def _is_client(value: Any, count: float) -> bool:
     return type(value) is int and 0 <= value < count
 
 
-def _log(report: Report, rounds: int, offline: set[int]) -> None:
+def _log(report: Report, of: str = "") -> None:
     _LOG.info(
-        "Round %d of %d: clients %s, %d bytes down, %d bytes up",
+        "Round %d%s: clients %s, %d bytes down, %d bytes up",
         report.round + 1,
-        rounds,
+        of,
         list(report.counted),
         sum(report.down.values()),
         sum(report.up.values()),
     )
     for client, reason in report.absent.items():
         _LOG.warning("Client %d is absent: %.500r", client, reason)
-    if offline:
-        _LOG.warning("Clients %s are absent: not connected", sorted(offline))
 
 
 def _flwr(module: str) -> Any:

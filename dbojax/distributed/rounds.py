@@ -11,9 +11,8 @@ import collections
 import functools
 import math
 import os
-import secrets
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -23,31 +22,30 @@ from etils import epath
 
 from dbojax import _check, _trees
 from dbojax.base import Payload, RoundProtocol, State, Tree
-from dbojax.checkpoint import listing, paths, restore, save, trees
-from dbojax.checkpoint.manifest import as_bytes, checksum
-from dbojax.distributed import _guards, _tagged
+from dbojax.checkpoint import listing, paths, restore, save
+from dbojax.distributed import _guards, _identity, _tagged
+from dbojax.distributed._means import Objectives, clients
+from dbojax.distributed._packets import (
+    Load,
+    Packet,
+    Report,
+    new_tag,
+    packed,
+    reply_to,
+    unpacked,
+)
 from dbojax.distributed._tagged import INITIAL
 
-__all__ = ["Load", "Packet", "Report", "Server", "client_state", "reply"]
-
-Load = Callable[[int, int, str], Tree]  # (client, round, directory) -> its batch
-
-
-class Packet(NamedTuple):
-    """A request of the server, or a reply of a client."""
-
-    header: Mapping[str, Any]  # numbers, booleans and strings
-    data: bytes = b""  # the entries of the payload's arrays, one array after the other
-
-
-class Report(NamedTuple):
-    """The outcome of a round at the server."""
-
-    round: int  # from 0
-    counted: tuple[int, ...]  # clients whose answers were aggregated
-    absent: dict[int, str]  # the reason for each other client that got a request
-    down: dict[int, int]  # bytes of the payload to each client
-    up: dict[int, int]  # bytes of the payload from each counted client
+__all__ = [
+    "Load",
+    "Objectives",
+    "Packet",
+    "Report",
+    "Server",
+    "client_state",
+    "clients",
+    "reply",
+]
 
 
 class _Ledger(NamedTuple):
@@ -104,7 +102,7 @@ class Server:
         self.max_norm, self.keep, self.patience = max_norm, keep, patience
         given, n = _typed(jax.random.key(0) if key is None else key), protocol.clients
         tags, current = np.full(n, INITIAL, np.int64), np.zeros(n, bool)
-        start = _Ledger(protocol.init_server(), _new_tag(), given, tags, current)
+        start = _Ledger(protocol.init_server(), new_tag(), given, tags, current)
         self.protocol, self.checkpoint = protocol, paths.resolve(checkpoint)
         self._saved = _tagged.saves(self.checkpoint)
         self.round, self._ledger = restore(self.checkpoint, start)
@@ -129,16 +127,14 @@ class Server:
         ledger, key = self._ledger, self._key()
         current = {client: bool(ledger.current[client]) for client in connected}
         messages = self.protocol.send(key, ledger.state, current)
-        self._tag = _new_tag()
+        self._tag = new_tag()
         header = {
             "tag": self._tag,
             "key": np.asarray(jax.random.key_data(key), "<u4").tobytes().hex(),
             "max_norm": float(self.max_norm or math.inf),
             "generator": str(jax.random.key_impl(key)),
         }
-        requests = {
-            c: _packed(header | self._header(c), m) for c, m in messages.items()
-        }
+        requests = {c: packed(header | self._header(c), m) for c, m in messages.items()}
         self._sent = {client: len(packet.data) for client, packet in requests.items()}
         return requests
 
@@ -160,7 +156,9 @@ class Server:
             except ValueError as error:
                 absent[client] = str(error)
         state, current, rejected = self._aggregate(answers)
-        counted = tuple(np.flatnonzero(current).tolist())
+        counted = tuple(
+            c for c in sorted(answers) if current[c] and answers[c] is not None
+        )
         tags = np.where(current, self._tag, ledger.tags)
         if self.protocol.reset and any(map(self._gives_up, absent)):
             state, tags[:], current[:] = self.protocol.reset(state), INITIAL, False
@@ -188,7 +186,7 @@ class Server:
 
     def _header(self, client: int) -> dict[str, Any]:
         """Return which state a client continues from, and which it has to keep."""
-        return _guards.identity(self.protocol) | {
+        return _identity.of(self.protocol) | {
             "job": self._ledger.job,
             "round": self.round,
             "client": client,
@@ -203,11 +201,9 @@ class Server:
 
     def _answer(self, client: int, packet: Packet | str | None) -> Payload:
         """Return the payload of a reply, or raise a ValueError with the reason."""
-        if not isinstance(packet, Packet):
-            raise ValueError("no reply in time" if packet is None else packet)
-        header, ledger = packet.header, self._ledger
-        _check.that(header.get("tag") == self._tag, "the reply is not for this round")
-        _guards.check_method(self.protocol, header)
+        packet, ledger = reply_to(self._tag, packet), self._ledger
+        header = packet.header
+        _identity.check(_identity.of(self.protocol), header)
         if header.get("lost") and ledger.tags[client] != INITIAL:
             self._misses[client] += 1
             left = self.patience - self._misses[client]
@@ -216,7 +212,7 @@ class Server:
         del self._misses[client]
         _check.that("fault" not in header, str(header.get("fault")))
         like = self.protocol.shapes(client, bool(ledger.current[client]))[1]
-        return _unpacked(packet, like)
+        return None if header.get("listens") else unpacked(packet, like)
 
     def _aggregate(
         self, answers: Mapping[int, Payload]
@@ -238,7 +234,8 @@ class Server:
         while True:
             used = {c: answer for c, answer in answers.items() if c not in rejected}
             state, counted = protocol.aggregate(key, before, used)
-            rejected |= {c: "the answer is not finite" for c in used if not counted[c]}
+            faulty = (c for c in used if not counted[c] and used[c] is not None)
+            rejected |= dict.fromkeys(faulty, "the answer is not finite")
             if _guards.stays_usable(before, state):
                 return state, np.array(counted), rejected
             if not np.any(counted):
@@ -266,7 +263,7 @@ def check_options(
 
 
 def reply(
-    protocol: RoundProtocol,
+    protocol: RoundProtocol | Objectives,
     load: Load,
     client: int,
     directory: str | os.PathLike,
@@ -276,7 +273,7 @@ def reply(
     """Compute a client's reply, after saving its new state.
 
     Args:
-        protocol: the same as the server's.
+        protocol: the same as the server's; for ``dbo.minimize``, :class:`Objectives`.
         load: function ``(client, round, directory) -> batch``.
         client: number of this client, from 0.
         directory: passed to ``load``.
@@ -293,8 +290,12 @@ def reply(
         header["client"] == client,
         f"This is client {client}, but the request is for client {header['client']}.",
     )
-    _guards.check_method(protocol, header)
-    own = _guards.identity(protocol) | {"tag": header.get("tag", INITIAL)}
+    if isinstance(protocol, Objectives):
+        return protocol._reply(
+            lambda: load(client, 0, os.path.expanduser(directory)), request
+        )
+    _identity.check(header, _identity.of(protocol))
+    own = _identity.of(protocol) | {"tag": header.get("tag", INITIAL)}
     name = f"dbojax-client-{int(header['job']):016x}-{client}"
     place = paths.resolve(directory if checkpoint is None else checkpoint) / name
     earlier = [int(tag) for tag in header["earlier"].split()]
@@ -304,7 +305,7 @@ def reply(
     after, packet = before, Packet(own)
     if not header.get("receipt"):
         t, current = int(header["round"]), bool(header["current"])
-        message = _unpacked(request, protocol.shapes(client, current)[0])
+        message = unpacked(request, protocol.shapes(client, current)[0])
         words = jnp.asarray(np.frombuffer(bytes.fromhex(header["key"]), "<u4"))
         key = jax.random.wrap_key_data(words, impl=header["generator"])
         batch = load(client, t, os.path.expanduser(directory))
@@ -312,7 +313,8 @@ def reply(
         if fault := _guards.fault(protocol, before.state, state, header["max_norm"]):
             packet = Packet(own | {"fault": fault})
         else:
-            after, packet = _tagged.Tagged(header["tag"], state), _packed(own, answer)
+            after = _tagged.Tagged(header["tag"], state)
+            packet = packed(own | {"listens": answer is None}, answer)
     if jax.tree.leaves(before.state):
         _tagged.add(place, before, after, earlier)
     return packet
@@ -350,38 +352,6 @@ def client_state(protocol: RoundProtocol, checkpoint: str | os.PathLike) -> Stat
     return after if _guards.stays_usable(before, after) else before
 
 
-def _new_tag() -> int:
-    return 1 + secrets.randbits(62)
-
-
 def _typed(key: jax.Array) -> jax.Array:
     _check.key(key)
     return key if _trees.is_key(key) else jax.random.wrap_key_data(key)
-
-
-def _layout(tree: Tree) -> str:
-    """Return a digest of the names, dtypes and shapes of a tree."""
-    leaves = [(name, str(a.dtype), a.shape) for name, a in trees.named(tree)]
-    return checksum(repr(leaves).encode())[:16]
-
-
-def _packed(header: dict[str, Any], payload: Payload) -> Packet:
-    data = b"".join(as_bytes(np.asarray(a)).data for a in jax.tree.leaves(payload))
-    return Packet(header | {"layout": _layout(payload)}, data)
-
-
-def _unpacked(packet: Packet, like: Payload) -> Payload:
-    """Return the payload of a packet. Shapes and dtypes come from ``like`` alone."""
-    size = _trees.nbytes(like)
-    _check.that(
-        len(packet.data) == size and packet.header.get("layout") == _layout(like),
-        f"the payload has other shapes or dtypes than expected ({len(packet.data)} "
-        f"bytes, expected {size}); the server and the client need the same method",
-    )
-    leaves, structure = jax.tree.flatten(like)
-    arrays, offset = [], 0
-    for leaf in leaves:
-        flat = np.frombuffer(packet.data, leaf.dtype, math.prod(leaf.shape), offset)
-        arrays.append(flat.reshape(leaf.shape))
-        offset += flat.nbytes
-    return structure.unflatten(arrays)

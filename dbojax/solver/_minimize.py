@@ -16,7 +16,7 @@ from dbojax.data.padding import check_padding
 from dbojax.hypergradients._bounds import Bounds, box
 from dbojax.runner.callbacks import ordered
 from dbojax.solver import _lower, _newton, _status
-from dbojax.solver._questions import Node, Nodes, flat
+from dbojax.solver._questions import Node, Nodes, Remote, flat
 from dbojax.solver._run_method import run_method
 from dbojax.solver._run_newton import run_newton
 from dbojax.solver._solution import End, Solution
@@ -72,6 +72,7 @@ def minimize(
     ``"no minimum"``            F keeps falling as x runs away
     ``"stalled"``               progress ended at a kink, a plateau or rounding errors
     ``"unchecked"``             the check was off, out of rounds, or interrupted
+    ``"client absent"``         a real client has not answered; the run can resume
     ==========================  ========================================================
 
     Args:
@@ -79,7 +80,7 @@ def minimize(
         x0: initial upper variable, without a node axis.
         y0: initial lower variable, without a node axis.
         data: all data, from ``dbo.shards`` or stacked over the nodes, on one device or
-            on a mesh.
+            on a mesh; or real clients, see :func:`dbojax.distributed.flower.clients`.
         method: None for Newton's method, or a function of ``dbo.algorithms`` whose
             nodes share y. It gets ``problem``, and ``steps`` if it takes them. Bind its
             other arguments with ``functools.partial``.
@@ -128,10 +129,15 @@ def minimize(
     given, y0 = _variable(x0, "x0"), _variable(y0, "y0")
     low, high = box(bounds, given)
     x0 = jax.device_put(jax.tree.map(np.clip, jax.device_get(given), low, high))
-    _check.stacked(data, "data")
-    data = _trees.arrays(data, "data")
-    check_padding(problem, x0, y0, data)
-    nodes = Nodes(Node(problem, x0, y0), data)
+    if isinstance(data, Remote):
+        advice = "Run it with `dbo.federated.protocol`."
+        _check.that(method is None, f"Real clients take no `method`. {advice}")
+        nodes = data.connect(Node(problem, x0, y0))
+    else:
+        _check.stacked(data, "data")
+        data = _trees.arrays(data, "data")
+        check_padding(problem, x0, y0, data)
+        nodes = Nodes(Node(problem, x0, y0), data)
     settings = _settings(x0, y0, low, high, rtol, hessian)
     common = {
         "callbacks": ordered(callbacks),

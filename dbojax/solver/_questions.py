@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -17,6 +18,7 @@ from dbojax.base import Problem, Traffic, Tree, by_level
 # A flat vector at the server: short ones in NumPy's float64, long ones on the devices.
 Vector = Any
 
+QUESTIONS = "values", "products", "hypergradient"  # methods of `Node`
 _LONG = 2**16  # entries of the longest vector that the host holds
 _PROBES = 8  # one for each bit of a byte
 
@@ -107,28 +109,42 @@ class Node(NamedTuple):
         return jax.grad(lagrangian)(x)
 
 
+class Absent(Exception):
+    """A node has not answered in time. The argument says which, and why."""
+
+
+class Remote(NamedTuple):
+    """Nodes that hold their own data; it stands for these data."""
+
+    connect: Callable[[Node], Nodes]
+
+
 class Nodes:
     """Nodes whose data are stacked, on one device or on a mesh."""
 
-    def __init__(self, node: Node, data: Tree):
-        self.node, self.data, self.count = node, data, nodes.count(data)
+    def __init__(self, node: Node, data: Tree, count: int | None = None):
+        self.node, self.data, self.count = node, data, count or nodes.count(data)
         self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
         self.programs = {
             name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
-            for name in ("values", "products", "hypergradient")
+            for name in QUESTIONS
         }
 
     def ask(self, question: Question) -> tuple[Any, Traffic]:
         """Return the mean of the nodes' answers, and the bytes of this round."""
-        sent = self._message(question)
-        answer = self.programs[question.name](self.data, *sent)
+        sent = self.message(question)
+        answer = self.mean(question.name, sent)
         down, up = (sum(a.nbytes for a in jax.tree.leaves(t)) for t in (sent, answer))
         answer = jax.tree.map(lambda a: held(a) if a.ndim else float(a), answer)
         return answer, Traffic(up, self.count * (up + down), 1, down)
 
+    def mean(self, name: str, message: list) -> Tree:
+        """Return the mean answer to a message."""
+        return self.programs[name](self.data, *message)
+
     def fault(self, x: Vector, y: Vector) -> str:
         """Name an objective and a node that are not finite at a point, if any are."""
-        sent = self._message(Question("values", x, y))
+        sent = self.message(Question("values", x, y))
         for name, objective in (("lower", self.node.g), ("upper", self.node.f)):
             find = programs.jit(functools.partial(_first_fault, objective))
             found, node = find(self.data, *sent)
@@ -138,12 +154,13 @@ class Nodes:
 
     def digest(self) -> str:
         """Return a digest of both objectives."""
-        sent = self._message(Question("values", flat(self.node.x), flat(self.node.y)))
+        sent = self.message(Question("values", flat(self.node.x), flat(self.node.y)))
         both = _mean_of(lambda *args: (self.node.f(*args), self.node.g(*args)))
         program, arrays = programs.trace(both, self.data, *sent)
         return fingerprint.of_program(program.content, arrays)
 
-    def _message(self, question: Question) -> list:
+    def message(self, question: Question) -> list:
+        """Return the arrays that each node gets."""
         x, y = self.dtypes
         others = question.y, *question.vectors
         return [question.x.astype(x), *(vector.astype(y) for vector in others)]

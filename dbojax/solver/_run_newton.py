@@ -1,4 +1,4 @@
-"""Run the server of Newton's method against nodes whose data are stacked."""
+"""Run the server of Newton's method against stacked nodes or real clients."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dbojax.runner import History
 from dbojax.runner.callbacks import call
 from dbojax.solver import _newton
 from dbojax.solver._newton import Settings
-from dbojax.solver._questions import Nodes, flat
+from dbojax.solver._questions import Absent, Nodes, flat
 from dbojax.solver._solution import End, Run
 
 _ADVICE = "To continue, pass `resume=result` and a larger `max_rounds`."
@@ -44,7 +44,7 @@ def run_newton(
     """Ask the nodes until the server, the budget, a callback or the user ends a run."""
     state = _begin(nodes, settings, earlier)
     history = History(earlier and earlier.history, max_rounds)
-    stopped, end = False, None
+    stopped, end, advice = False, None, _ADVICE
     with (
         opened(checkpoint, resume=True) as directory,
         _progress.bar(max_rounds, progress, unit="round") as bar,
@@ -74,10 +74,12 @@ def run_newton(
                     directory.save(state, history, len(history) - 1, stopped=True)
         except KeyboardInterrupt:
             end = End.INTERRUPTED
+        except Absent as error:
+            end, advice = End.ABSENT, str(error)
     end = end or (End.STOPPED if stopped else _end(state.server))
     loss = state.server.point.value if len(history) else state.server.lower.values.f
     x, y, _ = _point(nodes, state)
-    return Run(x, y, loss, history, Traffic(*state.traffic), end, state, _ADVICE)
+    return Run(x, y, loss, history, Traffic(*state.traffic), end, state, advice)
 
 
 def _begin(nodes: Nodes, settings: Settings, earlier: Run | None) -> Counted:

@@ -24,6 +24,7 @@ class End(enum.Enum):
     DIVERGED = enum.auto()
     STOPPED = enum.auto()  # by a callback
     INTERRUPTED = enum.auto()
+    ABSENT = enum.auto()  # a real client has not answered
 
 
 class Run(NamedTuple):
@@ -36,7 +37,7 @@ class Run(NamedTuple):
     traffic: Traffic
     end: End
     state: State  # from which the run continues
-    advice: str  # after a spent budget or a divergence
+    advice: str  # after a spent budget, a divergence or an absence
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

@@ -17,7 +17,7 @@ from dbojax.solver import _lower, _newton
 from dbojax.solver._lbfgs import norm
 from dbojax.solver._lower import Accuracy, Lower
 from dbojax.solver._newton import Settings
-from dbojax.solver._questions import Nodes, Question, Vector, flat
+from dbojax.solver._questions import Absent, Nodes, Question, Vector, flat
 from dbojax.solver._solution import End, Run
 
 SUCCESS = "success"
@@ -28,6 +28,7 @@ NOT_FINITE = "not finite"
 NO_MINIMUM = "no minimum"
 STALLED = "stalled"
 UNCHECKED = "unchecked"
+ABSENT = "client absent"
 
 _STEPS = 100  # of the descent from x, at most
 _ROUNDINGS = 10  # changes of F within this many rounding errors do not count
@@ -73,6 +74,8 @@ class Check:
         if run.end == End.INTERRUPTED:
             message = "The run was interrupted. To continue, pass `resume=result`."
             return Verdict(UNCHECKED, message)
+        if run.end == End.ABSENT:
+            return Verdict(ABSENT, run.advice)
         if run.end == End.LOWER_BUDGET:
             message = (
                 f"The lower level used the budget of {run.traffic.rounds} rounds. x is "
@@ -90,6 +93,8 @@ class Check:
                 return self._measure(run)
         except _Decided as decided:
             return Verdict(*decided.args)
+        except Absent as error:
+            return Verdict(ABSENT, str(error))
         except KeyboardInterrupt:
             return Verdict(UNCHECKED, "The check was interrupted.")
 

@@ -8,7 +8,7 @@ from flwr.clientapp import ClientApp
 from waiting import HOME, record, signal, wait
 
 import dbojax as dbo
-from dbojax.distributed import flower
+from dbojax.distributed import _packets, flower
 
 
 def rabo():
@@ -59,7 +59,7 @@ def cd_adam():
             time.sleep(3000)
         packet = flower._packet(answer)
         if turn == (0, 3):
-            layout = dbo.distributed.rounds._layout(protocol(8).shapes(0, True)[1])
+            layout = _packets.layout(protocol(8).shapes(0, True)[1])
             packet = packet._replace(header=packet.header | {"layout": layout})
         if turn == (2, 3):
             packet = packet._replace(data=np.random.default_rng(0).bytes(10**8))

@@ -1,0 +1,100 @@
+"""Whether the server and a client run the same method, and if not, what differs.
+
+Processors and math libraries round constants differently, and releases of JAX and optax
+write the same update in other operations. Neither is a difference.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from importlib import import_module
+from typing import Any
+
+import jax
+import optax
+
+from dbojax import _check, _trees
+from dbojax._tracing import cache, fingerprint
+from dbojax.base import RoundProtocol
+
+_RTOL = 1e-5  # of constants
+_NEED = "the server and the client need the same"
+_ENTRIES = {
+    "method": "method, but have {} and {}",
+    "variables": "variables, but have {} and {}",
+    "answers": "variables and compressors, but have answers of {} and {}",
+    "draws": "method, but have other participants, masks or seeds",
+}
+
+
+def version() -> dict[str, str]:
+    """Return the entry that every header has."""
+    return {"version": import_module("dbojax").__version__}
+
+
+@functools.lru_cache(8)
+def of(protocol: RoundProtocol) -> dict[str, str]:
+    """Return the entries of a header that tell one method from another."""
+    answer = protocol.shapes(0, True)[1]
+    dtypes = ", ".join(sorted({str(a.dtype) for a in jax.tree.leaves(answer)}))
+    own = version() | {"method": "a round protocol"}
+    own["answers"] = f"{_trees.nbytes(answer)} bytes ({dtypes})"
+    if protocol.draws:
+        own["draws"] = fingerprint.digest(protocol.draws())[:16]
+    if protocol.rehearse:
+        # A user's oracle may need the real data, and then only the rest is compared.
+        with contextlib.suppress(Exception), jax.default_matmul_precision(None):
+            program, read = cache.trace(protocol.rehearse)
+            numbers = Counter[float]()
+            own["operations"] = fingerprint.of_program(program.content, read, numbers)
+            own["numbers"] = " ".join(f"{a:.9g}:{n}" for a, n in numbers.items())
+            own["releases"] = f"{own['version']} {jax.__version__} {optax.__version__}"
+    return own
+
+
+def check(server: Mapping[str, Any], client: Mapping[str, Any]) -> None:
+    """Raise if the headers of both sides are those of different methods."""
+    versions = [str(side.get("version", "0.3.0")) for side in (server, client)]
+    ours, theirs = (version.split(".")[:2] for version in versions)
+    _check.that(ours == theirs, f"{_NEED} dbojax, but have {' and '.join(versions)}")
+    for name, message in _ENTRIES.items():
+        if name in server and name in client and server[name] != client[name]:
+            raise ValueError(f"{_NEED} {message.format(server[name], client[name])}")
+    if "numbers" in server and "numbers" in client:
+        difference = _difference(server, client)
+        _check.that(not difference, f"{_NEED} step sizes and options, but {difference}")
+
+
+def _difference(server: Mapping[str, Any], client: Mapping[str, Any]) -> str:
+    """Describe how two traced answers differ, beyond rounding and releases."""
+    ours = _numbers(server, ())
+    theirs = _numbers(client, ours)
+    same = server.get("operations") == client.get("operations")
+    if same:
+        pairs = [(a, b) for a, b in zip(ours, theirs, strict=False) if a != b]
+        only = [a for a, _ in pairs], [b for _, b in pairs]
+    else:
+        only = list(ours - theirs), list(theirs - ours)
+    if not same and server.get("releases") != client.get("releases"):
+        # A release adds or drops constants. Another option replaces one.
+        only = [[a for a in side if abs(a) not in (0, 1)] for side in only]
+        same, only = True, only if all(only) else ([], [])
+    if not any(only):
+        return "" if same else "have other operations, e.g. of another optimizer"
+    a, b = (", ".join(f"{a:.6g}" for a in side[:5]) or "none" for side in only)
+    return f"the server has the constants {a} where the client has {b}"
+
+
+def _numbers(header: Mapping[str, Any], known: Iterable[float]) -> Counter[float]:
+    """Count the constants; one that is close to an earlier one counts as that."""
+    counts = Counter[float]()
+    for entry in str(header["numbers"]).split():
+        number, count = entry.split(":")
+        b = float(number)
+        close = (a for a in (*known, *counts) if math.isclose(a, b, rel_tol=_RTOL))
+        counts[next(close, b)] += int(count)
+    return counts

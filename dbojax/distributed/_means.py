@@ -1,0 +1,214 @@
+"""Both sides of `dbo.minimize` on real clients, which keep no state."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+
+from dbojax import _check, _precision, _trees
+from dbojax._tracing import cache
+from dbojax.base import Problem, Tree
+from dbojax.checkpoint import trees
+from dbojax.distributed import _identity
+from dbojax.distributed._packets import (
+    Packet,
+    Report,
+    layout,
+    new_tag,
+    packed,
+    reply_to,
+    unpacked,
+)
+from dbojax.solver._questions import (
+    QUESTIONS,
+    Absent,
+    Node,
+    Nodes,
+    Question,
+    Remote,
+    flat,
+)
+
+Exchange = Callable[[Mapping[int, Packet]], Mapping[int, Packet | str]]
+
+
+class Objectives:
+    """A client's side of ``dbo.minimize``; pass it in place of a protocol.
+
+    The client's ``load`` is called with round 0, and must return all of its data.
+
+    Args:
+        problem: objectives of one client.
+        x: upper variable without a node axis; it gives shapes and dtypes.
+        y: the same for the lower variable.
+    """
+
+    def __init__(self, problem: Problem, x: Tree, y: Tree):
+        _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+        node = Node(problem, _trees.floating(x, "x"), _trees.floating(y, "y"))
+        self._identity = _identity_of(node)
+        self._point = jax.eval_shape(lambda: list(map(_trees.ravel, node[1:])))
+
+        def answer(name, *args):
+            like = _shapes(node, name, args[1:])
+            return optax.tree.cast_like(getattr(node, name)(*args), like)
+
+        self._programs = {
+            name: cache.jit(_precision.highest(functools.partial(answer, name)))
+            for name in QUESTIONS
+        }
+
+    def _reply(self, load: Callable[[], Tree], request: Packet) -> Packet:
+        header, (x, y) = request.header, self._point
+        _identity.check(header, self._identity)
+        like = [x, y] + [y] * header["vectors"], [x, y] * header["doubted"]
+        message, start = unpacked(request, like)
+        batch = _trees.arrays(load(), "batch", "")
+        compute = functools.partial(self._programs[header["question"]], batch)
+        answer, own = compute(*message), self._identity | {"tag": header["tag"]}
+        if start and not _finite(answer):
+            if not _finite(compute(*start, *map(np.ones_like, message[2:]))):
+                fault = "its answer is not finite, even at x0 and y0; check its data"
+                return Packet(own | {"fault": fault})
+            own["confirmed"] = True
+        return packed(own, answer)
+
+
+def clients(
+    count: int,
+    exchange: Exchange,
+    *,
+    timeout: float = 600.0,
+    callback: Callable[[Report], None] | None = None,
+) -> Remote:
+    """Return real clients, which ``dbo.minimize`` takes in place of the data.
+
+    Each mean needs all clients. One without a usable answer is asked again until
+    ``timeout``, and then the status is ``"client absent"``. A NaN counts only if the
+    client repeats it, and has a finite answer at the start: then the solver has tried
+    too long a step. ``Solution.traffic`` omits repeated requests.
+
+    Args:
+        count: number of clients. They have equal weights.
+        exchange: function from the request for each client to the reply of
+            :func:`reply`, or an error message, for each that has replied.
+        timeout: seconds for which a round is repeated.
+        callback: called with the :class:`Report` of each exchange.
+
+    Examples:
+        >>> f = lambda x, y, target: (y - target) ** 2
+        >>> problem = dbo.Problem(f, lambda x, y, _: (y - x) ** 2)
+        >>> own, load = Objectives(problem, 0.0, 0.0), lambda client, *_: 2.0 * client
+        >>> def exchange(requests):
+        ...     reply = dbo.distributed.rounds.reply
+        ...     return {c: reply(own, load, c, ".", r) for c, r in requests.items()}
+        >>> round(float(dbo.minimize(problem, 0.0, 0.0, clients(2, exchange)).x), 3)
+        1.0
+    """
+    _check.count(count, "count", "clients")
+    _check.function(exchange, "exchange", "requests")
+    _check.positive(timeout, "timeout")
+    if callback is not None:
+        _check.function(callback, "callback", "report")
+    return Remote(lambda node: _Clients(node, count, exchange, timeout, callback))
+
+
+class _Clients(Nodes):
+    """Nodes whose answers arrive in packets."""
+
+    def __init__(
+        self, node: Node, count: int, exchange: Exchange, timeout: float, callback: Any
+    ):
+        super().__init__(node, (), count)
+        self.exchange, self.timeout, self.callback = exchange, timeout, callback
+        self.identity, self.round, self.overflowed = _identity_of(node), 0, []
+        self.start = self.message(Question("values", flat(node.x), flat(node.y)))
+
+    def mean(self, name: str, message: list) -> Tree:
+        """Return the mean answer, once every client has given a usable one."""
+        like, deadline = (
+            _shapes(self.node, name, message),
+            time.monotonic() + self.timeout,
+        )
+        header = self.identity | {"question": name, "vectors": len(message) - 2}
+        answers, doubted = {}, set()
+        while waiting := [c for c in range(self.count) if c not in answers]:
+            tag, known, absent = new_tag(), len(doubted), {}
+            requests = {
+                c: packed(
+                    header | {"tag": tag, "client": c, "doubted": c in doubted},
+                    (message, self.start * (c in doubted)),
+                )
+                for c in waiting
+            }
+            replies = self.exchange(requests)
+            for client in waiting:
+                try:
+                    packet = reply_to(tag, replies.get(client))
+                    _identity.check(self.identity, packet.header)
+                    _check.that(
+                        "fault" not in packet.header, str(packet.header.get("fault"))
+                    )
+                    answer = unpacked(packet, like)
+                    if not (_finite(answer) or packet.header.get("confirmed")):
+                        doubted.add(client)
+                        raise ValueError("the answer is not finite")
+                    answers[client] = answer
+                except ValueError as error:
+                    absent[client] = str(error)
+            if self.callback:
+                up = {c: _trees.nbytes(like) for c in waiting if c not in absent}
+                down = {c: len(packet.data) for c, packet in requests.items()}
+                self.callback(Report(self.round, tuple(up), absent, down, up))
+            if absent and len(doubted) == known:
+                if time.monotonic() > deadline:
+                    raise Absent(_message(absent))
+                time.sleep(min(1, self.timeout / 100))
+        self.round += 1
+        self.overflowed = [
+            c for c in sorted(doubted) if not _finite(answers[c])
+        ] or self.overflowed
+        return _trees.node_mean(_trees.stack_present(answers, range(self.count), like))
+
+    def fault(self, x: Any, y: Any) -> str:
+        """Name the clients of the last answers that were not finite, if any."""
+        found = self.overflowed
+        return f"the answers of clients {found} are not finite." if found else ""
+
+    def digest(self) -> str:
+        """Return what the server knows of the objectives, which need data."""
+        return f"{self.count} clients"
+
+
+def _message(absent: Mapping[int, str]) -> str:
+    reasons = (f"Client {c} is absent: {why!r:.500}." for c, why in absent.items())
+    advice = "To continue, pass `resume=result` or the same `checkpoint`."
+    return " ".join([*reasons, advice])
+
+
+def _identity_of(node: Node) -> dict[str, Any]:
+    leaves = trees.named({"x": node.x, "y": node.y})
+    variables = ", ".join(f"{name} {a.dtype}{list(a.shape)}" for name, a in leaves)
+    if len(variables) > 200:
+        variables = f"{variables[:180]}... {layout(node[1:])}"
+    return _identity.version() | {"method": "dbo.minimize", "variables": variables}
+
+
+def _shapes(node: Node, name: str, message: Any) -> Tree:
+    """Return the shapes of an answer, which do not depend on the objectives."""
+
+    def stand_in(x, y, batch):
+        return sum(leaf.sum() for leaf in jax.tree.leaves((x, y)))
+
+    answer = getattr(node._replace(problem=Problem(stand_in, stand_in)), name)
+    return jax.eval_shape(answer, (), *message)
+
+
+def _finite(answer: Tree) -> bool:
+    return all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(answer))
