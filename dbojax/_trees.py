@@ -310,7 +310,7 @@ def where(rows: jax.Array | None, tree: Tree, otherwise: Tree) -> Tree:
         return tree
 
     def choose(a, b):
-        return jnp.where(rows.reshape((-1,) + (1,) * (a.ndim - 1)), a, b)
+        return jnp.where(rows.reshape(rows.shape + (1,) * (a.ndim - rows.ndim)), a, b)
 
     return jax.tree.map(choose, tree, otherwise)
 

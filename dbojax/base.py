@@ -148,7 +148,7 @@ class Algorithm(NamedTuple):
         def carrying(function: Callable) -> Callable:
             # A copy, since other methods may share the function.
             copy = functools.wraps(function)(lambda *a, **k: function(*a, **k))
-            vars(copy)["solution"] = solution
+            vars(copy).update(solution=solution, copy_of=function)
             return copy
 
         return Algorithm(carrying(self.init), carrying(self.step))
@@ -436,3 +436,6 @@ class RoundProtocol(NamedTuple):
     # only traced: it computes answers with a stand-in for the objectives and the data.
     draws: Callable[[], Tree] | None = None
     rehearse: Callable[[], Tree] | None = None
+    # key -> the clients that do not take part in a round, but need its message to keep
+    # their states current. Their answer is None.
+    listeners: Callable[[jax.Array], list[int]] | None = None

@@ -45,10 +45,26 @@ class _Marked(Strategy):
     """A strategy with attributes; `_replace` drops them, as it must."""
 
 
-def _strategy(init: Callable, update: Callable, common: bool) -> Strategy:
+class Sides(NamedTuple):
+    """A strategy with a server as its computations around the exchange, at one node."""
+
+    channel: Channel
+    init: Callable[[Tree], tuple[State, State]]  # v -> (common state, a worker's)
+    send: Callable[[Tree, State], tuple[Tree, State]]  # of a direction, at a worker
+    move: Callable[..., tuple[Tree, State]]  # (mean, common state, v) -> (v, state)
+
+
+def _strategy(
+    init: Callable, update: Callable, common: bool, sides: Sides | None
+) -> Strategy:
     made = _Marked(init, update)
-    vars(made)["common"] = common
+    vars(made).update(common=common, sides=sides)
     return made
+
+
+def sides_of(strategy: Strategy) -> Sides | None:
+    """Return the sides of a strategy, if real clients can run it."""
+    return getattr(strategy, "sides", None)
 
 
 def is_common(strategy: Strategy) -> bool:
@@ -108,7 +124,8 @@ def allreduce(
         step, state = optimizer.update(mean, state, v)
         return _add(v, step), state
 
-    return _strategy(init, update, common=True)
+    sides = Sides(channel, lambda v: (optimizer.init(v), ()), lambda *same: same, move)
+    return _strategy(init, update, True, sides if known is None else None)
 
 
 def diffusion_cta(
@@ -622,10 +639,13 @@ def moving_average(
         started = jnp.full(len(jax.tree.leaves(v)[0]), not from_first)
         return _Average(nodes.zeros(_trees.wide(v)), strategy.init(v), started)
 
+    def averaged(direction, state):
+        average = _trees.averaged(weight, state.average, direction)
+        return _trees.where(state.started, average, _trees.wide(direction))
+
     @functools.wraps(strategy.update)
     def update(key, v, direction, state, **mask):
-        average = _trees.averaged(weight, state.average, direction)
-        average = _trees.where(state.started, average, _trees.wide(direction))
+        average = averaged(direction, state)
         started = jnp.ones_like(state.started)
         if mask:  # absent nodes keep their average
             present = nodes.present(mask["mask"].mask, v)
@@ -635,7 +655,21 @@ def moving_average(
         v, memory, traffic = strategy.update(key, v, direction, state.strategy, **mask)
         return v, _Average(average, memory, started), traffic
 
-    return _strategy(init, update, is_common(strategy))
+    def begin(inner, v):
+        common, own = inner.init(v)
+        zeros = optax.tree.zeros_like(_trees.wide(v))
+        return common, _Average(zeros, own, jnp.array(not from_first))
+
+    def send(inner, direction, state):
+        average = averaged(direction, state)
+        sent, own = inner.send(optax.tree.cast_like(average, direction), state.strategy)
+        return sent, _Average(average, own, jnp.array(True))
+
+    if sides := sides_of(strategy):
+        sides = sides._replace(
+            init=functools.partial(begin, sides), send=functools.partial(send, sides)
+        )
+    return _strategy(init, update, is_common(strategy), sides)
 
 
 def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
@@ -663,8 +697,14 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
         v, state, traffic = strategy.update(*args, **mask)
         return each(project)(v), state, traffic
 
+    def move(inner, *args):
+        v, state = inner.move(*args)
+        return project(v), state
+
+    if sides := sides_of(strategy):
+        sides = sides._replace(move=functools.partial(move, sides))
     each = once if is_common(strategy) else nodes.vmap
-    return _strategy(strategy.init, update, is_common(strategy))
+    return _strategy(strategy.init, update, is_common(strategy), sides)
 
 
 def _start(optimizer, v):

@@ -45,6 +45,7 @@ def of_program(
             case (tuple(), np.dtype() as dtype, bytes() as data):
                 return digest(repr(value[:2]), position(np.frombuffer(data, dtype)))
             case (type() as kind, str() as number) if issubclass(kind, float):
+                number = re.sub(r".*?\(|[,)].*", "", number)  # of `np.float64(1.0)`
                 return digest(position(np.float64(number)))
             case ("length", int() as length):
                 return digest(position(np.float64(length)))

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import jax
 
+from dbojax._attached import attach
 from dbojax.base import Algorithm, Channel, State, Tree, Variables
 
 Signals = Mapping[str, Tree]  # by the name of their channel
@@ -27,9 +28,19 @@ class ServerStep(NamedTuple):
     work: Callable[..., tuple[Signals, State]]
     move: Callable[[State, Signals], State]  # (replica, means) -> replica
     variables: Callable[[State], Variables]  # of a replica
+    # The channels of a step, if their compressors depend on the replica before `move`.
+    # Then `channels` only give the states and the shapes of the payloads.
+    channels_at: Callable[[State], Mapping[str, Channel]] | None = None
+    # Replica -> trees like the signals; by default its variables, "x", "y" and "z".
+    like: Callable[[State], Signals] | None = None
+    # Replica -> the part that `work` reads and takes in its place, if there is one.
+    needs: Callable[[State], Tree] | None = None
+    # (directions, a worker's state) -> (signals, its state), as in `work`. It is only
+    # traced, to compare the options of the server and of a client.
+    rehearse: Callable[[Signals, State], tuple[Signals, State]] | None = None
 
 
 def with_server_step(method: Algorithm, step: ServerStep) -> Algorithm:
     """Attach the description of ``method.step`` that real clients run."""
-    vars(method.step)["server_step"] = step
+    attach("server_step", step, *method)
     return method

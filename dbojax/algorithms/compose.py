@@ -15,6 +15,7 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _check, _trees, channels, nodes
+from dbojax.algorithms._server_step import ServerStep, with_server_step
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
     Algorithm,
@@ -22,6 +23,7 @@ from dbojax.base import (
     InnerBatches,
     Metrics,
     Oracle,
+    Participation,
     Problem,
     State,
     Strategy,
@@ -32,7 +34,7 @@ from dbojax.base import (
 )
 from dbojax.hypergradients._common import check_objective
 from dbojax.oracles import Estimated
-from dbojax.strategies import diffusion_cta, is_common, projected
+from dbojax.strategies import diffusion_cta, is_common, projected, sides_of
 
 __all__ = [
     "BilevelState",
@@ -176,7 +178,8 @@ def compose(
     Returns:
         An algorithm on stacked trees. A batch of type ``dbo.InnerBatches`` has separate
         samples for each round of a repeated phase, or for each step of an estimator's
-        inner solver.
+        inner solver. With a server, ``step`` takes a ``dbo.Participation`` as ``mask``,
+        in place of the drawn participants.
 
     Raises:
         ValueError: if a variable moves in no phase or in several, if a phase has less
@@ -219,7 +222,7 @@ def compose(
         # weakly typed leaf would make JAX trace the second step again.
         return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
 
-    def step(key, state, batch):
+    def step(key, state, batch, mask=None):
         _check.key(key)
         _check.kind(state, BilevelState, "state", "method.init(x, y)")
         expected = jax.tree.structure(jax.eval_shape(init, state.x, state.y))
@@ -233,10 +236,13 @@ def compose(
         calls = Calls()
         hypergrad_norm = jnp.zeros(())
         *keys, key_mask, key_shared = _split(key, len(phases) + 2)
-        mask = {}
-        if participants is not None:
-            n = nodes.count(state.x)
-            mask = {"mask": nodes.participation(key_mask, n, participants)}
+        if mask is not None:
+            _check.kind(mask, Participation, "mask", "dbo.Participation(present, 2)")
+            _check.that(mask.mask is not None, "`mask` must name the participants.")
+            _check_phases(phases, mask.count, shared)
+        elif participants is not None:
+            mask = nodes.participation(key_mask, nodes.count(state.x), participants)
+        mask = {} if mask is None else {"mask": mask}
         if shared is not None:
             state = _agree(shared, common, key_shared, state, batch)
         directions = _at_all_nodes(oracle.directions, common)
@@ -257,7 +263,73 @@ def compose(
         )
         return state, metrics
 
-    return Algorithm(init, step).with_solution(solution_of(oracle))
+    method = Algorithm(init, step).with_solution(solution_of(oracle))
+    sides = {name: sides_of(strategy) for name, strategy in phases[0].moves.items()}
+    if len(phases) > 1 or phases[0].times > 1 or shared or not all(sides.values()):
+        return method
+    return with_server_step(method, _server_step(oracle, sides, participants))
+
+
+class _Replica(NamedTuple):
+    """The part of a `BilevelState` that is equal at all workers."""
+
+    x: Tree
+    y: Tree
+    z: Tree
+    strategies: dict[str, State]
+
+
+def _server_step(oracle: Oracle, sides: dict, participants: int | None) -> ServerStep:
+    """Return a step that is one exchange with a server, for real clients."""
+
+    def variables(replica):
+        return Variables(replica.x, replica.y, replica.z)
+
+    def each(function: str, *arguments) -> tuple[dict, dict]:
+        """Call a function of each strategy; return the first and the second results."""
+        pairs = {
+            n: getattr(s, function)(*(a[n] for a in arguments))
+            for n, s in sides.items()
+        }
+        return {n: p[0] for n, p in pairs.items()}, {n: p[1] for n, p in pairs.items()}
+
+    def init(x, y):
+        z, memory = oracle.init(x, y)
+        common, own = each("init", Variables(x, y, z)._asdict())
+        return _Replica(x, y, z, common), (memory, own)
+
+    def keys(key):
+        key_phase, key_mask = _split(key, 2)
+        moves = zip(("oracle", *sides), _split(key_phase, 4), strict=True)
+        return dict(moves, participants=key_mask)
+
+    def work(key, worker, replica, state, batch):
+        key, (memory, own) = _trees.threefry(keys(key)["oracle"]), state
+        if isinstance(batch, InnerBatches) and not Estimated.within(memory):
+            batch = batch.outer
+        key = jax.random.fold_in(key, worker)
+        directions, memory = oracle.directions(key, *variables(replica), memory, batch)
+        return send(Variables(*directions)._asdict(), (memory, own))
+
+    def send(directions, state):
+        signals, own = each("send", directions, state[1])
+        return signals, (state[0], own)
+
+    def move(replica, means):
+        moved, common = each("move", means, replica.strategies, replica._asdict())
+        return _Replica(**moved, strategies=common)
+
+    return ServerStep(
+        {name: side.channel for name, side in sides.items()},
+        participants,
+        init,
+        keys,
+        work,
+        move,
+        variables,
+        needs=variables,
+        rehearse=send,
+    )
 
 
 def solution_of(oracle: Oracle) -> Callable[[State], tuple[Tree, Tree]]:

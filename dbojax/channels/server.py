@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from functools import partial
 from typing import NamedTuple
 
@@ -11,6 +12,7 @@ import numpy as np
 import optax
 
 from dbojax import _check, _trees, nodes
+from dbojax._attached import attached
 from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.channels._links import DENSE, Ends, Link, ServerState, over_server
 from dbojax.channels.chunks import exchange_dense_chunks, exchange_in_chunks
@@ -277,8 +279,9 @@ def smoothed(channel: Channel, weight: float | jax.Array) -> Channel:
         mean, memory, traffic = channel.exchange(key, sent, state.channel, **options)
         return mean, SmoothedState(average, state.started | present, memory), traffic
 
-    if ends := getattr(channel.exchange, "ends", None):
-        vars(exchange)["ends"] = _smoothed_ends(ends, weight)
+    with contextlib.suppress(ValueError):  # a wrapped exchange has no ends
+        if ends := attached("ends", "`channel`", channel.exchange):
+            vars(exchange)["ends"] = _smoothed_ends(ends, weight)
     return Channel(init, exchange, "server")
 
 

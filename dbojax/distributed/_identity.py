@@ -6,7 +6,6 @@ write the same update in other operations. Neither is a difference.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
 from collections import Counter
@@ -45,15 +44,19 @@ def of(protocol: RoundProtocol) -> dict[str, str]:
     own["answers"] = f"{_trees.nbytes(answer)} bytes ({dtypes})"
     if protocol.draws:
         own["draws"] = fingerprint.digest(protocol.draws())[:16]
-    if protocol.rehearse:
-        # A user's oracle may need the real data, and then only the rest is compared.
-        with contextlib.suppress(Exception), jax.default_matmul_precision(None):
+    if protocol.rehearse is None:
+        return own
+    try:
+        with jax.default_matmul_precision(None):
             program, read = cache.trace(protocol.rehearse)
-            numbers = Counter[float]()
-            own["operations"] = fingerprint.of_program(program.content, read, numbers)
-            own["numbers"] = " ".join(f"{a:.9g}:{n}" for a, n in numbers.items())
-            own["releases"] = f"{own['version']} {jax.__version__} {optax.__version__}"
-    return own
+    except Exception:  # a user's oracle may need the real data
+        return own
+    numbers = Counter[float]()
+    return own | {
+        "operations": fingerprint.of_program(program.content, read, numbers),
+        "numbers": " ".join(f"{a:.9g}:{count}" for a, count in numbers.items()),
+        "releases": f"{own['version']} {jax.__version__} {optax.__version__}",
+    }
 
 
 def check(server: Mapping[str, Any], client: Mapping[str, Any]) -> None:

@@ -127,59 +127,58 @@ class _Clients(Nodes):
     ):
         super().__init__(node, (), count)
         self.exchange, self.timeout, self.callback = exchange, timeout, callback
-        self.identity, self.round, self.overflowed = _identity_of(node), 0, []
+        self.identity, self.round, self.shapes = _identity_of(node), 0, {}
         self.start = self.message(Question("values", flat(node.x), flat(node.y)))
+        self.last_fault = ""
 
     def mean(self, name: str, message: list) -> Tree:
         """Return the mean answer, once every client has given a usable one."""
-        like, deadline = (
-            _shapes(self.node, name, message),
-            time.monotonic() + self.timeout,
-        )
-        header = self.identity | {"question": name, "vectors": len(message) - 2}
-        answers, doubted = {}, set()
-        while waiting := [c for c in range(self.count) if c not in answers]:
-            tag, known, absent = new_tag(), len(doubted), {}
-            requests = {
-                c: packed(
-                    header | {"tag": tag, "client": c, "doubted": c in doubted},
-                    (message, self.start * (c in doubted)),
-                )
-                for c in waiting
-            }
-            replies = self.exchange(requests)
-            for client in waiting:
-                try:
-                    packet = reply_to(tag, replies.get(client))
-                    _identity.check(self.identity, packet.header)
-                    _check.that(
-                        "fault" not in packet.header, str(packet.header.get("fault"))
-                    )
-                    answer = unpacked(packet, like)
-                    if not (_finite(answer) or packet.header.get("confirmed")):
-                        doubted.add(client)
-                        raise ValueError("the answer is not finite")
-                    answers[client] = answer
-                except ValueError as error:
-                    absent[client] = str(error)
-            if self.callback:
-                up = {c: _trees.nbytes(like) for c in waiting if c not in absent}
-                down = {c: len(packet.data) for c, packet in requests.items()}
-                self.callback(Report(self.round, tuple(up), absent, down, up))
-            if absent and len(doubted) == known:
+        if name not in self.shapes:
+            self.shapes[name] = _shapes(self.node, name, message)
+        answers, doubted, deadline = {}, set(), time.monotonic() + self.timeout
+        while True:
+            known = len(doubted)
+            if not (absent := self._attempt(name, message, answers, doubted)):
+                break
+            if len(doubted) == known:  # else a client gets the chance to confirm a NaN
                 if time.monotonic() > deadline:
                     raise Absent(_message(absent))
                 time.sleep(min(1, self.timeout / 100))
         self.round += 1
-        self.overflowed = [
-            c for c in sorted(doubted) if not _finite(answers[c])
-        ] or self.overflowed
-        return _trees.node_mean(_trees.stack_present(answers, range(self.count), like))
+        if found := [client for client in doubted if not _finite(answers[client])]:
+            self.last_fault = f"the answer of client {min(found)} is not finite."
+        rows = _trees.stack_present(answers, range(self.count), self.shapes[name])
+        return _trees.node_mean(rows)
+
+    def _attempt(self, name: str, message: list, answers: dict, doubted: set) -> dict:
+        """Add to the answers and the doubted clients; return why others are absent."""
+        tag, requests, absent, up = new_tag(), {}, {}, {}
+        header = {"tag": tag, "question": name, "vectors": len(message) - 2}
+        for c in sorted(range(self.count) - answers.keys()):
+            own = self.identity | header | {"client": c, "doubted": c in doubted}
+            requests[c] = packed(own, (message, self.start * (c in doubted)))
+        replies = self.exchange(requests)
+        for client in requests:
+            try:
+                packet = reply_to(tag, replies.get(client))
+                _identity.check(self.identity, packet.header)
+                fault = packet.header.get("fault")
+                _check.that(fault is None, str(fault))
+                answer = unpacked(packet, self.shapes[name])
+                if not (_finite(answer) or packet.header.get("confirmed")):
+                    doubted.add(client)
+                    raise ValueError("the answer is not finite")
+                answers[client], up[client] = answer, len(packet.data)
+            except ValueError as error:
+                absent[client] = str(error)
+        if self.callback:
+            down = {client: len(packet.data) for client, packet in requests.items()}
+            self.callback(Report(self.round, tuple(up), absent, down, up))
+        return absent
 
     def fault(self, x: Any, y: Any) -> str:
-        """Name the clients of the last answers that were not finite, if any."""
-        found = self.overflowed
-        return f"the answers of clients {found} are not finite." if found else ""
+        """Name a client of the last mean that was not finite, if there was one."""
+        return self.last_fault
 
     def digest(self) -> str:
         """Return what the server knows of the objectives, which need data."""

@@ -150,15 +150,20 @@ class Server:
             FloatingPointError: if the state breaks even without any answer.
         """
         ledger, answers, absent = self._ledger, {}, {}
+        listeners = (
+            self.protocol.listeners(self._key()) if self.protocol.listeners else []
+        )
         for client in self._sent:
             try:
-                answers[client] = self._answer(client, replies.get(client))
+                answers[client] = self._answer(
+                    client, replies.get(client), client in listeners
+                )
             except ValueError as error:
                 absent[client] = str(error)
+        listened = [client for client in listeners if answers.pop(client, 0) is None]
         state, current, rejected = self._aggregate(answers)
-        counted = tuple(
-            c for c in sorted(answers) if current[c] and answers[c] is not None
-        )
+        counted = tuple(np.flatnonzero(current).tolist())
+        current[listened] = bool(counted)  # else there is no new broadcast
         tags = np.where(current, self._tag, ledger.tags)
         if self.protocol.reset and any(map(self._gives_up, absent)):
             state, tags[:], current[:] = self.protocol.reset(state), INITIAL, False
@@ -199,7 +204,9 @@ class Server:
     def _gives_up(self, client: int) -> bool:
         return self._misses[client] >= self.patience
 
-    def _answer(self, client: int, packet: Packet | str | None) -> Payload:
+    def _answer(
+        self, client: int, packet: Packet | str | None, listens: bool
+    ) -> Payload:
         """Return the payload of a reply, or raise a ValueError with the reason."""
         packet, ledger = reply_to(self._tag, packet), self._ledger
         header = packet.header
@@ -212,7 +219,7 @@ class Server:
         del self._misses[client]
         _check.that("fault" not in header, str(header.get("fault")))
         like = self.protocol.shapes(client, bool(ledger.current[client]))[1]
-        return None if header.get("listens") else unpacked(packet, like)
+        return unpacked(packet, None if listens else like)
 
     def _aggregate(
         self, answers: Mapping[int, Payload]
@@ -234,8 +241,7 @@ class Server:
         while True:
             used = {c: answer for c, answer in answers.items() if c not in rejected}
             state, counted = protocol.aggregate(key, before, used)
-            faulty = (c for c in used if not counted[c] and used[c] is not None)
-            rejected |= dict.fromkeys(faulty, "the answer is not finite")
+            rejected |= {c: "the answer is not finite" for c in used if not counted[c]}
             if _guards.stays_usable(before, state):
                 return state, np.array(counted), rejected
             if not np.any(counted):
@@ -313,8 +319,7 @@ def reply(
         if fault := _guards.fault(protocol, before.state, state, header["max_norm"]):
             packet = Packet(own | {"fault": fault})
         else:
-            after = _tagged.Tagged(header["tag"], state)
-            packet = packed(own | {"listens": answer is None}, answer)
+            after, packet = _tagged.Tagged(header["tag"], state), packed(own, answer)
     if jax.tree.leaves(before.state):
         _tagged.add(place, before, after, earlier)
     return packet

@@ -1,9 +1,9 @@
-"""The round of a method with sub-models, for clients on separate hosts."""
+"""The round of a bilevel method, for clients on separate hosts."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import jax
@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from dbojax import _check, _trees
+from dbojax._attached import attached
 from dbojax.base import (
     Algorithm,
     Channel,
@@ -31,9 +32,11 @@ from dbojax.federated._clients import (
     open_round,
     with_participants,
 )
+from dbojax.federated._directions import exchange_of
 from dbojax.federated._exchange import decode, kept_like
 from dbojax.federated.rounds import first_row, one_row, start
 from dbojax.federated.submodels import Kept
+from dbojax.optim._protocol import of_exchange
 
 
 class _Server(NamedTuple):
@@ -46,17 +49,27 @@ class _Message(NamedTuple):
     kept: Kept  # empty if the client can evaluate the rule
 
 
-def protocol(method: Algorithm, x: Tree, y: Tree) -> RoundProtocol:
+def protocol(
+    method: Algorithm, x: Tree, y: Tree, *, clients: int | None = None
+) -> RoundProtocol:
     """Return the round of a method, for clients on separate hosts.
 
-    The server sends each participant its sub-model of the shared variables. The client
-    answers with its compressed move. Personal variables never leave the client.
+    With sub-models, the server sends each participant its part of the shared variables.
+    The client answers with its compressed move. Personal variables never leave it.
+
+    In the SOBA family, a round is a step. The server sends x, y and z, and the client
+    answers with its compressed directions. With a compressed downlink, each client
+    updates a replica of the server's state, also in rounds in which it is not drawn. A
+    client that is new or has missed a round then gets the replica without compression.
 
     Args:
         method: :func:`rabo`, :func:`rafbo`, :func:`simfbo`, :func:`shrofbo`,
-            :func:`fedbio` or :func:`federated`.
+            :func:`fedbio` or :func:`federated`. Or of ``dbo.algorithms``: ``soba``, its
+            variants such as ``c_soba`` and ``ef_soba_plus``, or ``single_loop`` with
+            ``allreduce``.
         x: initial upper variable, without a node axis.
         y: initial lower variable, without a node axis.
+        clients: number of clients, which the methods of ``dbo.algorithms`` need.
 
     Returns:
         A protocol whose ``model`` returns ``Variables(x, y, z)``. If y and z are
@@ -64,7 +77,7 @@ def protocol(method: Algorithm, x: Tree, y: Tree) -> RoundProtocol:
 
     Raises:
         ValueError: if the method needs full-width messages: with ``keep=True``, or with
-            a channel as its uplink.
+            a channel as its uplink. If ``init`` or ``step`` was wrapped or replaced.
 
     Examples:
         >>> f = lambda x, y, b: jnp.sum((y - b) ** 2) + jnp.sum(x**2)
@@ -75,8 +88,21 @@ def protocol(method: Algorithm, x: Tree, y: Tree) -> RoundProtocol:
         >>> [message.submodels["x"].shape for message in messages.values()]
         [(8,), (2,)]
     """
-    x, y = one_row((_trees.floating(x, "x"), _trees.floating(y, "y")))
-    stages = _checked(method, x, y)
+    x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
+    functions = [getattr(method, name, None) for name in Algorithm._fields]
+    if step := attached("server_step", "`method`", *functions):
+        if clients is None:
+            raise ValueError("`method` needs the number of clients. Pass `clients=n`.")
+        _check.count(clients, "clients", "clients")
+        return of_exchange(exchange_of(step, clients), clients, (x, y))
+    x, y = one_row((x, y))
+    stages = _checked(attached("stages", "`method`", *functions), x, y)
+    n = stages.channel.fleet.clients
+    _check.that(clients in (None, n), f"`clients` is {clients}, but `method` has {n}.")
+    return _with_submodels(stages, x, y)
+
+
+def _with_submodels(stages: _stages.Method, x: Tree, y: Tree) -> RoundProtocol:
     fleet = stages.channel.fleet
     sends_masks = fleet.sends_masks
 
@@ -233,13 +259,13 @@ def _showing_nan(stages: _stages.Method) -> Compressor | None:
     )
 
 
-def _checked(method: Algorithm, x: Tree, y: Tree) -> _stages.Method:
+def _checked(for_shapes: Callable | None, x: Tree, y: Tree) -> _stages.Method:
     """Return the stages of a method whose messages are sub-models."""
-    for_shapes = getattr(getattr(method, "step", None), "stages", None)
     if for_shapes is None:
         raise ValueError(
             "`method` must be `rabo`, `rafbo`, `simfbo`, `shrofbo`, `fedbio` or "
-            "`federated` of `dbo.federated`. For optimizers, use `dbo.optim.protocol`."
+            "`federated` of `dbo.federated`, or a method of the SOBA family with a "
+            "server. For optimizers, use `dbo.optim.protocol`."
         )
     stages = for_shapes(x, y)
     _check.that(

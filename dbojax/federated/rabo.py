@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _check, _trees, nodes
+from dbojax._attached import attach
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Algorithm, Calls, Compressor, Oracle, Problem, Tree, by_level
@@ -137,8 +138,10 @@ def rafbo(
     def step(key, state, batch, **mask):
         return for_shapes(state.x, state.y).step(key, state, batch, **mask)
 
-    vars(step)["stages"] = lambda x, y: vars(for_shapes(x, y).step)["stages"](x, y)
     any_shapes = Algorithm(lambda x, y: for_shapes(x, y).init(x, y), step)
+    attach(
+        "stages", lambda x, y: vars(for_shapes(x, y).step)["stages"](x, y), *any_shapes
+    )
     return any_shapes.with_solution(solution_of(oracle(problem)))
 
 

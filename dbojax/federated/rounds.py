@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from dbojax import _check, _trees, nodes
+from dbojax._attached import attach
 from dbojax.algorithms.compose import as_optimizer, size_at, solution_of
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
@@ -366,5 +367,5 @@ def federated(
         quality = _trust(round_, answers)
         return state, metrics._replace(hyperobjective=hyperobjective, **quality)
 
-    vars(step)["stages"] = lambda x, y: method  # for `dbo.federated.protocol`
+    attach("stages", lambda x, y: method, init, step)  # for `dbo.federated.protocol`
     return Algorithm(init, step).with_solution(solution_of(whole_model))

@@ -1,10 +1,10 @@
-"""The round of an optimizer with a server, for clients on separate hosts."""
+"""The round of an optimizer or a bilevel method with a server, for real clients."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +12,8 @@ import numpy as np
 import optax
 
 from dbojax import _check, _trees
-from dbojax.base import Payload, RoundProtocol, State, Tree
+from dbojax._attached import attached
+from dbojax.base import Channel, Payload, RoundProtocol, State, Tree
 from dbojax.channels._links import Ends, ServerState
 from dbojax.optim._sides import chain, sides_of
 
@@ -34,9 +35,26 @@ class _Server(NamedTuple):
 
 
 class _Client(NamedTuple):
-    replica: _Replica  # at the start of the client's last round
+    replica: Any  # at the start of the client's last round; () if it needs none
     local: State  # e.g. of the inner optimizer
     uplink: State
+
+
+class Exchange(NamedTuple):
+    """A method in which clients send a value v, and everybody moves along the mean."""
+
+    ends: Callable[[Tree], Ends]  # at the parameters; at None, for shapes and states
+    # Start -> (parameters, the optimizer's state, a client's local state, zeros like v)
+    init: Callable[[Tree], tuple[Tree, State, State, Tree]]
+    key: Callable[[jax.Array, Any], Any]  # (the round's key, round) -> that of `ends`
+    # (key, client, parameters, local state, uplink's state, batch) -> (v, both states)
+    work: Callable[..., tuple[Tree, State, State]]
+    stand_in: Callable[..., tuple[Tree, State, State]]  # `work` without the objectives
+    move: Callable[..., tuple[Tree, State]]  # (mean, state, parameters) -> both, moved
+    model: Callable[[Tree], Tree] = lambda params: params
+    at_server: optax.GradientTransformation | None = None  # applied before it sends
+    drawn: Callable[[jax.Array], jax.Array] | None = None  # key -> participants, (n,)
+    needs: Callable[[Tree], Tree] | None = None  # the parameters that `work` reads
 
 
 def protocol(
@@ -86,65 +104,125 @@ def protocol(
     n = sides.workers
     if n is None:
         raise ValueError("`optimizer` needs the number of clients. Pass it `nodes=n`.")
-    _check.that(
-        hasattr(sides.channel.exchange, "ends"),
-        "`optimizer` needs one of the channels `server` (without `chunks`), `ef14`, "
-        "`ef21`, `diana` and `smoothed`.",
-    )
-    ends: Ends = vars(sides.channel.exchange)["ends"]
     after = optax.chain(*sides.after) if sides.after else optax.identity()
-    at_server = sides.at_server or optax.identity()
     params = _trees.floating(_trees.arrays(params, "params"), "params")
-    like, _ = jax.eval_shape(sides.init, params)
 
-    @jax.jit
-    def begin(params) -> tuple[_Server, _Client]:
+    def init(params):
         shared, local = sides.init(params)
-        zeros = jax.tree.map(jnp.zeros_like, shared)
-        uplink, channel, downlink = ends.init(zeros)
-        replica = _Replica(shared, after.init(shared), downlink)
-        sent, _ = jax.eval_shape(ends.broadcast, jax.random.key(0), zeros, channel)
-        broadcast, first = jax.tree.map(jnp.zeros_like, sent), jnp.zeros((), jnp.int32)
-        server = _Server(replica, channel, broadcast, first, at_server.init(shared))
-        return server, _Client(replica, local, uplink)
+        return shared, after.init(shared), local, optax.tree.zeros_like(shared)
 
-    server_like, client_like = jax.eval_shape(begin, params)
-    key_like = jax.eval_shape(jax.random.key, 0)
-    answer_like, _ = jax.eval_shape(ends.upload, key_like, 0, like, client_like.uplink)
-
-    def updated(replica: _Replica, broadcast: Payload) -> _Replica:
-        mean, downlink = ends.download(broadcast, like, replica.downlink)
-        updates, state = after.update(mean, replica.optimizer, replica.params)
-        new = _Replica(optax.apply_updates(replica.params, updates), state, downlink)
-        return optax.tree.cast_like(new, replica)
-
-    def message(state: _Server, current: bool) -> Payload:
-        return state.broadcast if current else state.replica
-
-    def send(key, state: _Server, current: Mapping[int, bool]) -> dict[int, Payload]:
-        del key
-        return {client: message(state, known) for client, known in current.items()}
-
-    def answer(loss, sample, key, t, client, state: _Client, received, data: Tree):
-        whole = isinstance(received, _Replica)
-        replica = received if whole else updated(state.replica, received)
-
+    def work(loss, sample, key, client, shared, local, uplink, data):
         def gradient(step, point):
             own = jax.random.fold_in(jax.random.fold_in(key, client), step)
             return jax.grad(loss)(point, sample(own, data) if sample else data)
 
-        v, local, uplink = sides.work(
-            gradient, params, replica.params, state.local, state.uplink
-        )
-        v = _trees.nan_unless_finite(v)
-        payload, uplink = ends.upload(sides.key(params, t), client, v, uplink)
-        return payload, optax.tree.cast_like(_Client(replica, local, uplink), state)
+        return sides.work(gradient, params, shared, local, uplink)
+
+    def move(mean, state, shared):
+        updates, state = after.update(mean, state, shared)
+        return optax.apply_updates(shared, updates), state
+
+    exchange = Exchange(
+        lambda _: ends_of(sides.channel, "`optimizer`"),
+        init,
+        key=lambda key, t: sides.key(params, t),
+        work=functools.partial(work, loss, sample),
+        stand_in=functools.partial(work, lambda w, _: _trees.norm(w), None),
+        move=move,
+        at_server=sides.at_server,
+    )
+    return of_exchange(exchange, n, params)
+
+
+def ends_of(channel: Channel, argument: str) -> Ends:
+    """Return the ends of a channel, or raise if it cannot be split."""
+    ends = attached("ends", f"the channel of {argument}", channel.exchange)
+    _check.that(
+        ends,
+        f"{argument} needs one of the channels `server` (without `chunks`), `ef14`, "
+        "`ef21`, `diana` and `smoothed`.",
+    )
+    return ends
+
+
+def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
+    """Return the round of n clients.
+
+    If what they read is no larger than the broadcast, they get that in each round.
+    Otherwise they hold replicas, and also need the broadcast if they do not take part.
+    """
+    ends, at_server = method.ends(None), method.at_server or optax.identity()
+    params_like, _, _, like = jax.eval_shape(method.init, start)
+    key_like = jax.eval_shape(lambda: method.key(jax.random.key(0), 0))
+    uplink_like, channel_like, _ = jax.eval_shape(ends.init, like)
+    answer_like, _ = jax.eval_shape(ends.upload, key_like, 0, like, uplink_like)
+    sent_like, _ = jax.eval_shape(ends.broadcast, key_like, like, channel_like)
+    needs = method.needs
+    if needs and _trees.nbytes(needs(params_like)) > _trees.nbytes(sent_like):
+        needs = None
 
     @jax.jit
-    def aggregate_rows(state: _Server, rows: Payload, present: jax.Array):
+    def begin(start) -> tuple[_Server, _Client]:
+        params, optimizer, local, zeros = method.init(start)
+        uplink, channel, downlink = ends.init(zeros)
+        replica = _Replica(params, optimizer, downlink)
+        broadcast, first = optax.tree.zeros_like(sent_like), jnp.zeros((), jnp.int32)
+        server = _Server(replica, channel, broadcast, first, at_server.init(params))
+        return server, _Client(() if needs else replica, local, uplink)
+
+    server_like, client_like = jax.eval_shape(begin, start)
+
+    def updated(replica: _Replica, broadcast: Payload) -> _Replica:
+        ends = method.ends(replica.params)
+        mean, downlink = ends.download(broadcast, like, replica.downlink)
+        new = _Replica(*method.move(mean, replica.optimizer, replica.params), downlink)
+        return optax.tree.cast_like(new, replica)
+
+    def message(state: _Server, current: bool) -> Payload:
+        if needs:
+            return needs(state.replica.params)
+        return state.broadcast if current else state.replica
+
+    def left_out(key) -> list[int]:
+        return np.flatnonzero(~method.drawn(key)).tolist() if method.drawn else []
+
+    def send(key, state: _Server, current: Mapping[int, bool]) -> dict[int, Payload]:
+        skipped = left_out(key) if needs else []
+        return {c: message(state, current[c]) for c in current if c not in skipped}
+
+    def listen(state: _Client, received: Payload) -> _Client:
+        whole = isinstance(received, _Replica)
+        return state._replace(
+            replica=received if whole else updated(state.replica, received)
+        )
+
+    def compute(work, key, t, client, state: _Client, received, data: Tree):
+        new = state if needs else listen(state, received)
+        params = received if needs else new.replica.params
+        v, local, uplink = work(key, client, params, state.local, state.uplink, data)
+        v = _trees.nan_unless_finite(v)
+        payload, uplink = method.ends(params).upload(
+            method.key(key, t), client, v, uplink
+        )
+        return payload, optax.tree.cast_like(_Client(new.replica, local, uplink), state)
+
+    working, listening = (
+        jax.jit(functools.partial(compute, method.work)),
+        jax.jit(listen),
+    )
+    listeners = left_out if method.drawn and not needs else None
+
+    def answer(key, t, client, state: _Client, received, data: Tree):
+        if listeners and client in listeners(key):
+            return None, listening(state, received)
+        return working(key, t, client, state, received, data)
+
+    @jax.jit
+    def aggregate_rows(key, state: _Server, rows: Payload, present: jax.Array):
+        ends = method.ends(state.replica.params)
         mean, counted, channel = ends.aggregate(rows, present, like, state.channel)
         v, optimizer = at_server.update(mean, state.optimizer, state.replica.params)
-        broadcast, channel = ends.broadcast(sides.key(params, state.round), v, channel)
+        broadcast, channel = ends.broadcast(method.key(key, state.round), v, channel)
         replica = updated(state.replica, broadcast)
         new = _Server(replica, channel, broadcast, state.round, optimizer)
         new = jax.tree.map(functools.partial(jnp.where, counted.any()), new, state)
@@ -154,19 +232,24 @@ def protocol(
         return _trees.stack_present(answers, range(n), answer_like)
 
     def aggregate(key, state: _Server, answers: Mapping[int, Payload]):
-        del key
-        return aggregate_rows(state, stacked(answers), np.isin(range(n), list(answers)))
+        answers = {c: answers[c] for c in answers.keys() - left_out(key)}
+        present = np.isin(range(n), list(answers))
+        return aggregate_rows(key, state, stacked(answers), present)
 
     @jax.jit
-    def norms(rows: Payload) -> jax.Array:
+    def norms(state: _Server, rows: Payload) -> jax.Array:
+        ends = method.ends(state.replica.params)
         return jax.lax.map(lambda row: _trees.norm(ends.decode(row, like)), rows)
 
+    def draws() -> Tree:
+        key = jax.random.key(0)
+        keys = jax.tree.leaves(method.key(key, jnp.int32(0)))
+        return [jax.random.bits(k, (4,), "uint32") for k in keys], left_out(key)
+
     def rehearse() -> Tree:
-        state, sent = optax.tree.zeros_like((client_like, server_like.broadcast))
+        state, sent = optax.tree.zeros_like((client_like, message(server_like, True)))
         key, zero = jax.random.key(0), jnp.zeros((), jnp.int32)
-        return answer(
-            lambda w, _: _trees.norm(w), None, key, zero, zero, state, sent, ()
-        )
+        return compute(method.stand_in, key, zero, zero, state, sent, ())
 
     def reset(state: _Server) -> _Server:
         zeros = jax.tree.map(jnp.zeros_like, state.channel.server)
@@ -174,16 +257,17 @@ def protocol(
 
     return RoundProtocol(
         n,
-        init_server=lambda: begin(params)[0],
-        init_client=lambda: begin(params)[1],
+        init_server=lambda: begin(start)[0],
+        init_client=lambda: begin(start)[1],
         send=send,
-        answer=jax.jit(functools.partial(answer, loss, sample)),
+        answer=answer,
         aggregate=aggregate,
         shapes=lambda client, current: (message(server_like, current), answer_like),
-        model=lambda state: state.replica.params,
+        model=lambda state: method.model(state.replica.params),
         reset=reset if jax.tree.leaves(server_like.channel.server) else None,
-        norms=lambda key, state, answers: norms(stacked(answers)),
+        norms=lambda key, state, answers: norms(state, stacked(answers)),
         carried=lambda state: state.uplink,
-        draws=lambda: jax.random.bits(sides.key(params, jnp.int32(0)), (4,), "uint32"),
+        draws=draws,
         rehearse=rehearse,
+        listeners=listeners,
     )

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
+from dbojax._attached import attach, attached
 from dbojax.base import Channel, State, Tree
 
 
@@ -30,13 +31,14 @@ class Sides(NamedTuple):
 
 def with_sides(tx: Any, sides: Callable[[], Sides]) -> Any:
     """Attach a function that returns the sides, or raises if there are none."""
-    vars(tx.update)["sides"] = sides
+    attach("sides", sides, tx.init, tx.update)
     return tx
 
 
 def sides_of(tx: Any) -> Sides:
     """Return the sides of a transform."""
-    sides = getattr(getattr(tx, "update", None), "sides", None)
+    functions = (getattr(tx, name, None) for name in ("init", "update"))
+    sides = attached("sides", "`optimizer`", *functions)
     if sides is None:
         raise ValueError(
             "`optimizer` must be `cd_adam`, `cd_adam_plus`, `ef21_sgdm`, "

@@ -13,7 +13,17 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from tests.compat import ends, payloads, plus, resumed, runs, sampled, saves, states
+from tests.compat import (
+    clients,
+    ends,
+    payloads,
+    plus,
+    resumed,
+    runs,
+    sampled,
+    saves,
+    states,
+)
 
 DATA = Path(__file__).parent
 FINISHED = ".* holds a run that another version of dbojax finished"
@@ -279,3 +289,13 @@ def test_a_payload_decodes_to_the_same_values(name, dtype):
     chex.assert_trees_all_equal_shapes_and_dtypes(decoded, values)
     for new, old in zip(*map(jax.tree.leaves, (decoded, values)), strict=True):
         np.testing.assert_allclose(new, old, error, error)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", clients.PROTOCOLS)
+def test_a_server_and_its_clients_continue(name, tmp_path):
+    shutil.unpack_archive(DATA / "v0_4" / "clients.zip", tmp_path)
+    protocol, directory = clients.PROTOCOLS[name](), tmp_path / name
+    assert dbo.distributed.rounds.Server(protocol, directory / "server").round == 3
+    found = clients.run(protocol, directory, clients.ROUNDS)
+    np.testing.assert_allclose(found, np.load(directory / "end.npy"), 1e-10)

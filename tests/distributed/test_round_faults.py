@@ -14,7 +14,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax.checkpoint import _orbax, store
-from dbojax.distributed import _guards, _tagged, rounds
+from dbojax.distributed import _identity, _tagged, rounds
 
 C, F = dbo.compressors, dbo.federated
 ZEROS, CLIENTS = np.zeros(8), range(3)
@@ -222,12 +222,12 @@ def masked(seed):
         (
             lambda v: F.protocol(rabo(lower_step=v), ZEROS, ZEROS),
             (0.1, 0.2),
-            "step sizes",
+            "the server has the constants 0.1 where the client has 0.2",
         ),
         (
             lambda v: dbo.optim.protocol(cd_adam(b1=v), loss, ZEROS),
             (0.9, 0.8),
-            "options",
+            "constants 0.9, 0.1 where the client has 0.8, 0.2",
         ),
         (lambda v: dbo.optim.protocol(cd_adam(seed=v), loss, ZEROS), (0, 1), "seeds"),
     ],
@@ -243,7 +243,7 @@ def test_both_sides_refuse_another_method(build, values, cause, tmp_path):
     with pytest.raises(ValueError, match=cause):
         rounds.reply(theirs, load, 1, tmp_path, request[1])
     replies = {c: rounds.reply(twin, load, c, tmp_path, request[c]) for c in CLIENTS}
-    for client, header in {1: _guards.identity(theirs), 2: {"version": "9"}}.items():
+    for client, header in {1: _identity.of(theirs), 2: {"version": "9"}}.items():
         replies[client] = replies[client]._replace(
             header=replies[client].header | header
         )

@@ -1,6 +1,16 @@
 """The examples on Flower, then CD-Adam with a client and a server that are killed."""
 
-from deployment import EXAMPLE, completed, connected, deploy, note, run, shell, superlink, supernode
+from deployment import (
+    EXAMPLE,
+    completed,
+    connected,
+    deploy,
+    note,
+    run,
+    shell,
+    superlink,
+    supernode,
+)
 from waiting import kill_host, signal, wait
 
 deploy()

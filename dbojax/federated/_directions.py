@@ -1,0 +1,100 @@
+"""The step of a bilevel method with a server, as the exchange of a round protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import jax
+import optax
+
+from dbojax import _check, _trees, nodes
+from dbojax.algorithms._server_step import ServerStep
+from dbojax.channels._links import Ends, ServerState
+from dbojax.optim._protocol import Exchange, ends_of
+
+
+def exchange_of(step: ServerStep, n: int) -> Exchange:
+    """Return the exchange of all signals of a step, for n clients."""
+    count = step.participants or n
+    _check.that(count <= n, f"`participants` must be at most {n}, got {count}.")
+
+    def like(replica):
+        return (
+            dict(step.like(replica)) if step.like else step.variables(replica)._asdict()
+        )
+
+    def ends(replica):
+        named = step.channels
+        if step.channels_at and replica is not None:
+            named = step.channels_at(replica)
+        return _joined({name: ends_of(c, "`method`") for name, c in named.items()})
+
+    def init(start):
+        replica, own = step.init(*start)
+        return replica, (), own, optax.tree.zeros_like(like(replica))
+
+    def work(key, client, replica, own, uplink, batch):
+        signals, own = step.work(key, client, replica, own, batch)
+        return optax.tree.cast_like(dict(signals), like(replica)), own, uplink
+
+    def stand_in(key, client, replica, own, uplink, batch):
+        pair = like(replica), own
+        return *(step.rehearse(*pair) if step.rehearse else pair), uplink
+
+    @jax.jit
+    def drawn(key):
+        return nodes.participation(step.keys(key)["participants"], n, count).mask
+
+    return Exchange(
+        ends,
+        init,
+        key=lambda key, t: {name: step.keys(key)[name] for name in step.channels},
+        work=work,
+        stand_in=stand_in,
+        move=lambda means, state, replica: (step.move(replica, means), state),
+        model=step.variables,
+        drawn=drawn if count < n else None,
+        needs=step.needs,
+    )
+
+
+def _joined(parts: Mapping[str, Ends]) -> Ends:
+    """Return the ends of several channels that share their packets, on dictionaries."""
+
+    def each(function):
+        """Return a dictionary for each result of ``function(ends, name)``."""
+        results = [function(ends, name) for name, ends in parts.items()]
+        return [dict(zip(parts, r, strict=True)) for r in zip(*results, strict=True)]
+
+    def of(state: ServerState, name: str) -> ServerState:
+        return ServerState(*(field[name] for field in state))
+
+    def together(states: Mapping[str, ServerState]) -> ServerState:
+        return ServerState(*each(lambda _, name: states[name]))
+
+    def init(zeros):
+        worker, server, receiver = each(lambda e, c: e.init(zeros[c]))
+        return worker, together(server), receiver
+
+    def upload(keys, worker, v, state):
+        return tuple(each(lambda e, c: e.upload(keys[c], worker, v[c], state[c])))
+
+    def aggregate(rows, present, like, state):
+        # A client counts in all channels or in none.
+        present &= jax.lax.map(lambda row: _trees.finite(decode(row, like)), rows)
+        means, _, new = each(
+            lambda e, c: e.aggregate(rows[c], present, like[c], of(state, c))
+        )
+        return means, present, together(new)
+
+    def broadcast(keys, v, state):
+        payloads, new = each(lambda e, c: e.broadcast(keys[c], v[c], of(state, c)))
+        return payloads, together(new)
+
+    def download(payloads, like, state):
+        return tuple(each(lambda e, c: e.download(payloads[c], like[c], state[c])))
+
+    def decode(payloads, like):
+        return {c: e.decode(payloads[c], like[c]) for c, e in parts.items()}
+
+    return Ends(init, upload, aggregate, broadcast, download, decode)

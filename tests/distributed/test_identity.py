@@ -1,0 +1,83 @@
+"""A client is refused for another method, and not for its rounding or its releases."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import dbojax as dbo
+from dbojax.distributed import _identity, rounds
+
+pytestmark = pytest.mark.slow
+C = dbo.compressors
+
+
+def loss(w, batch):
+    return jnp.sum((w - batch) ** 2)
+
+
+def test_a_client_with_another_math_library_and_patch_release_counts(
+    tmp_path, monkeypatch
+):
+    def protocol():
+        optimizer = dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=1)
+        return dbo.optim.protocol(optimizer, loss, jnp.zeros(256))
+
+    server, cos = rounds.Server(protocol(), tmp_path), np.cos
+    request, calls = server.requests([0])[0], []
+    with monkeypatch.context() as patch:
+        patch.setattr(np, "cos", lambda a: calls.append(a) or np.nextafter(cos(a), 0))
+        patch.setattr(dbo, "__version__", dbo.__version__ + "1")
+        jax.clear_caches()
+        answer = rounds.reply(protocol(), lambda *_: np.ones(256), 0, tmp_path, request)
+    assert calls
+    assert answer.header["operations"] == request.header["operations"]
+    assert server.finish({0: answer}).counted == (0,)
+
+
+def identity(*after, size=4, release=""):
+    send = dbo.communicate(dbo.channels.server(), nodes=2)
+    own = _identity.of(dbo.optim.protocol([send, *after], loss, np.zeros(size)))
+    return own | {"releases": own["releases"] + release}
+
+
+def test_a_refusal_names_the_difference():
+    check = functools.partial(
+        _identity.check, identity(optax.clip(3.0), optax.sgd(0.1))
+    )
+    check(identity(optax.clip(3.0), optax.sgd(0.1 + 1e-8)))
+    # Another release of optax may write the same update in another way.
+    rewritten = optax.clip(3.0), optax.clip(1e30)
+    check(identity(*rewritten, optax.sgd(0.1), release="1"))
+    for client, message in (
+        (
+            identity(optax.clip(3.0), optax.sgd(0.101)),
+            "-0.1 where the client has -0.101",
+        ),
+        (identity(*rewritten, optax.sgd(0.2), release="1"), "client has .*0.2"),
+        (identity(optax.sgd(0.1)), "constants -?3, -?3 where the client has none"),
+        (identity(optax.sgd(0.1), optax.clip(3.0)), "other operations"),
+        (identity(size=5), r"answers of 32 bytes \(float64\) and 40 bytes"),
+    ):
+        with pytest.raises(ValueError, match=message):
+            check(client)
+
+
+def test_options_of_the_clients_are_compared_and_those_of_the_server_are_not():
+    def of(**options):
+        problem = dbo.Problem(*[lambda x, y, batch: loss(x, y)] * 2)
+        options = {"upper_step": 0.1, "lower_step": 0.1} | options
+        method = dbo.algorithms.ef_soba(problem, compressor=C.top_k(1), **options)
+        protocol = dbo.federated.protocol(method, np.ones(2), np.ones(2), clients=3)
+        return _identity.of(protocol)
+
+    _identity.check(server := of(), of(upper_step=0.2))
+    for options, message in (
+        ({"average": 0.3}, "0.3"),
+        ({"participants": 2}, "participants"),
+    ):
+        with pytest.raises(ValueError, match=message):
+            _identity.check(server, of(**options))
