@@ -13,11 +13,11 @@ from dbojax.distributed import rounds
 
 pytestmark = pytest.mark.slow
 DATA = np.array([[1.0, 2.0], [3.0, 2.5], [0.5, 4.0]])
-START = {"decay": np.zeros(2)}, np.full(2, 30.0)
+START = {"decay": np.zeros(2)}, np.full(2, 4.0)
 # From this start, Newton's first steps in y leave the domain of the logarithm.
 PROBLEM = dbo.Problem(
     lambda x, y, b: jnp.sum((y - b / 2) ** 2),
-    lambda x, y, b: jnp.sum(jnp.exp(x["decay"]) * y - b * jnp.log(y)),
+    lambda x, y, b: b @ (jnp.exp(x["decay"]) * y - jnp.log(y)),
 )
 OWN = rounds.Objectives(PROBLEM, *START)
 FAULTS = {
@@ -91,7 +91,7 @@ def test_the_result_and_the_bytes_are_those_of_stacked_data(hessian):
     result = network.minimize(hessian=hessian)
     stacked = dbo.minimize(PROBLEM, *START, DATA, hessian=hessian)
     assert result.success
-    np.testing.assert_allclose(result.x["decay"], np.log(2), atol=1e-3)
+    np.testing.assert_allclose(result.x["decay"], np.log(2 / DATA.mean(0)), atol=1e-3)
     chex.assert_trees_all_close(result.x, stacked.x, atol=1e-9)
     assert result.traffic == stacked.traffic
     first, sent = set(), 0
@@ -118,7 +118,7 @@ def test_passing_faults_change_nothing(undisturbed):
 def test_lasting_faults_end_with_a_status_and_resume(undisturbed):
     """Each pair of faults strikes in another round after the rejected steps of y."""
     with pytest.warns(UserWarning, match="budget"):
-        result = Network().minimize(max_rounds=15)
+        result = Network().minimize(max_rounds=int(undisturbed.history["rounds"][0]))
     for pair in itertools.combinations_with_replacement(FAULTS, 2):
         faults, before = dict(zip((0, 2), pair, strict=True)), result.traffic.rounds
         network = Network(lambda t, faults=faults: faults if t else {})

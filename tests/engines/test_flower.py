@@ -1,7 +1,9 @@
 """Three SuperNodes give the results of the simulation."""
 
+import contextlib
 import os
 import runpy
+import types
 
 import chex
 import jax
@@ -15,6 +17,7 @@ from dbojax.distributed import rounds
 from tests.engines.namespace import HERE, isolated, lines
 
 pytestmark = pytest.mark.slow
+EXAMPLE = HERE.parents[1] / "examples/flower"
 TARGETS = np.random.default_rng(0).normal(size=(5, 3, 64)).astype("f")
 
 
@@ -44,12 +47,14 @@ def home(tmp_path_factory, batch):
         directory.mkdir()
         np.savez(directory / "train.npz", **{k: v[client] for k, v in batch.items()})
         np.save(directory / "targets.npy", TARGETS[:, client])
+    with contextlib.chdir(home):
+        runpy.run_path(str(EXAMPLE / "sites/split.py"))
     isolated("flwr", home, "on_flower.py")
     return home
 
 
 def test_rabo_equals_the_simulation_and_sends_only_submodels(home, batch):
-    example = runpy.run_path(str(HERE.parents[1] / "examples/flower/simulation.py"))
+    example = runpy.run_path(str(EXAMPLE / "simulation.py"))
     method, start = example["method"], (example["x"], example["y"])
     state = method.init(*dbo.replicate(start, 1))
     _, metrics = jax.eval_shape(method.step, jax.random.key(0), state, batch)
@@ -74,6 +79,18 @@ def test_rabo_equals_the_simulation_and_sends_only_submodels(home, batch):
     sizes = [4 * 785 * units for units in (64, 32, 16)]
     assert seen == [(c, size, size) for c, size in enumerate(sizes) for _ in range(2)]
     assert metrics.traffic == (sizes[0], 2 * sum(sizes), 2, sizes[0])
+
+
+def test_three_sites_take_the_first_rounds_of_the_simulation(home):
+    model = types.SimpleNamespace(**runpy.run_path(str(EXAMPLE / "sites/model.py")))
+    data = model.read(*(home / f"client{client}" for client in range(3)))
+    given = model.problem, model.x0, model.y0, data
+    result = dbo.minimize(*given, bounds=model.bounds, max_rounds=3, check_rounds=0)
+    _, found = dbo.restore(home / "sites/model", (model.x0, model.y0))
+    chex.assert_trees_all_close(found, (result.x, result.y), rtol=0, atol=1e-6)
+    assert optax.tree.norm(result.y) > 0.1
+    row = np.genfromtxt(home / "sites/run/history.csv", delimiter=",", names=True)
+    assert row["total_bytes"] == result.traffic.total
 
 
 def test_cd_adam_equals_the_simulation_with_the_same_absences(home):

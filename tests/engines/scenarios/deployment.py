@@ -61,7 +61,7 @@ def connected(client):
     until(lambda: "SuperNode ID" in Path(f"node{client}.log").read_text(), "a node")
 
 
-def run(name, example=EXAMPLE, **options):
+def run(name, example=EXAMPLE):
     """Start an app with the files of an example, and return the id of the run."""
     app = HOME / f"app-{name}"
     shutil.copytree(example, app, dirs_exist_ok=True)
@@ -69,11 +69,12 @@ def run(name, example=EXAMPLE, **options):
         shutil.copy(HERE / file, app)
     for file, old, new in (
         ("app.py", "rounds=5", "rounds=2"),
+        ("app.py", "max_rounds=40", "max_rounds=3, check_rounds=0"),
         ("pyproject.toml", '"app:', '"main:'),
     ):
         (app / file).write_text((app / file).read_text().replace(old, new))
     (app / "main.py").write_text(
-        f"import flower_apps\napps = flower_apps.{name}(**{options})\n"
+        f"import flower_apps\napps = flower_apps.{name}()\n"
         "server = apps[0]\nclient = apps[1]\n"
     )
     started = json.loads(shell(f"flwr run {app} own --format json"))

@@ -1,4 +1,4 @@
-"""The example's RABO with a record of its messages, and CD-Adam with faults."""
+"""The examples, RABO with a record of its messages, and CD-Adam with faults."""
 
 import time
 
@@ -28,6 +28,12 @@ def rabo():
         return answer
 
     return app.server, wrapped(app.client, spy)
+
+
+def sites():
+    import app
+
+    return app.server, app.client
 
 
 def cd_adam():

@@ -7,7 +7,6 @@ from deployment import (
     deploy,
     note,
     run,
-    shell,
     superlink,
     supernode,
 )
@@ -16,6 +15,8 @@ from waiting import kill_host, signal, wait
 deploy()
 completed(run("rabo"))
 note("RABO has ended")
+completed(run("sites", EXAMPLE / "sites"))
+note("minimize has ended")
 
 run("cd_adam")
 wait("client 1 has computed")

@@ -13,6 +13,7 @@ import dbojax as dbo
 from dbojax.distributed import flower, rounds
 
 TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
+flower._POLL = 0.01
 tx = dbo.optim.cd_adam(0.1, dbo.compressors.sign(), nodes=3)
 protocol = dbo.optim.protocol(tx, lambda w, b: jnp.sum((w - b) ** 2), jnp.zeros(4))
 
@@ -73,6 +74,21 @@ for count, failures in ((3, 2), (100, 5)):
     assert rounds.Server(protocol, "run").round == 1
 assert [report.round for report in run(Grid(ones, configs[:2]), 3)] == [1, 2]
 assert run(Grid(missing, []), 3) == []
+
+# `minimize` ends with a status while a client is not connected, and then resumes.
+problem = dbo.Problem(lambda x, y, b: (y - b[0]) ** 2, lambda x, y, b: (y - x) ** 2)
+protocol = rounds.Objectives(problem, 0.0, 0.0)
+
+
+def minimize(grid):
+    sites = flower.clients(grid, 2, timeout=3)
+    return dbo.minimize(problem, 0.0, 0.0, sites, checkpoint="minimize")
+
+
+with pytest.warns(UserWarning, match="Client 1 is absent: 'not connected'"):
+    assert minimize(Grid(ones, configs[:1])).status == "client absent"
+result = minimize(Grid(ones, configs))
+assert (result.status, round(float(result.x), 3)) == ("success", 1)
 
 # CD-Adam+ gives the model and the bytes of the simulation.
 tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=2)
