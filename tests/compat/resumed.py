@@ -13,6 +13,7 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 import dbojax as dbo
 from dbojax.bench import sources
@@ -63,7 +64,12 @@ def rabo():
     return dbo.federated.protocol(method, jnp.ones(8), jnp.zeros(8))
 
 
-PROTOCOLS = {"cd_adam": cd_adam, "rabo": rabo}
+def cd_adam_plus():
+    optimizer = dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=2)
+    return dbo.optim.protocol(optimizer, loss, jnp.zeros(8))
+
+
+PROTOCOLS = {"cd_adam": cd_adam, "rabo": rabo, "cd_adam_plus": cd_adam_plus}
 
 
 def load(client, t, directory):

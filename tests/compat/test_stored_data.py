@@ -13,17 +13,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from tests.compat import (
-    clients,
-    ends,
-    payloads,
-    plus,
-    resumed,
-    runs,
-    sampled,
-    saves,
-    states,
-)
+from tests.compat import ends, payloads, plus, resumed, runs, sampled, saves, states
 
 DATA = Path(__file__).parent
 FINISHED = ".* holds a run that another version of dbojax finished"
@@ -218,13 +208,14 @@ def test_a_run_with_a_sampler_continues(release, name, tmp_path):
 
 
 @pytest.fixture
-def interrupted(tmp_path):
-    """Directories that only format 3 has, and the results of uninterrupted runs."""
-    shutil.unpack_archive(DATA / "v0_3/resumed.zip", tmp_path)
+def interrupted(release, tmp_path):
+    """Directories that format 2 lacks, and the results of uninterrupted runs."""
+    shutil.unpack_archive(DATA / release / "resumed.zip", tmp_path)
     return tmp_path, pickle.loads((tmp_path / "whole").read_bytes())
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("release", ["v0_3"])
 @pytest.mark.parametrize("name", resumed.RECIPES)
 def test_source_weighting_continues(name, interrupted):
     (top, whole), seen = interrupted, []
@@ -236,7 +227,10 @@ def test_source_weighting_continues(name, interrupted):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", resumed.PROTOCOLS)
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [("v0_3", "cd_adam"), ("v0_3", "rabo"), *(("v0_4", n) for n in resumed.PROTOCOLS)],
+)
 def test_a_server_and_its_clients_continue(name, interrupted):
     top, whole = interrupted
     reports, end = resumed.serve(name, top / name, resumed.ROUNDS)
@@ -289,13 +283,3 @@ def test_a_payload_decodes_to_the_same_values(name, dtype):
     chex.assert_trees_all_equal_shapes_and_dtypes(decoded, values)
     for new, old in zip(*map(jax.tree.leaves, (decoded, values)), strict=True):
         np.testing.assert_allclose(new, old, error, error)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", clients.PROTOCOLS)
-def test_a_server_and_its_clients_continue(name, tmp_path):
-    shutil.unpack_archive(DATA / "v0_4" / "clients.zip", tmp_path)
-    protocol, directory = clients.PROTOCOLS[name](), tmp_path / name
-    assert dbo.distributed.rounds.Server(protocol, directory / "server").round == 3
-    found = clients.run(protocol, directory, clients.ROUNDS)
-    np.testing.assert_allclose(found, np.load(directory / "end.npy"), 1e-10)
