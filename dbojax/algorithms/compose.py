@@ -264,8 +264,10 @@ def compose(
         return state, metrics
 
     method = Algorithm(init, step).with_solution(solution_of(oracle))
-    sides = {name: sides_of(strategy) for name, strategy in phases[0].moves.items()}
-    if len(phases) > 1 or phases[0].times > 1 or shared or not all(sides.values()):
+    sides = {
+        name: sides_of(strategy) for p in phases for name, strategy in p.moves.items()
+    }
+    if sum(p.times for p in phases) > 1 or shared or not all(sides.values()):
         return method
     return with_server_step(method, _server_step(oracle, sides, participants))
 

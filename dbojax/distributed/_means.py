@@ -202,7 +202,7 @@ def _identity_of(node: Node) -> dict[str, Any]:
 def _shapes(node: Node, name: str, message: Any) -> Tree:
     """Return the shapes of an answer, which do not depend on the objectives."""
 
-    def stand_in(x, y, batch):
+    def stand_in(x, y, batch) -> Any:
         return sum(leaf.sum() for leaf in jax.tree.leaves((x, y)))
 
     answer = getattr(node._replace(problem=Problem(stand_in, stand_in)), name)

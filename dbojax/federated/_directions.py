@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import jax
 import optax
@@ -38,8 +39,10 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
         return optax.tree.cast_like(dict(signals), like(replica)), own, uplink
 
     def stand_in(key, client, replica, own, uplink, batch):
-        pair = like(replica), own
-        return *(step.rehearse(*pair) if step.rehearse else pair), uplink
+        signals = like(replica)
+        if step.rehearse:
+            signals, own = step.rehearse(signals, own)
+        return signals, own, uplink
 
     @jax.jit
     def drawn(key):
@@ -61,10 +64,12 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
 def _joined(parts: Mapping[str, Ends]) -> Ends:
     """Return the ends of several channels that share their packets, on dictionaries."""
 
-    def each(function):
+    def each(function) -> Any:
         """Return a dictionary for each result of ``function(ends, name)``."""
         results = [function(ends, name) for name, ends in parts.items()]
-        return [dict(zip(parts, r, strict=True)) for r in zip(*results, strict=True)]
+        return tuple(
+            dict(zip(parts, r, strict=True)) for r in zip(*results, strict=True)
+        )
 
     def of(state: ServerState, name: str) -> ServerState:
         return ServerState(*(field[name] for field in state))
@@ -77,7 +82,7 @@ def _joined(parts: Mapping[str, Ends]) -> Ends:
         return worker, together(server), receiver
 
     def upload(keys, worker, v, state):
-        return tuple(each(lambda e, c: e.upload(keys[c], worker, v[c], state[c])))
+        return each(lambda e, c: e.upload(keys[c], worker, v[c], state[c]))
 
     def aggregate(rows, present, like, state):
         # A client counts in all channels or in none.
@@ -92,7 +97,7 @@ def _joined(parts: Mapping[str, Ends]) -> Ends:
         return payloads, together(new)
 
     def download(payloads, like, state):
-        return tuple(each(lambda e, c: e.download(payloads[c], like[c], state[c])))
+        return each(lambda e, c: e.download(payloads[c], like[c], state[c]))
 
     def decode(payloads, like):
         return {c: e.decode(payloads[c], like[c]) for c, e in parts.items()}
