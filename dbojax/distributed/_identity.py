@@ -76,18 +76,19 @@ def _difference(server: Mapping[str, Any], client: Mapping[str, Any]) -> str:
     """Describe how two traced answers differ, beyond rounding and releases."""
     ours = _numbers(server, ())
     theirs = _numbers(client, ours)
-    same = server.get("operations") == client.get("operations")
-    if same:
+    only = list(ours - theirs), list(theirs - ours)
+    if server.get("operations") == client.get("operations"):
         pairs = [(a, b) for a, b in zip(ours, theirs, strict=False) if a != b]
         only = [a for a, _ in pairs], [b for _, b in pairs]
-    else:
-        only = list(ours - theirs), list(theirs - ours)
-    if not same and server.get("releases") != client.get("releases"):
-        # A release adds or drops constants. Another option replaces one.
+        if not pairs:
+            return ""
+    elif server.get("releases") != client.get("releases"):
+        # A release adds, repeats or drops constants. Another option replaces one.
         only = [[a for a in side if abs(a) not in (0, 1)] for side in only]
-        same, only = True, only if all(only) else ([], [])
-    if not any(only):
-        return "" if same else "have other operations, e.g. of another optimizer"
+        if not all(only) or all(a in ours and a in theirs for a in only[0] + only[1]):
+            return ""
+    elif not any(only):
+        return "have other operations, e.g. of another optimizer"
     a, b = (", ".join(f"{a:.6g}" for a in side[:5]) or "none" for side in only)
     return f"the server has the constants {a} where the client has {b}"
 

@@ -143,7 +143,7 @@ class _Clients(Nodes):
             if len(doubted) == known:  # else a client gets the chance to confirm a NaN
                 if time.monotonic() > deadline:
                     raise Absent(_message(absent))
-                time.sleep(min(1, self.timeout / 100))
+                time.sleep(min(5, self.timeout / 100))
         self.round += 1
         if found := [client for client in doubted if not _finite(answers[client])]:
             self.last_fault = f"the answer of client {min(found)} is not finite."
