@@ -32,7 +32,7 @@ PROBLEM = dbo.Problem(upper, lower)
 
 
 def load(client, t, directory=None):
-    return np.random.default_rng([client, t]).normal(client / 2, size=8)
+    return np.random.default_rng([client, t]).normal(client / 2, 0.02, size=8)
 
 
 def noisy():
@@ -128,6 +128,9 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
             assert traffic == (max(up), sum(up) + sum(down), 2, max(down))
             exact += 1
         current = requests.keys() - {late}
+        if t == 20:
+            server.save()
+            server = rounds.Server(protocol, tmp_path)
     expected = jax.tree.map(lambda a: a[0], (state.x, state.y, state.z))
     error = optax.tree.norm(optax.tree.sub(tuple(server.model), expected), ord="inf")
     print(f"{name} differs by {error:.1g}; {exact} rounds have the bytes of Traffic")
