@@ -90,7 +90,7 @@ def _difference(server: Mapping[str, Any], client: Mapping[str, Any]) -> str:
     elif not any(only):
         return "have other operations, e.g. of another optimizer"
     a, b = (", ".join(f"{a:.6g}" for a in side[:5]) or "none" for side in only)
-    return f"the server has the constants {a} where the client has {b}"
+    return f"have other constants: {a} at the server; {b} at the client"
 
 
 def _numbers(header: Mapping[str, Any], known: Iterable[float]) -> Counter[float]:

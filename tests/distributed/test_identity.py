@@ -55,10 +55,10 @@ def test_a_refusal_names_the_difference():
     for client, message in (
         (
             identity(optax.clip(3.0), optax.sgd(0.101)),
-            "-0.1 where the client has -0.101",
+            "-0.1 at the server; -0.101 at",
         ),
-        (identity(*rewritten, optax.sgd(0.2), release="1"), "client has .*0.2"),
-        (identity(optax.sgd(0.1)), "constants -?3, -?3 where the client has none"),
+        (identity(*rewritten, optax.sgd(0.2), release="1"), "-0.2.* at the client"),
+        (identity(optax.sgd(0.1)), "-?3, -?3 at the server; none at the client"),
         (identity(optax.sgd(0.1), optax.clip(3.0)), "other operations"),
         (identity(size=5), r"answers of 32 bytes \(float64\) and 40 bytes"),
     ):

@@ -222,12 +222,12 @@ def masked(seed):
         (
             lambda v: F.protocol(rabo(lower_step=v), ZEROS, ZEROS),
             (0.1, 0.2),
-            "the server has the constants 0.1 where the client has 0.2",
+            "0.1 at the server; 0.2 at the client",
         ),
         (
             lambda v: dbo.optim.protocol(cd_adam(b1=v), loss, ZEROS),
             (0.9, 0.8),
-            "constants 0.9, 0.1 where the client has 0.8, 0.2",
+            "0.9, 0.1 at the server; 0.8, 0.2 at the client",
         ),
         (lambda v: dbo.optim.protocol(cd_adam(seed=v), loss, ZEROS), (0, 1), "seeds"),
     ],
