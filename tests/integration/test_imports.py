@@ -20,11 +20,12 @@ LAYERS = (
         "_hashing",
         "_graphs",
         "_precision",
+        "_attached",
     ),
     *("_trees", "_vectors", "_progress", "_tracing", "nodes", "data", "topology"),
     *("mixing", "compressors", "channels", "strategies", "_derivatives", "oracles"),
-    *("hypergradients", "algorithms", "federated", "optim", "checkpoint", "runner"),
-    *("models", "tasks", "metagradients", "distributed", "plots", "solver", "testing"),
+    *("hypergradients", "algorithms", "optim", "federated", "checkpoint", "runner"),
+    *("models", "tasks", "metagradients", "plots", "solver", "distributed", "testing"),
     *("bench", "_citing", "_legacy"),
 )
 EXTRAS = {"sklearn", "flax", "matplotlib", "networkx", "orbax", "tensorboardX"}
