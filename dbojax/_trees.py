@@ -16,9 +16,10 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 
 from dbojax import _check
-from dbojax.base import Tree
+from dbojax.base import Traffic, Tree
 
 
 def arrays(
@@ -267,6 +268,21 @@ def is_key(leaf: Any) -> bool:
     )
 
 
+def is_traced(tree: Tree) -> bool:
+    """Return whether some leaves have no values yet."""
+    return any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree))
+
+
+def first(tree: Tree) -> Tree:
+    """Return the first row of each leaf."""
+    return jax.tree.map(lambda leaf: leaf[0], tree)
+
+
+def as_row(tree: Tree) -> Tree:
+    """Give each leaf a leading axis of length 1."""
+    return jax.tree.map(lambda leaf: leaf[None], tree)
+
+
 def threefry(key: jax.Array) -> jax.Array:
     """Return a key that yields the same samples with and without ``vmap``.
 
@@ -346,3 +362,12 @@ def _mean_of_rows(leaf: jax.Array) -> jax.Array:
     rows = widened(leaf.reshape(n, -1).astype(dtype))
     mean = jnp.dot(jnp.full((1, n), 1 / n, rows.dtype), rows, precision="highest")
     return mean.reshape(leaf.shape[1:]).astype(dtype)
+
+
+def senders(state: Tree) -> list[Tree]:
+    """Return the states of the transforms that communicate."""
+
+    def sends(node):
+        return isinstance(getattr(node, "traffic", None), Traffic)
+
+    return list(filter(sends, jax.tree.leaves(state, is_leaf=sends)))

@@ -1,4 +1,4 @@
-"""Any optax optimizer as a method that trains y at a fixed x."""
+"""An optax optimizer as a method that trains y at a fixed x."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         rows = jax.tree.map(lambda leaf: leaf[:1], (x, y))
         # As in `compose`: a donated state must not share arrays or have weak types.
         x, y = jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), rows)
-        return SingleLevelState(x, y, jax.tree.map(jnp.copy, tx.init(_first(y))))
+        return SingleLevelState(x, y, jax.tree.map(jnp.copy, tx.init(_trees.first(y))))
 
     @nodes.on_blocks
     def at_workers(samples, *, x, y):
@@ -93,12 +93,12 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         _check.kind(state, SingleLevelState, "state", "method.init(x, y)")
         _, samples = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)
         _check.stacked(samples, "batch")
-        x, y = _first((state.x, state.y))
+        x, y = _trees.first((state.x, state.y))
         check_objective(problem.lower, "lower", x, y, nodes.one(samples))
         losses, gradients = at_workers(samples, x=x, y=y)
         loss = nodes.node_mean(losses)
         updates, memory, sent = _update(tx, key, gradients, state.optimizer, y, loss)
-        y = jax.tree.map(lambda leaf: leaf[None], optax.apply_updates(y, updates))
+        y = _trees.as_row(optax.apply_updates(y, updates))
         metrics = {"lower": loss, "calls": Calls(gradients=1), **sent}
         return SingleLevelState(state.x, y, memory), metrics
 
@@ -114,11 +114,12 @@ def _update(
     loss: Any,
 ) -> tuple[Tree, optax.OptState, dict[str, Any]]:
     """Return the updates, the optimizer's state, and the metrics of the bytes."""
-    senders = _senders(state)
-    if not senders:
+    if not _trees.senders(state):
         server = channels.server()
         means, _, traffic = server.send(key, gradients, server.init(gradients))
-        return *tx.update(_first(means), state, y, value=loss), {"traffic": traffic}
+        return *tx.update(_trees.first(means), state, y, value=loss), {
+            "traffic": traffic
+        }
 
     # The length of a warm-up is not in the state, so the optimizer reports it.
     beyond = []
@@ -128,30 +129,21 @@ def _update(
         beyond.append(warm * jnp.array([float(size) for size in more]))
 
     extra: dict[str, Any] = {"key": key, "value": loss}
-    if any(hasattr(sender, "warmup_traffic") for sender in senders):
+    if any(hasattr(sender, "warmup_traffic") for sender in _trees.senders(state)):
         extra["on_traffic"] = on_traffic
     updates, state = tx.update(gradients, state, y, **extra)
     traffic = Traffic()
-    for sender in _senders(state):  # one for each group of `optax.partition`
+    for sender in _trees.senders(state):  # one for each group of `optax.partition`
         traffic |= sender.traffic
     warm_up = {"extra_bytes": sum(beyond)} if beyond else {}
     return updates, state, {"traffic": traffic, **warm_up}
-
-
-def _senders(state: optax.OptState) -> list[Any]:
-    """Return the states of the transforms that communicate."""
-
-    def sends(node):
-        return isinstance(getattr(node, "traffic", None), Traffic)
-
-    return list(filter(sends, jax.tree.leaves(state, is_leaf=sends)))
 
 
 def _check_optimizer(tx: optax.GradientTransformationExtraArgs, y: Tree) -> None:
     """Trace one update, with the stacked y in place of the workers' gradients."""
 
     def trial(rows):
-        one = _first(rows)
+        one = _trees.first(rows)
         state = tx.init(one)
         updates, _, _ = _update(tx, jax.random.key(0), rows, state, one, 0.0)
         _check.like(updates, one, "updates", "y", dtypes=False)
@@ -161,7 +153,3 @@ def _check_optimizer(tx: optax.GradientTransformationExtraArgs, y: Tree) -> None
     except (ValueError, TypeError, IndexError) as error:
         advice = f"One that communicates needs `nodes={nodes.count(y)}`."
         raise ValueError(f"{_SHARED} {advice} A trial step failed: {error}") from error
-
-
-def _first(rows: Tree) -> Tree:
-    return jax.tree.map(lambda leaf: leaf[0], rows)

@@ -15,7 +15,7 @@ from dbojax import _check, _trees
 from dbojax._attached import attached
 from dbojax.base import Channel, Payload, RoundProtocol, State, Tree
 from dbojax.channels._links import Ends, ServerState
-from dbojax.optim._sides import chain, sides_of
+from dbojax.optim._sides import chain, server_params, sides_of
 
 
 class _Replica(NamedTuple):
@@ -221,7 +221,8 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
     def aggregate_rows(key, state: _Server, rows: Payload, present: jax.Array):
         ends = method.ends(state.replica.params)
         mean, counted, channel = ends.aggregate(rows, present, like, state.channel)
-        v, optimizer = at_server.update(mean, state.optimizer, state.replica.params)
+        exact = method.at_server and server_params(state.replica.params, channel)
+        v, optimizer = at_server.update(mean, state.optimizer, exact)
         broadcast, channel = ends.broadcast(method.key(key, state.round), v, channel)
         replica = updated(state.replica, broadcast)
         new = _Server(replica, channel, broadcast, state.round, optimizer)

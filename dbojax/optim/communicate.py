@@ -14,7 +14,7 @@ import optax
 from dbojax import _check, _trees
 from dbojax import nodes as node_axis
 from dbojax.base import Channel, State, Traffic, Tree
-from dbojax.optim._places import find_mesh, first, is_apart, leave_out
+from dbojax.optim._places import find_mesh, is_apart, leave_out
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
     is_placeholder,
@@ -116,7 +116,7 @@ def communicate(
             options["serve"] = serve
         received, memory, _ = channel.send(key, rows, state.channel, **options)
         state = state._replace(key=jax.random.key_data(next_key), channel=memory)
-        return first(received) if shared else received, state
+        return _trees.first(received) if shared else received, state
 
     def like(placeholder) -> Any:
         memory = memory_like(channel, placeholder)
@@ -207,7 +207,7 @@ def over_workers(
         updates, params = jax.tree.map(jnp.asarray, (updates, params))
         apart = is_apart(axis_name)
         if not state and not _trees.size(updates):
-            return first(updates) if shared and not apart else updates, state
+            return _trees.first(updates) if shared and not apart else updates, state
         _check_updates(updates, params, state, shared, apart)
         placement = find_mesh(axis_name, mesh, updates, params, state)
         with node_axis.along(axis_name, placement):
@@ -219,7 +219,7 @@ def over_workers(
             state = state._replace(skipped=state.skipped + ~finite)
             rows, present = leave_out(rows, finite, mask, shared)
             out, state = step(rows, state, present, **extra)
-            return first(out) if apart and not shared else out, state
+            return _trees.first(out) if apart and not shared else out, state
 
     return optax.GradientTransformationExtraArgs(init, update)
 
@@ -230,10 +230,7 @@ def _zeros(params, nodes, shared, apart):
     if apart:
         zeros = jax.tree.map(lambda a: a[None], zeros)
     elif shared:
-        if nodes is None:
-            raise ValueError(
-                "Give the number of workers: `communicate(channel, nodes=8)`."
-            )
+        _check.that(nodes is not None, "Give the number of workers, e.g. `nodes=8`.")
         zeros = node_axis.replicate(zeros, nodes)
     return node_axis.on_blocks(lambda rows: rows)(zeros)
 
@@ -248,6 +245,11 @@ def _own_key(seed, params):
 def _check_updates(updates, params, state, shared, apart):
     """Check that there is one update for each worker of the state."""
     _check.that(state and _trees.size(updates), _misfit(state, updates))
+    _check.that(
+        params is None or jax.tree.structure(params) == jax.tree.structure(updates),
+        "`params` must have the tree structure of the gradients. With "
+        "`optax.lookahead`, pass this optimizer to it as `fast_optimizer`.",
+    )
     n = len(state.skipped)
     _check.that(
         not apart or n == 1,
@@ -260,10 +262,10 @@ def _check_updates(updates, params, state, shared, apart):
     one = shapes[0] if shapes else ()
     _check.that(
         shapes != _shapes(updates),
-        f"`communicate` needs one update per worker, {(n, *one)}; got {one}. "
+        f"The optimizer needs one update per worker, {(n, *one)}; got {one}. "
         "Write `jax.vmap(jax.grad(loss), (None, 0))(params, batch)`. Average the "
         "gradients of several batches on each worker: `optax.MultiSteps` around "
-        "`communicate` is not supported.",
+        "this optimizer is not supported.",
     )
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
-from dbojax.bench.statistics import all_of, higher
+from dbojax.bench.papers.rabo import LOSS_TUNING, fleet_in_words
 
 __all__ = ["parts", "report"]
 
@@ -20,21 +20,14 @@ _STEP_SIZES = {
     "rafbo": (0.316, 0.316),
     "rafbo_capable": (0.1, 0.316),
 }
-_LOSS_TUNING = Experiment(
-    title="loss tuning",
-    task="loss_tuning",
-    data="mnist",
-    side=14,
-    model="mlp:32",
+_LOSS_TUNING = dataclasses.replace(
+    LOSS_TUNING,
+    title="loss tuning on long-tailed MNIST",
     methods=tuple(_STEP_SIZES),
-    capacities=(1.0, 0.5, 0.5, 0.25, 0.25),
-    partition="iid",
-    batch_size=32,
-    steps=150,
-    evaluations=6,
     seeds=10,
     controls="none",
-    tune="auto",
+    search=(),
+    grid={},
     step_sizes=_STEP_SIZES,
 )
 
@@ -50,20 +43,13 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     comparison = results[_PART]
     ours, *others = comparison.outcomes
     wins = comparison.experiment.seeds - comparison.experiment.seeds // 5
-    yield all_of(
-        "Loss tuning: clients with sub-models raise the accuracy of RAFBO+",
-        (
-            higher("", ours, rival, wins=wins, least=0.5)
-            for rival in others
-            if rival.name.endswith("_capable")
-        ),
-    )
+    statement = "Loss tuning: clients with sub-models raise the accuracy of RAFBO+"
+    rivals = [each for each in others if each.name.endswith("_capable")]
+    yield summary.beats(statement, ours, rivals, wins)
     header = "RAFBO+", "without small clients", "RAFBO", "without small clients"
     yield Table(
         "RAFBO+",
-        "Test accuracy on long-tailed MNIST, on ten seeds. Of ten clients, four hold "
-        "half of the network's width, and four a quarter. Each column has its own "
-        "step sizes, from a bracketing search on other seeds. RAFBO has its default "
-        "masks and step of z; tuning both, as on its own page, closes the gap.",
+        f"{summary.caption([comparison])} {fleet_in_words(comparison)} Tuning of each "
+        f"column: {comparison.tuning}. RAFBO has its default masks and step of z.",
         summary.cells([comparison], header),
     )
