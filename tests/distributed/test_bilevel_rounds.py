@@ -67,6 +67,7 @@ METHODS = {
     "ef_soba": lambda: A.ef_soba(
         PROBLEM, compressor=C.random_k(0.5), oracle=noisy(), clip=0.3, **STEPS
     ),
+    "ef_soba_plus, replicas": lambda: A.ef_soba_plus(PROBLEM, ROUNDS, participants=2),
 }
 
 
