@@ -60,6 +60,15 @@ def _turns(tree: Tree) -> jax.Array:
     return jnp.pad(flat, (0, -flat.size % _TURNS)).reshape(-1, _TURNS)
 
 
+def _zero_signals(variables: Variables) -> Signals:
+    zeros = optax.tree.zeros_like(_trees.wide(variables))
+    return zeros._asdict() | {
+        "probe": _turns(zeros.y)[:, 0],
+        "curvatures": jnp.zeros(len(Curvatures._fields)),
+        "values": jnp.zeros(len(Values._fields)),
+    }
+
+
 def server_step(
     problem: Problem,
     plan: _rule.Plan,
@@ -150,7 +159,12 @@ def server_step(
         return _Replica(variables, step + 1, rule)
 
     given = channels_at(None), participants, init, keys, work, move
-    return ServerStep(*given, lambda replica: replica.variables, channels_at)
+    return ServerStep(
+        *given,
+        lambda replica: replica.variables,
+        channels_at,
+        lambda replica: _zero_signals(replica.variables),
+    )
 
 
 _first = nodes.on_blocks(_trees.first, equal=True)  # of rows that are equal
@@ -178,12 +192,7 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
     @jax.jit
     def begin(x: Tree, y: Tree) -> BilevelState:
         (variables, step, rule), power = sides.init(*_first((x, y)))
-        zeros = optax.tree.zeros_like(_trees.wide(variables))
-        signals = zeros._asdict() | {
-            "probe": _turns(zeros.y)[:, 0],
-            "curvatures": jnp.zeros(len(Curvatures._fields)),
-            "values": jnp.zeros(len(Values._fields)),
-        }
+        signals = _zero_signals(variables)
         rows, power, signals = _repeated(y, value=(variables, power, signals))
         links = {name: own.init(signals[name]) for name, own in sides.channels.items()}
         return BilevelState(*rows, _Memory(rule, power), links, step)
@@ -192,25 +201,28 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
         state = begin(*nodes.common(_trees.start(x, y)))
         return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
 
-    def step(key: jax.Array, state: BilevelState, batch: Tree):
+    def step(key: jax.Array, state: BilevelState, batch: Tree, mask: Any = None):
         _check.key(key)
         state = plus_states.upgraded(init, state, _Memory)
         _check_batch(problem, [Phase()], state, batch)
         samples = batch.outer if isinstance(batch, InnerBatches) else batch
-        keys, (rule, before), mask = sides.keys(key), state.memory, {}
+        keys, (rule, before) = sides.keys(key), state.memory
         replica = _Replica(_first(Variables(*state[:3])), state.step, rule)
         signals, power = work(before, samples, key=key, replica=replica)
-        if sides.participants is not None:
-            n = nodes.count(power)
-            drawn = nodes.participation(keys["participants"], n, sides.participants)
-            power = _trees.where(nodes.own(drawn.mask, power), power, before)
-            mask = {"mask": drawn}
+        n = nodes.count(power)
+        if mask is None and sides.participants is not None:
+            mask = nodes.participation(keys["participants"], n, sides.participants)
+        if mask is not None:
+            power = _trees.where(nodes.own(mask.mask, power), power, before)
         means, links, traffic = {}, {}, Traffic()
         for name, channel in sides.channels_at(replica).items():
             means[name], links[name], sent = channel.exchange(
-                keys[name], signals[name], state.strategies[name], **mask
+                keys[name], signals[name], state.strategies[name], mask=mask
             )
             traffic |= sent
+        if mask is not None:  # the other workers need all means for their replicas
+            total = mask.count * traffic.message + n * traffic.down
+            traffic = traffic._replace(total=total)
         variables, done, rule = sides.move(replica, _first(means))
         rows = _repeated(power, value=variables)
         state = BilevelState(*rows, _Memory(rule, power), links, done)

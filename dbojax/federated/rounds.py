@@ -13,6 +13,7 @@ import numpy as np
 import optax
 
 from dbojax import _check, _trees, nodes
+from dbojax._attached import attach
 from dbojax.algorithms.compose import as_optimizer, size_at, solution_of
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
@@ -385,5 +386,5 @@ def federated(
             )
         return method
 
-    vars(step)["stages"] = stages
+    attach("stages", stages, init, step)
     return Algorithm(init, step).with_solution(solution_of(whole_model))

@@ -208,13 +208,14 @@ def test_a_run_with_a_sampler_continues(release, name, tmp_path):
 
 
 @pytest.fixture
-def interrupted(tmp_path):
-    """Directories that only format 3 has, and the results of uninterrupted runs."""
-    shutil.unpack_archive(DATA / "v0_3/resumed.zip", tmp_path)
+def interrupted(release, tmp_path):
+    """Directories that format 2 lacks, and the results of uninterrupted runs."""
+    shutil.unpack_archive(DATA / release / "resumed.zip", tmp_path)
     return tmp_path, pickle.loads((tmp_path / "whole").read_bytes())
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("release", ["v0_3"])
 @pytest.mark.parametrize("name", resumed.RECIPES)
 def test_source_weighting_continues(name, interrupted):
     (top, whole), seen = interrupted, []
@@ -226,7 +227,10 @@ def test_source_weighting_continues(name, interrupted):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", resumed.PROTOCOLS)
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [("v0_3", "cd_adam"), ("v0_3", "rabo"), *(("v0_4", n) for n in resumed.PROTOCOLS)],
+)
 def test_a_server_and_its_clients_continue(name, interrupted):
     top, whole = interrupted
     reports, end = resumed.serve(name, top / name, resumed.ROUNDS)
