@@ -18,7 +18,7 @@ REFERENCE = {
 
 
 def smoother(rng):
-    """textbook (Barratt, Boyd 2020): log precisions of four sensors and the dynamics."""
+    """textbook (Barratt, Boyd 2020): log precisions of sensors and dynamics."""
     path = np.cumsum(np.cumsum(0.1 * rng.normal(size=40)))
     noise = np.array([0.2, 0.5, 1.0, 3.0])[:, None, None] * rng.normal(size=(4, 1, 40))
 

@@ -87,7 +87,7 @@ def curvatures(
     """Multiply S H S with a random probe, the power iteration's vector and velocities.
 
     Returns:
-        The curvatures; the change of ``log_norms`` that gives the probe this ``weight``;
+        The curvatures; the change of ``log_norms`` for a probe of this ``weight``;
         and the next vector of the power iteration.
     """
     scales = preconditioner(log_norms)

@@ -134,9 +134,10 @@ def on_graph(
         def each(tree: Tree) -> Tree:
             return jax.tree.map(lambda a: jnp.broadcast_to(a, largest.shape), tree)
 
+        slopes = jax.tree.map(lambda a: jnp.where(a > 0, a, 1), numbers.slopes)
         value, tracker = (
             gossip(compressor and in_units(compressor, units), old.gammas[0])
-            for units in (numbers.units, numbers.slopes)
+            for units in (numbers.units, slopes)
         )
         x = gradient_tracking(value, upper, tracker)
         # Gradient tracking with momentum is unstable with full consensus steps.

@@ -67,7 +67,7 @@ def _rms(tree: Tree) -> jax.Array:
 
 
 def _ratio(a: jax.Array, b: jax.Array) -> jax.Array:
-    return jnp.clip(a / jnp.where(b > 0, b, 1), -1e6, 1e6)
+    return jnp.minimum(a / jnp.where(b > 0, b, jnp.inf), 1e6)
 
 
 class Monitor(NamedTuple):
@@ -216,8 +216,10 @@ class Upper(NamedTuple):
         return jax.tree.map(of_leaf, self.square)
 
     def slopes(self, c: Constants) -> Tree:
-        """Return the typical magnitude of each leaf's direction."""
-        return jax.tree.map(_rms, self.denominator(c))
+        """Return the typical magnitude of each leaf's direction; 0 before any."""
+        return jax.tree.map(
+            lambda a, square: _rms(a) * square.any(), self.denominator(c), self.square
+        )
 
     def units(self, plan: Plan, x: Tree, monitor: Monitor) -> Tree:
         """Return each leaf's first size, plus the distance that it has gone."""
@@ -280,8 +282,8 @@ def progress(
     scale = jnp.abs(monitor.ceiling - monitor.means.upper)
     return Progress(*[zero] * 8)._replace(
         pace=monitor.pace,
-        travel=_ratio(moved, start),
-        grown=_ratio(_rms(x), start) * (start > 0),
+        travel=moved / jnp.where(start > 0, start, 1),
+        grown=_ratio(_rms(x), start),
         residual_y=_ratio(y, scale + 1e-4 * jnp.abs(monitor.ceiling)),
         residual_z=z,
         disagreement=_ratio(spread, moved + 1e-3 * start),

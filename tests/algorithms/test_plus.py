@@ -7,21 +7,22 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
+from dbojax.algorithms import _measurements
 from dbojax.algorithms._moves import floored_adam
-from dbojax.bench.papers.plus.settings import conditioned, ridge
+from dbojax.bench.papers.plus.settings import conditioned
 
 A, N, STEPS, KEY = dbo.algorithms, 8, 1000, jax.random.key(0)
 FORMS = {
-    "server": lambda problem, **k: A.ef_soba_plus(problem, STEPS, **k),
-    "ring": lambda problem, **k: A.c2dfb_plus(
-        problem, STEPS, graph=dbo.topology.ring(N), **k
+    "server": lambda problem, steps=STEPS, **k: A.ef_soba_plus(problem, steps, **k),
+    "ring": lambda problem, steps=STEPS, **k: A.c2dfb_plus(
+        problem, steps, graph=dbo.topology.ring(N), **k
     ),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
-def test_a_quadratic_is_solved_at_any_scale_or_the_run_says_why_not(form):
+def test_a_quadratic_is_solved_at_any_scale(form):
     task = conditioned(N)
     f, g = task.problem
     problem = dbo.Problem(
@@ -41,27 +42,124 @@ def test_a_quadratic_is_solved_at_any_scale_or_the_run_says_why_not(form):
     assert not said
     # Powers of two change no digit.
     np.testing.assert_allclose(run(task.batch, (128.0, 1 / 64))[0], x, atol=1e-9)
-    assert "x circled" in run(conditioned(N, condition=5000.0).batch)[1]
-    easy = conditioned(N, condition=2.0).batch
-    assert "Raise `reach`" in run(easy._replace(upper=easy.upper + 300))[1]
+    # The preconditioner removes the scales of y's entries.
+    hard = conditioned(N, condition=1e6)
+    x, said = run(hard.batch)
+    assert np.linalg.norm(x[0] - hard.test) < 0.05 * np.linalg.norm(hard.test)
+    easy = conditioned(N, condition=2.0)  # the units of x grow on its way
+    x, said = run(easy.batch._replace(upper=easy.batch.upper + 300))
+    assert np.abs(x[0] - easy.test - 300).max() < 3
+    assert not said
+
+
+def valley(narrowness):
+    """Return a problem whose lower Hessian no diagonal scaling improves; x* = 0."""
+
+    def lower(x, y, _):
+        gap = y - x
+        return gap.sum() ** 2 + gap @ gap / narrowness
+
+    return dbo.Problem(lambda x, y, shift: jnp.sum((y - shift) ** 2), lower)
+
+
+def reported(method, steps, batches, x=(1.0, -2.0), y=(-9.0, 9.0), n=2):
+    start = method.init(*dbo.replicate((jnp.array(x), jnp.array(y)), n))
+    state, history = dbo.run(method, KEY, start, batches, steps)
+    return state.x, " ".join(history.problems()), history
 
 
 @pytest.mark.slow
-def test_a_run_says_that_the_inputs_are_scaled():
-    def said(task):
-        method = A.ef_soba_plus(task.problem, 500)
-        start = method.init(*dbo.replicate((task.x0, task.y0), task.n))
-        return " ".join(dbo.run(method, KEY, start, task.batch, 500)[1].problems())
+def test_residuals_are_reported_and_more_steps_help():
+    def run(steps):
+        method = A.ef_soba_plus(valley(300), steps, compressor=None)
+        return reported(method, steps, jnp.zeros(2))
 
-    assert not said(ridge())
-    assert "Standardize the inputs" in said(ridge(scale=100.0))
+    (short, said, _), (long, silence, _) = run(60), run(3000)
+    assert "y has not converged" in said
+    assert "z has not converged" in said
+    assert np.abs(long).max() < 0.05 < 1 < np.abs(short).max()
+    assert not silence
+
+
+def test_steps_beyond_the_plan_are_reported_and_a_longer_plan_helps():
+    def run(steps):
+        method = A.ef_soba_plus(valley(1), steps, compressor=None)
+        return reported(method, 300, jnp.zeros(2))
+
+    (short, said, _), (whole, silence, _) = run(20), run(300)
+    assert "last 280 steps, beyond the method's `steps`" in said
+    assert np.abs(whole).max() < 0.05 < np.abs(short).max()
+    assert not silence
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
+def test_a_rise_of_the_loss_is_reported_and_restarts_x(form):
+    def targets(key, step):
+        return jnp.full(N, jnp.where(step < 200, 0.0, 30.0))
+
+    method = FORMS[form](valley(1), compressor=None)
+    _, _, history = reported(method, 220, targets, n=N)
+    restart = int(np.argmax(history["progress_restarts"]))
+    assert 200 < restart < 215
+    assert history["progress_travel"][restart] < 1e-6
+    assert history["progress_travel"][restart - 1] > 0.5
+
+    def said(steps):
+        return " ".join(
+            dbo.History({n: a[:steps] for n, a in history.items()}).problems()
+        )
+
+    assert not said(200)
+    assert "above its value at the start" in said(restart)
+    assert "still waiting for y and z after 1 restarts" in said(restart + 1)
+
+
+@pytest.mark.slow
+def test_disagreement_is_reported_and_more_links_help():
+    def run(graph):
+        method = A.c2dfb_plus(valley(1), 60, graph=graph, compressor=None)
+        return reported(method, 60, jnp.linspace(-9, 9, 32), n=32)
+
+    (far, said, _), (near, other, _) = map(
+        run, (dbo.topology.ring(32), dbo.topology.complete(32))
+    )
+    assert "The nodes disagree" in said
+    assert "disagree" not in other
+    assert np.abs(near).max() < np.abs(far).max() / 3
+
+
+def test_probes_equilibrate_a_hessian():
+    root = np.diag([1e-2, 1.0, 1e3]) @ (np.eye(3) + 0.3)
+    problem = dbo.Problem(jnp.sum, lambda x, y, _: jnp.sum((y @ root) ** 2) / 2)
+
+    def probe(carry, step):
+        key, ones = jax.random.fold_in(KEY, step), jnp.ones(3)
+        at = problem, key, 0.0, ones, None, *carry, (ones, ones)
+        found, change, power = _measurements.curvatures(
+            *at, 3 / (10 + step) ** 0.7, step
+        )
+        return (_measurements.equilibrated(carry[0], change), power), found
+
+    (log_norms, _), found = jax.lax.scan(probe, (jnp.zeros(3),) * 2, jnp.arange(4000))
+    scaled = np.exp(-log_norms / 2)[:, None] * root
+    norms = np.linalg.norm(hessian := scaled @ scaled.T, axis=1)
+    assert norms.max() < 1.2 * norms.min()
+    np.testing.assert_allclose(found.largest[-1], np.linalg.eigvalsh(hessian)[-1], 0.05)
+
+
+def test_the_measured_contraction_is_the_typical_one():
+    C, like = dbo.compressors, jnp.zeros(1000)
+    measure = jax.jit(_measurements.contraction, static_argnums=0)
+    assert measure(C.top_k(0.1), like) == pytest.approx(0.1)
+    assert measure(C.blockwise(), like) == pytest.approx(0.81, abs=0.03)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_a_run_resumes_on_eight_devices_as_it_goes_on_one(form, tmp_path):
     task, mesh = conditioned(N), dbo.mesh(N)
-    method = FORMS[form](task.problem)
+    method = FORMS[form](task.problem, 10, bounds=(None, 3e-4))
     start = method.init(*dbo.replicate((task.x0, task.y0), N))
     whole, _ = dbo.run(method, KEY, start, task.batch, 6, every=3)
     start = dbo.start(method, task.x0, task.y0, mesh, N)
@@ -69,11 +167,12 @@ def test_a_run_resumes_on_eight_devices_as_it_goes_on_one(form, tmp_path):
     for steps in 3, 6:
         end, _ = dbo.run(method, KEY, start, batch, steps, every=3, checkpoint=tmp_path)
     assert len(end.x.sharding.device_set) == N
-    assert np.abs(whole.x).max() > 1e-3
+    assert whole.x.max() == 3e-4
     pair = jax.device_get([(state.x, state.y, state.z) for state in (end, whole)])
     chex.assert_trees_all_close(*pair, atol=1e-9)
 
 
+@jax.enable_x64(False)
 def test_messages_are_fifteen_times_smaller():
     problem = dbo.Problem(*[lambda x, y, b: x.sum() * y @ y] * 2)
     start = dbo.replicate((jnp.ones(1000, "float32"), jnp.ones(330, "float32")), N)
@@ -92,25 +191,17 @@ def test_adam_takes_no_huge_step_where_squares_underflow():
         assert np.abs(adam.update(tiny, adam.init(tiny))[0]).max() < 0.1
 
 
+def test_the_last_measured_progress_of_any_run_decides():
+    def said(*rows):
+        return dbo.History({"progress_residual_z": np.array(rows)}).problems()
+
+    assert not said([9, 9], [0.1, 0.2], [np.nan, np.nan])
+    assert "residual is 0.7" in said([0, 0], [0.1, 0.7], [np.nan, np.nan])[0]
+
+
 @pytest.mark.parametrize(
-    ("signs", "words"),
-    [
-        ({}, ""),
-        ({"held": 0.9}, "x was held"),
-        ({"travel": 0.001}, "x has hardly moved"),
-        ({"grown": 9}, "x started far"),
-        ({"drift": 0.6}, "The lower level lags"),
-    ],
+    "bad", [{"compressor": "top_k"}, {"reach": -1.0}, {"bounds": [0]}]
 )
-def test_the_last_measured_progress_decides(signs, words):
-    good = {"pace": 0.5, "push": 0, "slope": 0, "held": 0, "travel": 1, "drift": 0}
-    good |= {"far": 6, "grown": 2}
-    columns = {f"progress_{k}": [9.0, v, np.nan] for k, v in (good | signs).items()}
-    said = dbo.History(columns).problems()
-    assert [each[: len(words)] for each in said] == [words] * bool(words)
-
-
-@pytest.mark.parametrize("bad", [{"compressor": "top_k"}, {"reach": -1.0}])
 @pytest.mark.parametrize("form", FORMS)
 def test_bad_options_are_refused(form, bad):
     with pytest.raises(ValueError, match=next(iter(bad))):

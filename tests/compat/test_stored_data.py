@@ -11,8 +11,10 @@ import chex
 import jax
 import numpy as np
 import pytest
+from etils import epath
 
 import dbojax as dbo
+from dbojax.checkpoint import listing, loading
 from tests.compat import ends, payloads, plus, resumed, runs, sampled, saves, states
 
 DATA = Path(__file__).parent
@@ -248,10 +250,54 @@ def test_a_half_finished_run_of_our_form_continues(name, tmp_path):
         warnings.filterwarnings("ignore", "The optimizer sees no mesh")
         warnings.filterwarnings("ignore", "Without `labels`")
         end, history = plus.solve(name, checkpoint=tmp_path / name)
-    assert_agrees(end, pickle.loads((tmp_path / "whole").read_bytes())[name])
+    whole = pickle.loads((tmp_path / "whole").read_bytes())[name]
+    if name not in ("c2dfb_plus", "ef_soba_plus"):
+        assert_agrees(end, whole)
+    else:  # the rule has changed
+        assert end.step == plus.STEPS
+        assert not np.allclose(end.y, 0, atol=1e-2)
+        assert history["upper"][-1] < history["upper"][plus.LAST - 1]
+        method, _ = plus.FORMS[name]()
+        again, _ = dbo.run(method, jax.random.key(0), whole, plus.ROWS, plus.LAST)
+        assert again.step == plus.STEPS + plus.LAST
+        np.testing.assert_allclose(again.x.mean(0), whole.x.mean(0))  # past `steps`
     # Times show which steps were not repeated.
     kept = slice(plus.LAST)
     assert history["seconds"][kept].tolist() == table["seconds"][kept].tolist()
+
+
+@pytest.mark.parametrize("name", ["c2dfb_plus", "ef_soba_plus"])
+def test_a_migrated_checkpoint_has_its_variables_and_needs_its_method(name, tmp_path):
+    shutil.unpack_archive(DATA / "v0_4/plus.zip", tmp_path)
+    parts = listing.entries(epath.Path(tmp_path / name))
+    part = parts[0].open()
+    stored = dict(
+        zip(
+            [leaf.name for leaf in part.manifest.leaves],
+            part.read(range(len(part.manifest.pieces))),
+            strict=True,
+        )
+    )
+    step, state = loading.load(tmp_path, parts, plus.FORMS[name]()[1])
+    assert step == state.step == plus.LAST
+    for variable in "xyz":
+        np.testing.assert_array_equal(getattr(state, variable), stored[f".{variable}"])
+    with pytest.raises(ValueError, match="lacks"):
+        loading.load(tmp_path, parts, plus.FORMS["fg2u_plus"]()[1])
+
+
+def test_error_feedback_starts_at_zero_in_a_run_of_rafbo_plus_without_it(tmp_path):
+    def state(**options):
+        options |= plus.SIZES | {"compressor": dbo.compressors.top_k(2)}
+        method = dbo.federated.rafbo_plus(plus.PROBLEM, capacities=[1.0] * 4, **options)
+        return plus.bilevel(method, 1)[1]
+
+    old = state(error_feedback=False)  # as 0.4.0 had it
+    dbo.save(tmp_path, 3, old._replace(x=old.x + 1))
+    step, new = dbo.restore(tmp_path, state())
+    assert step == 3
+    assert (new.x == old.x + 1).all()
+    assert not new.uplink["x"].any()
 
 
 @pytest.fixture(params=payloads.DTYPES)

@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 from benchmarks import problems
+from benchmarks.problems import plus
 from benchmarks.problems.__main__ import main, rows_of
 
 
@@ -31,3 +32,12 @@ def test_a_plateau_is_no_success():
     with jax.enable_x64(False):
         [row] = rows_of("cancer_raw", ["newton"])
     assert row.status == ("success" if row.closed > 0.95 else "stalled")
+
+
+def test_the_report_of_the_plus_forms_counts_medians_and_runs_above_their_start():
+    runs = [(0.99, []), (0.96, ["a problem"]), (-0.1, [])]
+    own = {(form, part): runs for form in plus.FORMS for part in plus.REMOVED}
+    lines = plus.report({"duopoly": own, "truss": own})
+    assert "| restarts | 1 (1) | 1 (1) |" in lines
+    assert "| truss | 96 | 96 |" in lines
+    assert "4 of 8 solved runs, and 0 of 4" in lines[-2]
