@@ -2,6 +2,7 @@
 
     python -m benchmarks.performance.accelerator_lowering [short] [default] [full]
 
+Without a size of the papers, only the default benchmark is lowered.
 Lowering accepts operations that the compilers refuse, so their text is searched for
 those. Random data stand in for the papers' sets. Programs that differ only in sizes,
 partitions and numbers of steps are lowered once.
@@ -108,4 +109,4 @@ if __name__ == "__main__":
     with mock.patch.dict(
         catalog.NAMED, {n: functools.partial(stand_in, n) for n in names}
     ):
-        sys.exit(main(sys.argv[1:] or ["default"]))
+        sys.exit(main(sys.argv[1:]))
