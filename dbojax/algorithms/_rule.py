@@ -259,7 +259,7 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
         at_start = (monitor.pace == 0) & (monitor.count > 0) & (monitor.restarts == 0)
         state = Upper(mean, square, optax.tree.where(at_start, x, state.origin))
         rate = c.rate * (300 / jnp.maximum(plan.steps, 100)) ** 0.75
-        rate *= jnp.clip(2 * (1 - done / plan.steps), 0, 1) ** 2
+        rate *= jnp.clip(2 * (1 - jnp.asarray(done, float) / plan.steps), 0, 1) ** 2
         rate *= monitor.pace * jnp.minimum(plan.reach, 1)
 
         def move(unit, mean, denominator):

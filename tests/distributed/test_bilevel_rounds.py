@@ -35,6 +35,10 @@ def load(client, t, directory=None):
     return np.random.default_rng([client, t]).normal(client / 2, 0.02, size=8)
 
 
+def distance(a, b):
+    return float(optax.tree.norm(optax.tree.sub(a, b), ord="inf"))
+
+
 def noisy():
     """Return an oracle that uses its key and its state."""
     plain = dbo.oracles.soba(PROBLEM)
@@ -110,6 +114,7 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
     state = method.init(*dbo.replicate((X, Y), 3))
     traffic = jax.eval_shape(method.step, KEY, state, np.zeros((3, 8)))[1].traffic
     some, current, exact = method.step.server_step.participants, (), 0
+    errors, moves = [], []
     for t in range(ROUNDS):
         late = rng.integers(3) if t % 4 == 2 else None
         requests = server.requests(CLIENTS)
@@ -129,15 +134,17 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
             assert traffic == (max(up), sum(up) + sum(down), 2, max(down))
             exact += 1
         current = requests.keys() - {late}
+        expected = jax.tree.map(lambda a: a[0], (state.x, state.y, state.z))
+        errors.append(distance(tuple(server.model), expected))
+        moves.append(distance(server.model.x, X))
         if t == 20:
             server.save()
             server = rounds.Server(protocol, tmp_path)
-    expected = jax.tree.map(lambda a: a[0], (state.x, state.y, state.z))
-    error = optax.tree.norm(optax.tree.sub(tuple(server.model), expected), ord="inf")
+    error = np.max(errors)
     print(f"{name} differs by {error:.1g}; {exact} rounds have the bytes of Traffic")
     assert error < 1e-11
     assert exact >= 37
-    assert optax.tree.norm(optax.tree.sub(server.model.x, X)) > 0.1
+    assert max(moves) > 0.1
 
 
 def test_an_answer_counts_in_all_channels_or_in_none():
