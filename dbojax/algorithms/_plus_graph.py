@@ -177,11 +177,10 @@ def on_graph(
 
     @nodes.on_blocks
     def measure(*stacked: Tree, monitor: _rule.Monitor):
-        def at_node(key, x, y, z, batch, adam, trackers, log_norms, *vectors):
-            at = problem, key, x, y, batch, log_norms, *vectors
-            found, change, power = _measurements.curvatures(
-                *at, monitor.probe_weight(c), monitor.count
-            )
+        def at_node(key, x, y, z, batch, adam, trackers, log_norms, power, velocities):
+            weight = monitor.probe_weight(c)
+            at = problem, key, x, y, batch, log_norms, power, velocities
+            found, change, power = _measurements.curvatures(*at, weight, monitor.age)
             values = _measurements.values(problem, x, y, z, trackers, batch)
             numbers = _Numbers(
                 found, values, adam.units(plan, x, monitor), adam.slopes(c)
@@ -196,7 +195,7 @@ def on_graph(
         rows = nodes.gather(jnp.stack(leaves, 1))
         newest = rows.mean(0).at[0].set(rows[:, 0].max())[None]
         queue = jnp.concatenate([old.numbers[1:], newest])
-        queue = jnp.where(old.monitor.count == 0, newest, queue)
+        queue = jnp.where(old.monitor.age == 0, newest, queue)
         return queue, structure.unflatten(queue[0])
 
     def step(key: jax.Array, state: BilevelState, batch: Tree):

@@ -78,7 +78,8 @@ def server_step(
 ) -> ServerStep:
     """Return the two sides of EF-SOBA+, given the compressors of x, and of y and z."""
     c, oracle = plan.constants, oracles.soba(problem)
-    upper, lower = _rule.upper_rule(plan), _rule.lower_rule(c)
+    upper: Any = _rule.upper_rule(plan)
+    lower: Any = _rule.lower_rule(c)
 
     def feedback(compressor: Compressor | None, units: Tree, rate: Any) -> Channel:
         # Control variates remove the differences between the workers, which would keep
@@ -193,9 +194,9 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
     def begin(x: Tree, y: Tree) -> BilevelState:
         (variables, step, rule), power = sides.init(*_first((x, y)))
         signals = _zero_signals(variables)
-        rows, power, signals = _repeated(y, value=(variables, power, signals))
+        (x, y, z), power, signals = _repeated(y, value=(variables, power, signals))
         links = {name: own.init(signals[name]) for name, own in sides.channels.items()}
-        return BilevelState(*rows, _Memory(rule, power), links, step)
+        return BilevelState(x, y, z, _Memory(rule, power), links, step)
 
     def init(x: Tree, y: Tree) -> BilevelState:
         state = begin(*nodes.common(_trees.start(x, y)))
@@ -224,8 +225,8 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
             total = mask.count * traffic.message + n * traffic.down
             traffic = traffic._replace(total=total)
         variables, done, rule = sides.move(replica, _first(means))
-        rows = _repeated(power, value=variables)
-        state = BilevelState(*rows, _Memory(rule, power), links, done)
+        x, y, z = _repeated(power, value=variables)
+        state = BilevelState(x, y, z, _Memory(rule, power), links, done)
         norm = _trees.norm(nodes.node_mean(signals["x"]))
         metrics = _metrics(problem, oracle, state, batch, norm, traffic, calls)
         at = rule.monitor, rule.upper.origin, variables.x, 0.0, done

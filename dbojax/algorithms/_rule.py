@@ -73,7 +73,7 @@ def _ratio(a: jax.Array, b: jax.Array) -> jax.Array:
 class Monitor(NamedTuple):
     """What the nodes conclude from their common measurements; equal at all nodes."""
 
-    count: jax.Array  # steps since the start or the last restart
+    age: jax.Array  # steps since the start or the last restart
     restarts: jax.Array
     pace: jax.Array  # step-size multiplier of x; 0 before x starts
     clock: jax.Array  # sum of the multipliers that the residuals allowed
@@ -91,7 +91,7 @@ class Monitor(NamedTuple):
 
     def warm_up(self, c: Constants) -> jax.Array:
         """Return a factor of all steps that grows to 1 while L is still uncertain."""
-        return 20 ** jnp.minimum(0, self.count / c.warm_up - 1)
+        return 20 ** jnp.minimum(0, self.age / c.warm_up - 1)
 
     def step_size(self, c: Constants, smoothness: jax.Array) -> jax.Array:
         """Return the step size of y and z for the preconditioned Hessian."""
@@ -99,7 +99,7 @@ class Monitor(NamedTuple):
 
     def probe_weight(self, c: Constants) -> jax.Array:
         """Return the weight of a probe in the preconditioner."""
-        return jnp.minimum(0.6, c.equilibration * 10 / jnp.sqrt(self.count + 1))
+        return jnp.minimum(0.6, c.equilibration * 10 / jnp.sqrt(self.age + 1))
 
     def residuals(self) -> tuple[jax.Array, jax.Array]:
         """Return the residual of y in units of f, and the relative residual of z.
@@ -125,15 +125,15 @@ def observe(
     (largest, *along), (before, *known) = curvatures, old.curvatures
     along = [jnp.where(a == 0, b, a) for a, b in zip(along, known, strict=True)]
     new = old._replace(
-        count=old.count + 1,
+        age=old.age + 1,
         curvatures=Curvatures(jnp.maximum(largest, 0.9 * before), *along),
-        means=_average(old.means, values, c.average, old.count),
-        magnitudes=_average(old.magnitudes, absolute, c.average, old.count),
+        means=_average(old.means, values, c.average, old.age),
+        magnitudes=_average(old.magnitudes, absolute, c.average, old.age),
     )
     y, z = new.residuals()
     lags = (_ratio(y, effect) / c.lag_y) ** 2 + (z / c.lag_z) ** 2
     pace = old.warm_up(c) / (1 + lags)
-    waiting = (old.clock < c.wait) & (5 * old.count < plan.steps)
+    waiting = (old.clock < c.wait) & (5 * old.age < plan.steps)
     bound = values.upper + absolute.y
     bound = jnp.where(2 * old.clock > c.wait, jnp.maximum(old.ceiling, bound), bound)
     new = new._replace(
@@ -160,7 +160,7 @@ class Lower(NamedTuple):
 
     velocity: Tree
     heading: Tree  # moving average of the normalized directions
-    count: jax.Array
+    age: jax.Array  # number of updates
 
 
 def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
@@ -175,12 +175,11 @@ def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
         zeros = optax.tree.zeros_like(_trees.wide(params))
         return Lower(zeros, zeros, jnp.zeros((), jnp.int32))
 
-    def update(updates, state, params=None, *, scales, size, curvature) -> Any:
+    def update(updates, state, params=None, **extra) -> Any:
         del params
+        scales, size, curvature = extra["scales"], extra["size"], extra["curvature"]
         scaled = optax.tree.mul(scales, updates)
-        heading = _average(
-            state.heading, direction_of(scaled), 1 / c.memory, state.count
-        )
+        heading = _average(state.heading, direction_of(scaled), 1 / c.memory, state.age)
         agreement = _trees.norm(heading) ** 2  # 0 for noise, 1 for a steady direction
         root = jnp.sqrt(c.momentum * size * jnp.abs(curvature)) / 2  # half critical
         keep = 1 - jnp.clip(2 * root / (1 + root), c.friction, 1)
@@ -193,7 +192,7 @@ def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
         boost = c.momentum * jnp.minimum(1, c.boost * agreement)
         velocity = pushed(state.velocity, boost)
         move = pushed(velocity, jnp.minimum(1, c.trust * agreement))
-        return move, Lower(velocity, heading, state.count + 1)
+        return move, Lower(velocity, heading, state.age + 1)
 
     return optax.GradientTransformationExtraArgs(init, update)
 
@@ -252,13 +251,14 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
         zeros = optax.tree.zeros_like(origin)
         return Upper(zeros, zeros, origin)
 
-    def update(updates, state, params=None, *, monitor: Monitor, done) -> Any:
-        x, count = _trees.widened(params), jnp.maximum(monitor.count - 1, 0)
+    def update(updates, state, params=None, **extra) -> Any:
+        monitor, done = extra["monitor"], extra["done"]
+        x, count = _trees.widened(params), jnp.maximum(monitor.age - 1, 0)
         mean = _average(state.mean, updates, c.average, count)
         # Early directions are soon forgotten, since z was still wrong.
         weight = jnp.maximum(0.01, c.forget / (monitor.clock + c.forget))
         square = _trees.averaged(weight, state.square, jax.tree.map(jnp.square, mean))
-        at_start = (monitor.pace == 0) & (monitor.count > 0) & (monitor.restarts == 0)
+        at_start = (monitor.pace == 0) & (monitor.age > 0) & (monitor.restarts == 0)
         state = Upper(mean, square, optax.tree.where(at_start, x, state.origin))
         rate = c.rate * (300 / jnp.maximum(plan.steps, 100)) ** 0.75
         rate *= jnp.clip(2 * (1 - jnp.asarray(done, float) / plan.steps), 0, 1) ** 2
