@@ -134,7 +134,8 @@ def on_graph(
         def each(tree: Tree) -> Tree:
             return jax.tree.map(lambda a: jnp.broadcast_to(a, largest.shape), tree)
 
-        slopes = jax.tree.map(lambda a: jnp.where(a > 0, a, 1), numbers.slopes)
+        # Not the measured slopes: one near zero would amplify the rotation's noise.
+        slopes = jax.tree.map(jnp.reciprocal, numbers.units)
         value, tracker = (
             gossip(compressor and in_units(compressor, units), old.gammas[0])
             for units in (numbers.units, slopes)

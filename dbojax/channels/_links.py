@@ -175,7 +175,7 @@ def _decode(
     if link.rate is None:
         return estimate, ()
     rate = link.rate(_trees.size(sent))
-    after = jax.tree.map(lambda m, c: m + rate * c, memory, sent)
+    after = jax.tree.map(lambda m, c: (m + rate * c).astype(m.dtype), memory, sent)
     if link.gain is None:
         return after, after
     return jax.tree.map(lambda m, c: m + link.gain * c, memory, estimate), after
