@@ -178,7 +178,8 @@ class Progress(NamedTuple):
     drift: jax.Array
     # The error of f that y causes, z·∇g, relative to the change of f since the start.
     residual_y: jax.Array | None = None
-    residual_z: jax.Array | None = None  # z·(Hz - ∇f), relative to z·Hz or z·∇f
+    # z·(Hz - ∇f), relative to z·Hz or z·∇f; 0 if it is tiny beside the change of f.
+    residual_z: jax.Array | None = None
     # The nodes' distance from their mean x, relative to its distance from the start.
     disagreement: jax.Array | None = None
     rise: jax.Array | None = None  # by how much f exceeds its start

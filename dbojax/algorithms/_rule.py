@@ -285,7 +285,8 @@ def progress(
         travel=moved / jnp.where(start > 0, start, 1),
         grown=_ratio(_rms(x), start),
         residual_y=_ratio(y, scale + 1e-4 * jnp.abs(monitor.ceiling)),
-        residual_z=z,
+        # Where ∇f vanishes, so does z, and a relative residual means nothing.
+        residual_z=z * (jnp.abs(monitor.means.z) > 1e-3 * scale),
         disagreement=_ratio(spread, moved + 1e-3 * start),
         rise=jax.nn.relu(_rise(monitor)) * (monitor.pace > 0),
         restarts=monitor.restarts,
