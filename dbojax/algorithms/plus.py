@@ -145,7 +145,7 @@ def c2dfb_plus(
         compressor: a contraction for all messages, or None; by default
             :func:`~dbojax.compressors.blockwise`. The consensus steps follow from the
             weights and from its measured contraction. Sparse messages and directed
-            graphs lower all step sizes, so take about three times the steps.
+            graphs lower all step sizes, so take more steps.
         reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`.
         inner_steps: number of rounds of y and z per step.
         bounds: ``(low, high)`` of x, as in :func:`ef_soba_plus`.
