@@ -78,8 +78,11 @@ def server_step(
 ) -> ServerStep:
     """Return the two sides of EF-SOBA+, given the compressors of x, and of y and z."""
     c, oracle = plan.constants, oracles.soba(problem)
-    upper: Any = _rule.upper_rule(plan)
     lower: Any = _rule.lower_rule(c)
+
+    def floored(rule: _Rule) -> _rule.Constants:
+        # Sparse messages fill small entries with noise, which Adam must not amplify.
+        return c._replace(floor=c.floor / rule.speed)
 
     def feedback(compressor: Compressor | None, units: Tree, rate: Any) -> Channel:
         # Control variates remove the differences between the workers, which would keep
@@ -92,7 +95,8 @@ def server_step(
     def channels_at(replica: _Replica | None) -> Mapping[str, Channel]:
         x, y, rate = None, None, c.shift
         if replica is not None:
-            x, rate = replica.rule.upper.denominator(c), rate * replica.rule.speed
+            x = replica.rule.upper.denominator(floored(replica.rule))
+            rate = rate * replica.rule.speed
             y = jax.tree.map(lambda a: jnp.exp(a / 2), replica.rule.log_norms)
         return {
             "x": feedback(of_x, x, rate),
@@ -106,6 +110,7 @@ def server_step(
     def init(x: Tree, y: Tree) -> tuple[_Replica, Tree]:
         x, (z, _) = plan.projected(x), oracle.init(x, y)
         zeros = optax.tree.zeros_like(_trees.wide(y))
+        upper: Any = _rule.upper_rule(plan)
         moves = upper.init(x), (lower.init(y), lower.init(z))
         speed = jnp.minimum(1, _measurements.contraction(of_y, y) / 0.6)
         rule = _Rule(_rule.Monitor.first(), zeros, *moves, (y, z), speed)
@@ -138,7 +143,9 @@ def server_step(
 
     def move(replica: _Replica, means: Signals) -> _Replica:
         (x, *ws), step, rule = replica
-        sizes = rule.upper.units(plan, x, rule.monitor), rule.upper.slopes(c)
+        own = floored(rule)
+        upper: Any = _rule.upper_rule(plan._replace(constants=own))
+        sizes = rule.upper.units(plan, x, rule.monitor), rule.upper.slopes(own)
         seen = Curvatures(*means["curvatures"]), Values(*means["values"])
         effect = _rule.unit_effect(x, *sizes)
         monitor, restart = _rule.observe(plan, rule.monitor, *seen, effect)

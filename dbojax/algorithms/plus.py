@@ -84,7 +84,8 @@ def ef_soba_plus(
         compressor: a contraction for all messages, or None. By default they have three
             levels in blocks of 256, see :func:`~dbojax.compressors.blockwise`. Those of
             y and z are rotated; those of x are not, since Adam would amplify the noise
-            in small entries.
+            in small entries. If the scales of y's entries give a condition far above
+            1e4, the noise of rotated messages keeps x from converging: pass None.
         reach: learning-rate multiplier for x, e.g. 100 if its entries start near zero
             and must move by hundreds.
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like

@@ -42,14 +42,24 @@ def test_a_quadratic_is_solved_at_any_scale(form):
     assert not said
     # Powers of two change no digit.
     np.testing.assert_allclose(run(task.batch, (128.0, 1 / 64))[0], x, atol=1e-9)
-    # The preconditioner removes the scales of y's entries.
-    hard = conditioned(N, condition=1e6)
+    # The preconditioner removes the scales of y's entries. A server's compression adds
+    # noise in proportion to the condition, see the next test.
+    hard = conditioned(N, condition=1e4 if form == "server" else 1e6)
     x, said = run(hard.batch)
     assert np.linalg.norm(x[0] - hard.test) < 0.05 * np.linalg.norm(hard.test)
     easy = conditioned(N, condition=2.0)  # the units of x grow on its way
     x, said = run(easy.batch._replace(upper=easy.batch.upper + 300))
     assert np.abs(x[0] - easy.test - 300).max() < 3
     assert not said
+
+
+@pytest.mark.slow
+def test_a_server_without_compression_solves_a_condition_of_a_million():
+    task = conditioned(N, condition=1e6)
+    method = A.ef_soba_plus(task.problem, STEPS, compressor=None)
+    start = method.init(*dbo.replicate((task.x0, task.y0), N))
+    x = dbo.run(method, KEY, start, task.batch, STEPS)[0].x[0]
+    assert np.linalg.norm(x - task.test) < 1e-3 * np.linalg.norm(task.test)
 
 
 def valley(narrowness):

@@ -115,9 +115,15 @@ def test_the_reference_is_ridge_regression_and_predictions_have_units(tmp_path):
 
 
 def test_cleaning_names_the_lines_of_wrong_labels(tmp_path):
-    table, wrong = patients(), np.arange(0, 400, 10)
-    table.loc[wrong, "stage"] = table.stage[wrong].map({"3.1": "3.10", "3.10": "3.1"})
+    # Cleaning trusts the validation rows, so only training rows get wrong. The split
+    # follows the labels; mirroring the features leaves it as it is.
     options = {"label_type": "class", "samples": 300, "task": "cleaning:corruption=0"}
+    (table := patients()).to_csv(path := tmp_path / "t.csv", index=False)
+    given = {"data": str(path), "label": "stage", "ignore": ["cost"], "nodes": 4}
+    problems = Problems(bench.Experiment(**given, **options))
+    wrong = np.arange(400)[problems.read.rows][problems.split(0)[0]][::10]
+    table.loc[wrong, "year"] = 2 * 1975 - table.year[wrong]
+    table.loc[wrong, "kg"] = 2 * 70 - table.kg[wrong]
     run(table, tmp_path, "stage", **options)
     rows = pd.read_csv(tmp_path / "out" / "learned_x.csv", dtype={"label": str})
     assert rows.label.tolist() == table.stage[rows.line - 2].tolist()
