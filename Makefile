@@ -42,15 +42,14 @@ bench: $(ENVIRONMENT)
 # The pages in benchmarks/results; each keeps its section "Our interpretation".
 results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
-	$(RUN) benchmarks.performance.floors --save --hidden 1280 --only steps --turns 3
 	$(RUN) benchmarks.performance.floors --save --plus
-	$(RUN) benchmarks.performance.floors --save --plus --hidden 1280 --turns 3
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.commands --save
 	$(RUN) benchmarks.demo --save
 	$(RUN) benchmarks.performance.network.wire --steps
 	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.problems --save
+	$(RUN) benchmarks.problems.plus --save
 	$(RUN) benchmarks.problems.large --save
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper || exit 1; \
 		{ echo; sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \

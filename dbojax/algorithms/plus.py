@@ -87,7 +87,8 @@ def ef_soba_plus(
             in small entries. If the scales of y's entries give a condition far above
             1e4, the noise of rotated messages keeps x from converging: pass None.
         reach: learning-rate multiplier for x, e.g. 100 if its entries start near zero
-            and must move by hundreds.
+            and must move by hundreds. A value below 1 limits overfitting, if x has
+            many entries and the validation data are few.
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The start is clipped to them.
         participants: number of workers in each step, drawn at random; by default all.

@@ -52,7 +52,11 @@ def in_words(text: str) -> str:
     """Write a compressor for readers: ``top_k:0.2`` becomes ``top 20 %``."""
     name, _, size = text.partition(":")
     if name == "blockwise":
-        return text.replace(":", " ").replace("=true", "")
+        units = iter(["levels", "per block"])  # of the positional arguments
+        words = [
+            w if "=" in w else f"{w} {next(units, '')}" for w in text.split(":")[1:]
+        ]
+        return ", ".join([name, *words]).replace("=true", "")
     amount = value_of(size)
     if name not in SPARSIFIERS or not isinstance(amount, int | float):
         return text
