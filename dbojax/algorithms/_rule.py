@@ -29,6 +29,7 @@ class Constants(NamedTuple):
     trust: Any  # the same for the step itself
     equilibration: Any  # weight of a probe in the preconditioner after 100 steps
     rate: Any  # learning rate of x in a run of 300 steps, in units
+    short: Any  # runs of fewer steps than this get no larger rate
     average: Any  # weight of the newest value in the moving averages of a step
     lag_y: Any  # x has half its speed if y lags behind by this many units of x
     wait: Any  # x starts when its step-size multipliers add up to this
@@ -260,7 +261,7 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
         square = _trees.averaged(weight, state.square, jax.tree.map(jnp.square, mean))
         at_start = (monitor.pace == 0) & (monitor.age > 0) & (monitor.restarts == 0)
         state = Upper(mean, square, optax.tree.where(at_start, x, state.origin))
-        rate = c.rate * (300 / jnp.maximum(plan.steps, 100)) ** 0.75
+        rate = c.rate * (300 / jnp.maximum(plan.steps, c.short)) ** 0.75
         rate *= jnp.clip(2 * (1 - jnp.asarray(done, float) / plan.steps), 0, 1) ** 2
         rate *= monitor.pace * jnp.minimum(plan.reach, 1)
 

@@ -9,6 +9,8 @@ import shlex
 import textwrap
 from pathlib import Path
 
+import jax
+import numpy as np
 import pytest
 
 import dbojax
@@ -72,10 +74,20 @@ x = 3  # E|v|^2, z_
 
 
 @pytest.mark.slow
-def test_the_nodes_of_the_readme_learn_all_classes():
-    (code,), names = re.findall(r"```python\n(.*?)```", README, re.DOTALL), {}
-    exec(code, names)
-    assert names["accuracy"] > 0.9
+def test_the_examples_of_the_readme_solve_their_problem():
+    names = {}
+    with jax.enable_x64(False):
+        exec("".join(re.findall(r"```python\n(.*?)```", README, re.DOTALL)), names)
+        result, zeros, mine = names["result"], names["zeros"], names["mine"]
+        assert result.status == "success"
+        np.testing.assert_allclose(names["state"].x.mean(0), result.x, atol=1e-4)
+        start = mine.init(*dbojax.replicate((zeros, zeros), 6))
+        end, _ = dbojax.run(mine, jax.random.key(0), start, names["data"], 2000)
+        before, after = (
+            dbojax.optimality(names["problem"], x, zeros, names["data"]).gain
+            for x in (zeros, end.x.mean(0))
+        )
+    assert after < 0.1 * before
 
 
 @pytest.mark.slow

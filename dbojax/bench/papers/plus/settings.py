@@ -112,7 +112,7 @@ TASKS = {
         "quadratic of condition 50", 1000, nodes=8, task=conditioned, **_OWN_DATA
     ),
 }
-# These two had no part in the choice of the rule or of its constants.
+# These two decide no verdict. They shaped one constant: `short` of C²DFB+.
 SET_ASIDE = {
     "cifar": _with("representation, CIFAR-10", 300, data="cifar10", side=8),
     "census": _with(
