@@ -42,7 +42,6 @@ bench: $(ENVIRONMENT)
 # The pages in benchmarks/results; each keeps its section "Our interpretation".
 results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
-	$(RUN) benchmarks.performance.floors --save --plus
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.commands --save
 	$(RUN) benchmarks.demo --save

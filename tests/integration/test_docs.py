@@ -90,6 +90,56 @@ def test_the_examples_of_the_readme_solve_their_problem():
     assert after < 0.1 * before
 
 
+def numbers(text):
+    """The first number of each cell of a table's row, or what follows a colon there."""
+    cells = (cell.rpartition(":")[2] for cell in text.split("|")[2:])
+    return [found[0] if (found := re.findall(r"\d[\d.]*", c)) else "" for c in cells]
+
+
+def measured(page, heading, row, *columns):
+    """Numbers of the first row with this label after a heading of a result page."""
+    text = (DOCS.parent / f"benchmarks/results/{page}.md").read_text("utf-8")
+    line = re.search(rf"^\| {re.escape(row)}.*", text[text.index(heading) :], re.M)[0]
+    return [float(numbers(line)[column]) for column in columns]
+
+
+def test_the_figures_of_the_readme_are_those_of_the_result_pages():
+    def plus(heading, row):
+        return measured("plus", f"## {heading}", row, 1, 0, 3)
+
+    def held_out(method):
+        return measured("problems", "The held-out problems", method, 0)
+
+    tasks = "representation, label skew", "representation, CIFAR-10", "20 Newsgroups"
+    wanted = [
+        held_out("newton") + held_out("jaxopt"),
+        *(plus("EF-SOBA+", task) for task in tasks),
+        *(plus("C²DFB+", task) for task in tasks[:2]),
+        measured("plus", "## CD-Adam+", "MLP", 2, 0, 4),
+        measured("plus", "## RAFBO+", "loss tuning", 0)
+        + measured("rabo", "## Loss tuning", "RAFBO", 0),
+        measured("fg2u", "## Coefficients", "Burgers", 0, 2),
+    ]
+    rows = re.findall(r"^\| .*\| (?:yes|no) \|$", README, re.M)
+    for row, values in zip(rows, wanted, strict=True):
+        for shown, value in zip(filter(None, numbers(row)), values, strict=True):
+            assert shown == f"{value:.{len(shown.partition('.')[2])}f}", row
+    for row in "C²DFB, top", "CD-Adam, top":
+        ours, by_hand, torch = measured("speed", "## Cost of", row, 1, 2, 3)
+        assert by_hand < ours < min(1.25 * by_hand, torch / 2)
+
+
+def test_the_figures_of_the_first_page_are_those_of_the_collection():
+    rows = re.findall(
+        r" (\d+) of 18 +(\S+)$", (DOCS / "index.rst").read_text("utf-8"), re.M
+    )
+    methods = "newton", "ef_soba_plus", "c2dfb_plus"
+    for row, method in zip(rows, methods, strict=True):
+        assert [*map(float, row)] == measured(
+            "problems", "The development", method, 0, 3
+        )
+
+
 @pytest.mark.slow
 def test_the_script_for_several_hosts_resumes(tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)

@@ -130,7 +130,9 @@ def _remarks(form: _Form, found: Mapping[str, Comparison]) -> Iterator[str]:
         if c.score == "validation_loss":  # which x minimizes
             scores = ["test_loss"] * ("test_loss" in c.scores)
         elif statistics.gain(*pair, c.score).mean() < -0.01:
-            scores = ["validation_loss", f"mean_model_{c.score}"]
+            scores, averaged = ["validation_loss"], f"mean_model_{c.score}"
+            own, mean = (statistics.final(pair[0], s) for s in (c.score, averaged))
+            scores += [averaged] * bool(abs(own.mean() - mean.mean()) > 0.01)
         for score in scores:
             own, theirs = (statistics.scored(each, score) for each in pair)
             yield (
