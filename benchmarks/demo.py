@@ -27,8 +27,8 @@ from dbojax.bench import directory, report
 
 # For each setting: our form, the published form and the uncompressed baseline.
 OVERVIEW = {
-    "Ring: weights for noisy labels": ("C²DFB+", "C²DFB, top 20 %", "C²DFB, dense"),
-    "Server: a shared representation": ("EF-SOBA+", "EF-SOBA, random 10 %", "SOBA"),
+    "Ring: weights for noisy labels": ("C²DFB+", "C²DFB, top_k:0.2", "C²DFB, dense"),
+    "Server: a shared representation": ("EF-SOBA+", "EF-SOBA, random_k:0.1", "SOBA"),
     "Server: ordinary training": ("CD-Adam+", "CD-Adam, sign", "AMSGrad"),
 }
 ROLES = "ours", "published, tuned", "uncompressed, tuned"
