@@ -19,8 +19,8 @@ __all__ = ["DESCRIPTION", "add_arguments", "main"]
 
 DESCRIPTION = (
     "Run the experiments of a paper on its data, with its baselines, and compute a "
-    "verdict for each of its claims. On two CPU cores a paper's default size takes at "
-    "most 15 minutes; plus takes longer. A killed run resumes when it is started again."
+    "verdict for each of its claims. The default size suits two CPU cores. A killed "
+    "run resumes when it is started again."
 )
 
 
@@ -30,7 +30,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("paper", help=f"one of {', '.join(PAPERS)}, or file.py:PAPER for your own")
     sizes = parser.add_mutually_exclusive_group()
     size = functools.partial(sizes.add_argument, action="store_const", dest="size")
-    size("--short", const="short", help="small runs, at most 3 minutes on two cores")
+    size(
+        "--short",
+        const="short",
+        help="small runs; a paper takes up to 4 minutes on two cores",
+    )
     size("--full", const="full", help="the sizes of the paper, for an accelerator")
     parser.set_defaults(size="default")
     add("--out", type=Path, help="(default: results/PAPER, or results/PAPER-SIZE)")
