@@ -39,6 +39,15 @@ def attached(name: str, argument: str, *functions: Any) -> Any:
     return found[0]
 
 
+def own(name: str, function: Any) -> Any:
+    """Return the description of a function; None if it has only inherited one."""
+    description = getattr(function, name, None)
+    # `jax.jit` may have options, e.g. shardings, that fit one form of the arguments.
+    if description is None or isinstance(function, _JITTED):
+        return None
+    return None if _inherits(function, name) else description
+
+
 def _inherits(function: Any, name: str) -> bool:
     inner = getattr(function, "__wrapped__", None)
     if getattr(inner, name, None) is not getattr(function, name):

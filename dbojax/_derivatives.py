@@ -8,7 +8,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _precision, _trees
+from dbojax import _joined, _precision, _trees
 from dbojax._tracing import jaxprs, rules
 from dbojax.base import Tree
 
@@ -40,8 +40,36 @@ def products(
 
     As second derivatives commute, both products are one directional derivative of both
     gradients, which needs little more memory than a gradient. x and y may only have
-    differentiable leaves.
+    differentiable leaves, and may be joined.
     """
+    found = _products(loss, *_joined.split((x, y)), batch, _joined.split(v))
+    return _joined.like((y, (x, y)), found)
+
+
+def gradients(loss: Callable, x: Tree, y: Tree, batch: Tree) -> tuple[Tree, Tree]:
+    """Return the gradients in x and in y, which may be joined."""
+    return _joined.like((x, y), jax.grad(loss, (0, 1))(*_joined.split((x, y)), batch))
+
+
+def gradient_in_y(loss: Callable, x: Tree, y: Tree, batch: Tree) -> Tree:
+    """Return the second of :func:`gradients`."""
+    return _joined.like(y, jax.grad(loss, 1)(*_joined.split((x, y)), batch))
+
+
+def hessian_in_y(loss: Callable, x: Tree, y: Tree, batch: Tree) -> Callable:
+    """Return the last of :func:`products` as a function of v, at a fixed point."""
+    x, y = _joined.split((x, y))
+
+    def grad(y: Tree) -> Tree:
+        return jax.grad(loss, 1)(x, y, batch)
+
+    if rules.commute(loss, x, y, batch):
+        return _joined.on_trees(jax.linearize(grad, y)[1])
+    pull = jax.vjp(grad, y)[1]
+    return _joined.on_trees(lambda v: pull(v)[0])
+
+
+def _products(loss: Callable, x: Tree, y: Tree, batch: Tree, v: Tree) -> tuple:
     if not rules.commute(loss, x, y, batch):
         # Such rules may have no forward derivative. Others, e.g. one that clips
         # gradients, are not the derivative of any function: then the matrix of second

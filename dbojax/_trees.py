@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import operator
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -329,6 +330,14 @@ def where(rows: jax.Array | None, tree: Tree, otherwise: Tree) -> Tree:
         return jnp.where(rows.reshape(rows.shape + (1,) * (a.ndim - rows.ndim)), a, b)
 
     return jax.tree.map(choose, tree, otherwise)
+
+
+def select(condition: jax.Array, tree: Tree, otherwise: Tree) -> Tree:
+    """Return one of two trees; by a single operation if their types are equal."""
+    types = ([*map(jax.typeof, jax.tree.leaves(a))] for a in (tree, otherwise))
+    if operator.eq(*types):
+        return jax.lax.cond(condition, lambda: tree, lambda: otherwise)
+    return jax.tree.map(lambda a, b: jnp.where(condition, a, b), tree, otherwise)
 
 
 def stack_present(rows: Mapping[int, Tree], numbers: Iterable[int], like: Tree) -> Tree:

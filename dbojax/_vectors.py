@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
+from dbojax import _joined, _trees
 from dbojax.base import Tree
 
 
@@ -25,7 +25,7 @@ def vector_like(tree: Tree) -> jax.ShapeDtypeStruct:
 def join(tree: Tree) -> jax.Array:
     """Return all leaves as one vector, in the widest of their dtypes."""
     dtype = vector_like(tree).dtype
-    leaves = [leaf.astype(dtype) for leaf in jax.tree.leaves(tree)]
+    leaves = [leaf.astype(dtype) for leaf in jax.tree.leaves(_joined.in_order(tree))]
     if len(leaves) == 1 or _trees.size(leaves) >= 2**32:  # offsets have 32 bits
         return _trees.ravel(leaves)
     return _join(leaves)
@@ -40,16 +40,19 @@ def _join(leaves: list[jax.Array]) -> jax.Array:
             flat = jax.lax.dynamic_update_slice(flat, leaf.ravel(), [np.uint32(start)])
         return flat
 
-    return jax.lax.platform_dependent(leaves, tpu=in_turn, default=_trees.ravel)
+    def at_once(leaves):  # `jnp.concatenate` would copy many leaves twice
+        return jax.lax.concatenate([leaf.ravel() for leaf in leaves], 0)
+
+    return jax.lax.platform_dependent(leaves, tpu=in_turn, default=at_once)
 
 
 def split(flat: jax.Array, like: Tree) -> Tree:
     """Undo :func:`join`; ``like`` gives shapes and dtypes, arrays or not."""
-    leaves, structure = jax.tree.flatten(like)
+    leaves, structure = jax.tree.flatten(_joined.in_order(like))
     if len(leaves) == 1:
         return _trees.unravel(flat, like)
     shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
-    return structure.unflatten(_split(flat, shapes))
+    return _joined.like(like, structure.unflatten(_split(flat, shapes)))
 
 
 @functools.partial(jax.jit, static_argnums=1)
@@ -65,5 +68,8 @@ def _split(flat: jax.Array, shapes: tuple[jax.ShapeDtypeStruct, ...]) -> tuple:
             leaves.append(leaf)
         return tuple(leaves)
 
-    at_once = functools.partial(_trees.unravel, like=shapes)
+    def at_once(flat):
+        sizes = tuple(shape.size for shape in shapes)
+        return _trees.shaped(_joined.cut(flat[: sum(sizes)], sizes), shapes)
+
     return jax.lax.platform_dependent(flat, tpu=in_turn, default=at_once)

@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees, mixing, nodes
+from dbojax import _check, _joined, _trees, mixing, nodes
 from dbojax.base import Channel, State, Strategy, Tree
 from dbojax.mixing import Mix
 from dbojax.nodes.axis import once
@@ -109,9 +109,12 @@ def allreduce(
     """
     _check_parts(channel, optimizer)
     _check.server(channel, "allreduce")
+    optimizer = _joined.transform(optimizer)
 
     def init(v):
-        memory = channel.init(nodes.zeros(v) if known is None else known)
+        memory = channel.init(
+            nodes.zeros(v) if known is None else _joined.like(v, known)
+        )
         optimizer_state = nodes.vmap(optimizer.init)(nodes.common(v))
         return _Plain(memory, optimizer_state)
 
@@ -125,7 +128,8 @@ def allreduce(
         return _add(v, step), state
 
     sides = Sides(channel, lambda v: (optimizer.init(v), ()), lambda *same: same, move)
-    return _strategy(init, update, True, sides if known is None else None)
+    made = _strategy(init, update, True, sides if known is None else None)
+    return _joined.marked(made, channel)
 
 
 def diffusion_cta(
@@ -191,7 +195,7 @@ def _diffusion(channel, optimizer, adapt_first):
             v = _add(v, step)
         return v, _Plain(memory, optimizer_state), traffic
 
-    return Strategy(init, update)
+    return _joined.marked(Strategy(init, update), channel)
 
 
 class _Tracking(NamedTuple):
@@ -301,7 +305,7 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
         state = _Tracking(t, direction, memory_v, memory_t, optimizer_state)
         return v, state, traffic
 
-    return Strategy(init, update)
+    return _joined.marked(Strategy(init, update), channel, tracker_channel)
 
 
 class _Dual(NamedTuple):
@@ -366,7 +370,8 @@ def extra(
         dual = _new_dual(state.dual, gain, change)
         return _add(v, total), _Dual(dual, memory, optimizer_state), traffic
 
-    return Strategy(functools.partial(_start_dual, channel, optimizer), update)
+    init = functools.partial(_start_dual, channel, optimizer)
+    return _joined.marked(Strategy(init, update), channel)
 
 
 def exact_diffusion(
@@ -409,7 +414,8 @@ def exact_diffusion(
     """
     gain = _dual_gain(channel, optimizer, dual_gain, "exact_diffusion")
     update = functools.partial(_exact_diffusion, channel, optimizer, gain)
-    return Strategy(functools.partial(_start_dual, channel, optimizer), update)
+    init = functools.partial(_start_dual, channel, optimizer)
+    return _joined.marked(Strategy(init, update), channel)
 
 
 class _Nids(NamedTuple):
@@ -468,7 +474,7 @@ def nids(
         dual = jax.tree.map(if_started, new, old)._replace(optimizer=new.optimizer)
         return v, _Nids(dual, jnp.ones_like(started)), traffic
 
-    return Strategy(init, update)
+    return _joined.marked(Strategy(init, update), channel)
 
 
 def _start_dual(channel, optimizer, v):
@@ -581,7 +587,7 @@ def gradient_push(mix: Mix, optimizer: optax.GradientTransformation) -> Strategy
         state = _PushSum(weight, tracker, direction, exchanges, optimizer_state)
         return nodes.scale(1 / weight, u), state, mix.traffic(packet)
 
-    return Strategy(init, update)
+    return _joined.marked(Strategy(init, update))
 
 
 def _push(mix: Mix, key: jax.Array, v: Tree, step: jax.Array) -> Tree:
@@ -669,7 +675,7 @@ def moving_average(
         sides = sides._replace(
             init=functools.partial(begin, sides), send=functools.partial(send, sides)
         )
-    return _strategy(init, update, is_common(strategy), sides)
+    return _joined.marked(_strategy(init, update, is_common(strategy), sides), strategy)
 
 
 def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
@@ -691,6 +697,7 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
         True
     """
     _check_strategy(strategy, "projected")
+    project = _joined.on_trees(project)
 
     @functools.wraps(strategy.update)
     def update(*args, **mask):
@@ -704,14 +711,15 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
     if sides := sides_of(strategy):
         sides = sides._replace(move=functools.partial(move, sides))
     each = once if is_common(strategy) else nodes.vmap
-    return _strategy(strategy.init, update, is_common(strategy), sides)
+    made = _strategy(strategy.init, update, is_common(strategy), sides)
+    return _joined.marked(made, strategy)
 
 
 def _start(optimizer, v):
     """Return the transform's initial state at each node, with different random keys."""
 
     def start(v, node):
-        return _trees.reseed(optimizer.init(v), node)
+        return _trees.reseed(_joined.transform(optimizer).init(v), node)
 
     return nodes.vmap(start)(v, nodes.own(np.arange(nodes.count(v)), v))
 
@@ -720,7 +728,7 @@ def _step(optimizer, direction, state, v, **extra):
     """Apply the optax transform at each node; return the step and the new state."""
 
     def update(direction, state, v, extra):
-        return optimizer.update(direction, state, v, **extra)
+        return _joined.transform(optimizer).update(direction, state, v, **extra)
 
     return nodes.vmap(update)(direction, state, v, extra)
 

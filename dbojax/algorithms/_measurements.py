@@ -7,18 +7,21 @@ rows of S H S have equal norms (Bradley and Murray, 2011, arXiv:1110.2805).
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
-from dbojax import _trees
-from dbojax._derivatives import products
+from dbojax import _joined, _trees, _vectors
+from dbojax._derivatives import hessian_in_y
+from dbojax._hashing import hashed
 from dbojax.base import Calls, Compressor, Problem, Tree, by_level
 from dbojax.compressors import direct
-from dbojax.compressors._kernels import uniform
+from dbojax.compressors._kernels import seed, uniform
 
 CALLS = Calls(products=3)
 _WIDEST = 48.0  # logarithm of the largest ratio between entries of S²
@@ -68,7 +71,9 @@ def equilibrated(log_norms: Tree, change: Tree) -> Tree:
 
 def values(problem: Problem, x: Tree, y: Tree, z: Tree, d: Any, batch: Tree) -> Values:
     """Return the values at a point, given its directions ``d`` of y and z."""
-    f, f_y = jax.value_and_grad(problem.upper, 1)(x, y, by_level(batch)[0])
+    point = _joined.split((x, y))
+    f, f_y = jax.value_and_grad(problem.upper, 1)(*point, by_level(batch)[0])
+    f_y = _joined.like(y, f_y)
     return Values(jnp.asarray(f, float), inner(z, d[0]), inner(z, d[1]), inner(z, f_y))
 
 
@@ -91,35 +96,51 @@ def curvatures(
         and the next vector of the power iteration.
     """
     scales = preconditioner(log_norms)
+    hessian = hessian_in_y(problem.lower, x, y, by_level(batch)[1])
 
     def product(v: Tree) -> Tree:
         v = optax.tree.mul(scales, v)
         length = _trees.norm(v) if _trees.eps(y) > 1e-4 else 1  # for half precision
         tangent = _trees.scaled(1 / jnp.where(length > 0, length, 1), v)
-        at = x, y, by_level(batch)[1], optax.tree.cast_like(tangent, y)
-        _, (_, image) = products(problem.lower, *at)
+        image = hessian(optax.tree.cast_like(tangent, y))
         return _trees.scaled(length, optax.tree.mul(scales, image))
 
-    def signs(key: jax.Array, like: jax.Array) -> jax.Array:
-        return jnp.where(uniform(key, like.shape, like.dtype) < 0.5, -1, 1 + 0 * like)
+    def turn(before: Tree, given: tuple[Tree, jax.Array]) -> tuple[Tree, Any]:
+        """Multiply a vector, plus a share of the previous result."""
+        v, share = given
+        mixed = _trees.scaled(jnp.copysign(share, inner(before, v)), before)
+        v = optax.tree.add(v, mixed)
+        image = product(v)
+        unit = direction_of(image)
+        gain = inner(unit, image) / jnp.maximum(_trees.norm(v), 0.5)
+        return unit, (unit, gain, inner(v, image))
 
-    keys = optax.tree.split_key_like(key, scales)
-    probed = direction_of(product(jax.tree.map(signs, keys, scales)))
-    # Without the probe, the iteration is blind to an eigenvalue that grows later.
-    mixed = _trees.scaled(jnp.copysign(0.5, inner(probed, power)), probed)
-    start = optax.tree.add(power, mixed)
-    image = product(start)
-    power, even = direction_of(image), step % 2 == 0
-    largest = inner(power, image) / jnp.maximum(_trees.norm(start), 0.5)
+    even = step % 2 == 0
     v = direction_of(optax.tree.div(optax.tree.where(even, *velocities), scales))
-    along = inner(v, product(v))
-    found = Curvatures(largest.astype(float), along * even, along * ~even)
+    # A loop compiles the model once for all three products. Without its share of the
+    # probe, the power iteration is blind to an eigenvalue that grows later.
+    vectors = jax.tree.map(lambda *a: jnp.stack(a), _signs(key, scales), power, v)
+    given = vectors, np.array([0, 0.5, 0], np.float32)
+    _, (units, gains, alongs) = jax.lax.scan(turn, v, given)
+    probed, power = (jax.tree.map(operator.itemgetter(i), units) for i in range(2))
+    found = Curvatures(gains[1].astype(float), alongs[2] * even, alongs[2] * ~even)
 
     def change(a: jax.Array) -> jax.Array:
         excess = jnp.square(math.sqrt(_trees.size(y)) * a) - 1
         return jnp.log1p(_trees.times(weight, excess))
 
     return found, jax.tree.map(change, probed), power
+
+
+def _signs(key: jax.Array, like: Tree) -> Tree:
+    """Return a tree of random signs."""
+
+    def of_leaf(leaf: jax.Array, seed: jax.Array) -> jax.Array:
+        words = hashed(seed, jax.lax.iota(jnp.uint32, leaf.size))
+        return (2 * (words >> 31).astype(leaf.dtype) - 1).reshape(leaf.shape)
+
+    seeds = jax.vmap(seed)(jax.random.split(key, _joined.count(like)))
+    return _joined.map_leaves(of_leaf, like, rows=seeds)
 
 
 def contraction(compressor: Compressor | None, like: Tree) -> jax.Array:
@@ -130,10 +151,11 @@ def contraction(compressor: Compressor | None, like: Tree) -> jax.Array:
     if compressor is None or not _trees.size(like):
         return jnp.ones(())
     key, like = jax.random.key(0), _trees.wide_shapes(like)
+    roundtrip = direct.roundtrip(direct.for_joined(compressor))
 
     def delivered(v: jax.Array) -> jax.Array:
-        sent = direct.roundtrip(compressor)(key, _trees.unravel(v, like), like)
-        return 1 - jnp.sum((_trees.ravel(sent) - v) ** 2) / jnp.sum(v**2)
+        sent = roundtrip(key, _vectors.split(v, like), like)
+        return 1 - jnp.sum((_vectors.join(sent) - v) ** 2) / jnp.sum(v**2)
 
     noise = 2 * uniform(key, (_trees.size(like),), jnp.float32) - 1
     signs = jnp.where(noise < 0, -1, 1 + 0 * noise)

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees, channels, nodes, oracles
+from dbojax import _check, _joined, _trees, channels, nodes, oracles
 from dbojax._legacy import plus_states
 from dbojax.algorithms import _measurements, _rule
 from dbojax.algorithms._measurements import Curvatures, Values
@@ -68,7 +68,7 @@ def _differences(problem: Problem) -> Oracle:
         radius = jnp.maximum(0.01 * _trees.norm(y), 1e-3)
         return at(radius).directions(key, x, y, z, memory, batch)
 
-    return at(1.0)._replace(directions=directions)
+    return at(1.0)._replace(directions=_joined.marked(directions))
 
 
 def _gossip(
@@ -120,25 +120,27 @@ def on_graph(
     # A few numbers go up and down a spanning tree, in at most n rounds.
     delay = _trees.ceil_div(n, 1 + inner_steps)
 
+    project = _joined.marked(lambda x: plan.projected(x))
+
     def rounds(x: Strategy, y: Strategy, z: Strategy) -> Algorithm:
-        x = x if plan.bounds is None else projected(x, plan.projected)
+        x = x if plan.bounds is None else projected(x, project)
         # x moves last, so that y and z meet the smoothness that was measured.
         return compose(problem, oracle, Phase(y=y, z=z, times=inner_steps), Phase(x=x))
 
     plain = gossip(compressor)
     at_rest = rounds(*(gradient_tracking(plain, tx) for tx in (upper, lower, lower)))
 
-    def tuned(old: _Memory, monitor: Any, numbers: _Numbers, largest: Any, done: Any):
+    def tuned(old: _Memory, monitor: Any, units: Tree, largest: Any, done: Any):
         """Return the rounds of one step; ``largest`` is each node's own L."""
 
         def each(tree: Tree) -> Tree:
             return jax.tree.map(lambda a: jnp.broadcast_to(a, largest.shape), tree)
 
         # Not the measured slopes: one near zero would amplify the rotation's noise.
-        slopes = jax.tree.map(jnp.reciprocal, numbers.units)
+        slopes = jax.tree.map(jnp.reciprocal, units)
         value, tracker = (
-            gossip(compressor and in_units(compressor, units), old.gammas[0])
-            for units in (numbers.units, slopes)
+            gossip(compressor and in_units(compressor, own), old.gammas[0])
+            for own in (units, slopes)
         )
         x = gradient_tracking(value, upper, tracker)
         # Gradient tracking with momentum is unstable with full consensus steps.
@@ -162,7 +164,7 @@ def on_graph(
     def begin(x: Tree, y: Tree) -> BilevelState:
         state = at_rest.init(nodes.vmap(plan.projected)(x), y)
         zeros = nodes.zeros(_trees.wide(y))
-        entries = len(Curvatures._fields + Values._fields) + 2 * len(jax.tree.leaves(x))
+        entries = len(Curvatures._fields + Values._fields) + 2 * _joined.count(x)
         gammas = [_consensus_step(mix, compressor, nodes.one(v)) for v in (x, y)]
         common = (
             _rule.Monitor.first(),
@@ -192,12 +194,13 @@ def on_graph(
 
     def agreed(old: _Memory, own: _Numbers) -> tuple[jax.Array, _Numbers]:
         """Send the nodes' numbers; return the queue, and the numbers that arrive."""
-        leaves, structure = jax.tree.flatten(own)
-        rows = nodes.gather(jnp.stack(leaves, 1))
+        rows = nodes.gather(jax.vmap(_trees.ravel)(_joined.in_order(own)))
         newest = rows.mean(0).at[0].set(rows[:, 0].max())[None]
         queue = jnp.concatenate([old.numbers[1:], newest])
         queue = jnp.where(old.monitor.age == 0, newest, queue)
-        return queue, structure.unflatten(queue[0])
+        shapes = nodes.one(own)
+        arrived = _trees.unravel(queue[0], _joined.in_order(shapes))
+        return queue, _joined.like(shapes, arrived)
 
     def step(key: jax.Array, state: BilevelState, batch: Tree):
         _check.key(key)
@@ -219,7 +222,8 @@ def on_graph(
         queue, numbers = agreed(old, own)
         effect = _rule.unit_effect(nodes.one(state.x), numbers.units, numbers.slopes)
         monitor, restart = _rule.observe(plan, old.monitor, *numbers[:2], effect)
-        method = tuned(old, monitor, numbers, own.curvatures.largest, state.step)
+        units = _joined.spread(numbers.units, nodes.one(state.x))
+        method = tuned(old, monitor, units, own.curvatures.largest, state.step)
         new, metrics = method.step(key, state._replace(memory=()), batch)
         sharing = gossip(compressor, old.gammas[1])
         log_norms, channel, sent = sharing.send(key_norms, log_norms, old.channel)
@@ -239,7 +243,7 @@ def on_graph(
             progress=_rule.progress(plan, *at),
         )
 
-    return plus_states.upgrading(init, step, _Memory)
+    return plus_states.upgrading(*_joined.algorithm(init, step), _Memory)
 
 
 def _restarted(restart: jax.Array, state: BilevelState) -> BilevelState:

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees, channels, nodes, oracles
+from dbojax import _check, _joined, _trees, _vectors, channels, nodes, oracles
 from dbojax._legacy import plus_states
 from dbojax.algorithms import _measurements, _rule
 from dbojax.algorithms._measurements import Curvatures, Values
@@ -56,7 +56,7 @@ class _Memory(NamedTuple):
 
 def _turns(tree: Tree) -> jax.Array:
     """Return the entries of a tree as columns, one for each turn."""
-    flat = _trees.ravel(tree)
+    flat = _vectors.join(tree)
     return jnp.pad(flat, (0, -flat.size % _TURNS)).reshape(-1, _TURNS)
 
 
@@ -161,7 +161,7 @@ def server_step(
 
         turn = jnp.arange(_TURNS)[None] == step % _TURNS
         change = jnp.where(turn, means["probe"][:, None], 0).ravel()
-        change = _trees.unravel(change, rule.log_norms)
+        change = _vectors.split(change, rule.log_norms)
         log_norms = _measurements.equilibrated(rule.log_norms, change)
         rule = _Rule(monitor, log_norms, adam, states, settled, rule.speed)
         return _Replica(variables, step + 1, rule)
@@ -239,4 +239,5 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
         at = rule.monitor, rule.upper.origin, variables.x, 0.0, done
         return state, metrics._replace(progress=_rule.progress(plan, *at))
 
-    return with_server_step(plus_states.upgrading(init, step, _Memory), sides)
+    method = plus_states.upgrading(*_joined.algorithm(init, step), _Memory)
+    return with_server_step(method, sides)

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _trees
+from dbojax import _joined, _trees
 from dbojax.algorithms._measurements import Curvatures, Values, direction_of
 from dbojax.base import Progress, Tree
 from dbojax.hypergradients._bounds import Bounds, box
@@ -54,7 +54,8 @@ class Plan(NamedTuple):
         """Clip x to the bounds."""
         if self.bounds is None:
             return x
-        return jax.tree.map(jnp.clip, x, *box(self.bounds, x))
+        limits = box(self.bounds, _joined.shapes(x))
+        return jax.tree.map(jnp.clip, x, *_joined.like((x, x), limits))
 
 
 def _average(old: Tree, new: Tree, weight: Any, count: jax.Array) -> Tree:
@@ -195,7 +196,7 @@ def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
         move = pushed(velocity, jnp.minimum(1, c.trust * agreement))
         return move, Lower(velocity, heading, state.age + 1)
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    return _joined.marked(optax.GradientTransformationExtraArgs(init, update))
 
 
 class Upper(NamedTuple):
@@ -213,11 +214,11 @@ class Upper(NamedTuple):
             root += (c.floor * _rms(root)).astype(root.dtype)
             return jnp.where(root > 0, root, 1)  # also where squares underflow
 
-        return jax.tree.map(of_leaf, self.square)
+        return _joined.map_leaves(of_leaf, self.square)
 
     def slopes(self, c: Constants) -> Tree:
         """Return the typical magnitude of each leaf's direction; 0 before any."""
-        return jax.tree.map(
+        return _joined.map_leaves(
             lambda a, square: _rms(a) * square.any(), self.denominator(c), self.square
         )
 
@@ -231,13 +232,13 @@ class Upper(NamedTuple):
             first = jnp.where(_rms(origin) > 0, _rms(origin), borrowed)
             return factor * first + plan.constants.growth * _rms(change)
 
-        return jax.tree.map(unit, self.origin, _trees.difference(x, self.origin))
+        return _joined.map_leaves(unit, self.origin, _trees.difference(x, self.origin))
 
 
 def unit_effect(x: Tree, units: Tree, slopes: Tree) -> jax.Array:
     """Return the change of F if all entries of x move by a unit, to first order."""
-    each = jax.tree.map(lambda a, unit, slope: a.size * unit * slope, x, units, slopes)
-    return sum(jax.tree.leaves(each), jnp.zeros(()))
+    each = jax.tree.map(lambda d, u, s: d * u * s, _joined.sizes(x), units, slopes)
+    return sum(map(jnp.sum, jax.tree.leaves(each)), jnp.zeros(()))
 
 
 def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
@@ -268,10 +269,10 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
         def move(unit, mean, denominator):
             return _trees.times(-rate * unit, jnp.clip(mean / denominator, -1, 1))
 
-        units = state.units(plan, x, monitor)
+        units = _joined.spread(state.units(plan, x, monitor), x)
         return jax.tree.map(move, units, mean, state.denominator(c)), state
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    return _joined.marked(optax.GradientTransformationExtraArgs(init, update))
 
 
 def progress(

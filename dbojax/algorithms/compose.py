@@ -14,7 +14,7 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _trees, channels, nodes
+from dbojax import _check, _joined, _trees, channels, nodes
 from dbojax.algorithms._server_step import ServerStep, with_server_step
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
@@ -62,9 +62,12 @@ def as_optimizer(step: Step) -> optax.GradientTransformation:
             f"`optax.adam(1e-3)`; got {step!r}."
         )
     if callable(step):
-        return optax.sgd(lambda count: size_at(step, count))
-    _check.positive(step, "step size")
-    return optax.sgd(_downhill(step) if isinstance(step, Tracer) else step)
+        sgd = optax.sgd(lambda count: size_at(step, count))
+    else:
+        _check.positive(step, "step size")
+        sgd = optax.sgd(_downhill(step) if isinstance(step, Tracer) else step)
+    # An array of step sizes broadcasts against each leaf.
+    return sgd if jnp.ndim(first) else _joined.marked(sgd)
 
 
 def size_at(step: StepSize, count: Any) -> Any:
@@ -100,12 +103,12 @@ def clipped(strategy: Strategy, clip: float) -> Strategy:
     """Scale each node's value down to norm ``clip`` if its norm is larger."""
     if isinstance(clip, float) and math.isinf(clip) and clip > 0:
         return strategy
-    return projected(strategy, _trees.clip(clip))
+    return projected(strategy, _joined.marked(_trees.clip(clip)))
 
 
 def local_update() -> Strategy:
     """Return a strategy without messages: each node subtracts its own direction."""
-    return diffusion_cta(channels.local(), optax.sgd(1.0))
+    return diffusion_cta(channels.local(), as_optimizer(1.0))
 
 
 class Phase(NamedTuple):
@@ -204,6 +207,7 @@ def compose(
     _check.kind(oracle, Oracle, "oracle", "dbo.oracles.soba(problem)")
     _check_phases(phases, participants, shared)
     common = [n for phase in phases for n, s in phase.moves.items() if is_common(s)]
+    oracle = _joined.oracle(oracle)
 
     def init(x, y):
         x, y = _trees.start(x, y)
@@ -263,7 +267,10 @@ def compose(
         )
         return state, metrics
 
-    method = Algorithm(init, step).with_solution(solution_of(oracle))
+    moves = [strategy for phase in phases for strategy in phase.moves.values()]
+    joins = shared is None and _joined.accepted(*moves)
+    method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
+    method = method.with_solution(solution_of(oracle))
     sides = {
         name: sides_of(strategy) for p in phases for name, strategy in p.moves.items()
     }
@@ -339,13 +346,16 @@ def solution_of(oracle: Oracle) -> Callable[[State], tuple[Tree, Tree]]:
     return lambda state: (state.x, state.z if oracle.solution == "z" else state.y)
 
 
+def mean_upper(problem: Problem, x: Tree, y: Tree, samples: Tree) -> jax.Array:
+    """Return the mean of the nodes' upper losses."""
+    return nodes.node_mean(nodes.vmap(problem.upper)(*_joined.split((x, y)), samples))
+
+
 def _metrics(problem, oracle, state, batch, hypergrad_norm, traffic, calls):
     samples, _ = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)
-    upper = nodes.node_mean(nodes.vmap(problem.upper)(state.x, state.y, samples))
-    hyperobjective = upper
+    upper = hyperobjective = mean_upper(problem, state.x, state.y, samples)
     if oracle.solution == "z":
-        losses = nodes.vmap(problem.upper)(state.x, state.z, samples)
-        hyperobjective = nodes.node_mean(losses)
+        hyperobjective = mean_upper(problem, state.x, state.z, samples)
     consensus = Variables(*map(nodes.consensus_error, (state.x, state.y, state.z)))
     metrics = Metrics(
         upper,
@@ -524,6 +534,6 @@ def _check_batch(problem, phases, state, batch):
     if outer is not batch and Estimated.within(state.memory):
         # The inner solver of the estimator gets the inner batches.
         lower = by_level(nodes.one(batch.inner))[1]
-    x, y = nodes.one((state.x, state.y))
+    x, y = _joined.split(nodes.one((state.x, state.y)))
     for name, sample in zip(Problem._fields, (upper, lower), strict=True):
         check_objective(getattr(problem, name), name, x, y, nodes.one(sample))

@@ -14,13 +14,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees, channels, mixing, nodes, oracles, strategies
+from dbojax import _check, _joined, _trees, channels, mixing, nodes, oracles, strategies
 from dbojax.algorithms.compose import (
     Phase,
     as_optimizer,
     by_node,
     compose,
     local_update,
+    mean_upper,
 )
 from dbojax.algorithms.settings import Step
 from dbojax.algorithms.single_loop import Rule
@@ -133,6 +134,7 @@ def fg2u(
     _check_means(channel, shared)
     optimizer = as_optimizer(upper_step)
     strategies._check_optimizer(optimizer)
+    optimizer = _joined.transform(optimizer)
     average = _along_shared if shared else _along_own
 
     def init(x, y):
@@ -158,7 +160,7 @@ def fg2u(
         keys = nodes.keys(key_slopes, state.x)
         if shared:
             keys = jnp.broadcast_to(key_slopes, (n, *key_slopes.shape))
-        point = state.x, state.y
+        point = _joined.split((state.x, state.y))
         with _check.outputs(problem, lambda: nodes.one((*point, outer))):
             slopes, y, _ = nodes.vmap(hyper.coefficients)(keys, *point, per_node)
         grads, memory, traffic = average(
@@ -168,9 +170,10 @@ def fg2u(
             grads, state.optimizer, state.x
         )
         x = optax.apply_updates(state.x, updates)
-        upper = nodes.vmap(problem.upper)(x, y, by_level(outer)[0])
+        upper = mean_upper(problem, x, y, by_level(outer)[0])
+        y = _joined.like(state.y, y)
         metrics = Metrics(
-            nodes.node_mean(upper),
+            upper,
             _trees.norm(nodes.node_mean(grads)),
             Variables(*map(nodes.consensus_error, (x, y, ()))),  # there is no z
             traffic,
@@ -179,7 +182,8 @@ def fg2u(
         metrics = metrics._replace(hyperobjective=metrics.upper)
         return ScalarState(x, y, memory, opt_state), metrics
 
-    return Algorithm(init, step)
+    joins = _joined.accepted(hyper.combine)
+    return _joined.algorithm(init, step) if joins else Algorithm(init, step)
 
 
 def _check_means(channel, shared):

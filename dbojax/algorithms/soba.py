@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees, channels, compressors, oracles
+from dbojax import _check, _joined, _trees, channels, compressors, oracles
 from dbojax.algorithms.compose import as_optimizer, as_optimizers
 from dbojax.algorithms.settings import Step, Steps, WithOracle
 from dbojax.algorithms.single_loop import single_loop, sparkle
@@ -121,7 +121,8 @@ def ma_soba(
     References:
         Chen, Xiao and Balasubramanian (2023), arXiv:2306.12067.
     """
-    upper_step = optax.chain(_averaged(average), as_optimizer(upper_step))
+    parts = _averaged(average), _joined.transform(as_optimizer(upper_step))
+    upper_step = _joined.marked(optax.chain(*parts))
     return soba(problem, upper_step=upper_step, **settings)
 
 

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees, _vectors, nodes
+from dbojax import _check, _joined, _trees, _vectors, nodes
 from dbojax.base import Channel, Compressor, Payload, State, Traffic, Tree
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
@@ -60,6 +60,7 @@ class Ends(NamedTuple):
 
 
 DENSE = Compressor(lambda key, v: v, lambda payload, like: payload, lambda d: 1.0)
+_joined.marked(DENSE)
 
 
 def _content(link: Link, v: Tree, memory: Tree) -> Tree:
@@ -254,6 +255,10 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
     """
     for link in (up, down):
         _check.kind(link.compressor, Compressor, "compressor", "dbo.compressors.int8()")
+    up, down = (
+        link._replace(compressor=direct.for_joined(link.compressor))
+        for link in (up, down)
+    )
 
     def init(known):
         mean = nodes.mean(_trees.floating(known, "v"))
@@ -296,7 +301,7 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
         return rows, ServerState(workers, server, memory), traffic
 
     vars(exchange)["ends"] = _ends(up, down, per_sender)
-    return Channel(init, exchange, "server")
+    return _joined.marked(Channel(init, exchange, "server"))
 
 
 def _traffic(down, up, back, n, mask):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees, _vectors, nodes
+from dbojax import _check, _joined, _trees, _vectors, nodes
 from dbojax.base import Compressor, Participation, Traffic, Tree
 
 __all__ = ["exchange_dense_chunks", "exchange_in_chunks"]
@@ -72,9 +72,10 @@ def exchange_in_chunks(up: Compressor, down: Compressor) -> Callable:
         traffic = _traffic(n, nodes.one(nodes.one(sent)), nodes.one(means))
         return _rows(flat, v), state, traffic
 
-    return exchange
+    return _joined.marked(exchange)
 
 
+@_joined.marked
 def exchange_dense_chunks(
     key: jax.Array, v: Tree, state: Tree, mask: Participation | None = None
 ) -> tuple[Tree, Tree, Traffic]:
@@ -83,7 +84,7 @@ def exchange_dense_chunks(
     n, (chunk, dtype) = nodes.count(v), _chunk(v)
 
     def cut(v):
-        flat = _trees.ravel(v)
+        flat = _trees.ravel(_joined.in_order(v))
         return jnp.pad(flat, (0, n * chunk.size - flat.size)).reshape(n, -1)
 
     def average(chunks):

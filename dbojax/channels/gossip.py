@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees, mixing, nodes
+from dbojax import _check, _joined, _trees, mixing, nodes
 from dbojax.base import Channel, Compressor, Traffic, Tree
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
@@ -80,7 +80,8 @@ def exact(mix: Mix, gamma: float = 1.0) -> Channel:
 
     kind = "symmetric" if symmetric else "directed"
     fixed = mix.is_fixed() and isinstance(gamma, float | int)
-    return Channel(init, (_ExactOnFixedGraph if fixed else _Exact)(mix, gamma), kind)
+    exchange = (_ExactOnFixedGraph if fixed else _Exact)(mix, gamma)
+    return _joined.marked(Channel(init, exchange, kind))
 
 
 def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
@@ -120,6 +121,7 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         writes omega for the contraction that is called delta here.
     """
     _check_gossip(mix, compressor, gamma, "choco")
+    compressor = direct.for_joined(compressor)
     if not mix.is_fixed():
         raise ValueError(
             "`choco` needs a fixed graph, since copies would differ after a lost "
@@ -154,7 +156,8 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
     def init(known):
         return mixing.publish(mix, _trees.wide(_trees.floating(known, "v")))
 
-    return Channel(init, exchange, "compressed" if mix.is_symmetric() else "directed")
+    kind = "compressed" if mix.is_symmetric() else "directed"
+    return _joined.marked(Channel(init, exchange, kind))
 
 
 class _LinkCopies(NamedTuple):
@@ -196,6 +199,7 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         Our formulation of CHOCO-Gossip, arXiv:1902.00340, for links that fail.
     """
     _check_gossip(mix, compressor, gamma, "choco_links")
+    compressor = direct.for_joined(compressor)
     _check.symmetric(mix.is_symmetric(), "choco_links")
     here, others = np.broadcast_arrays(mix.neighbours[:, :1], mix.neighbours[:, 1:])
     links = np.arange(others.size).reshape(others.shape)
@@ -248,7 +252,7 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         traffic = _traffic(mix, compressor, v)
         return change, _LinkCopies(sent, received, state.step + 1), traffic
 
-    return Channel(init, exchange, "compressed")
+    return _joined.marked(Channel(init, exchange, "compressed"))
 
 
 def local() -> Channel:
@@ -265,7 +269,7 @@ def local() -> Channel:
         del key
         return jax.tree.map(jnp.zeros_like, v), state, Traffic()
 
-    return Channel(lambda known: (), exchange, "local")
+    return _joined.marked(Channel(lambda known: (), exchange, "local"))
 
 
 def _traffic(mix: Mix, compressor: Compressor, v: Tree) -> Traffic:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dbojax import _check, _graphs, nodes
+from dbojax import _check, _graphs, _joined, nodes
 from dbojax.base import Channel, Compressor
 from dbojax.channels.server import ef14, server
 from dbojax.mixing import Mix
@@ -65,7 +65,7 @@ def relay(
         return mean, state, plan.traffic(sent.message)
 
     # `_replace` keeps the type, by which others recognize error feedback.
-    return uplink._replace(init=init, exchange=exchange)
+    return _joined.marked(uplink._replace(init=init, exchange=exchange), uplink)
 
 
 def flooding(graph: _graphs.Matrix | Mix) -> Flooding:

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees, nodes
+from dbojax import _check, _joined, _trees, nodes
 from dbojax._attached import attached
 from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.channels._links import DENSE, Ends, Link, ServerState, over_server
@@ -282,7 +282,7 @@ def smoothed(channel: Channel, weight: float | jax.Array) -> Channel:
     with contextlib.suppress(ValueError):  # a wrapped exchange has no ends
         if ends := attached("ends", "`channel`", channel.exchange):
             vars(exchange)["ends"] = _smoothed_ends(ends, weight)
-    return Channel(init, exchange, "server")
+    return _joined.marked(Channel(init, exchange, "server"), channel)
 
 
 def _moving_average(weight, average: Tree, started: jax.Array, v: Tree) -> Tree:

@@ -9,9 +9,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
+from dbojax import _joined, _trees, _vectors
 from dbojax.base import Compressor, Payload, Tree
-from dbojax.compressors.direct import roundtrip, with_roundtrip
+from dbojax.compressors.direct import for_joined, roundtrip, with_roundtrip
 from dbojax.compressors.sparse import cached
 
 _SHARED_BY = 16  # entries at least, so that an axis costs at most half a bit per entry
@@ -32,50 +32,63 @@ def balanced(compressor: Compressor) -> Compressor:
     Rows and columns are the two longest axes; a vector has one factor. The bounds of
     ``compressor`` hold for the scaled leaves only, so none is declared.
     """
+    compressor = for_joined(compressor)
 
     def compress(key, v):
         leaves, exponents = _scaled(v)
-        flat = [each.ravel() for own in exponents for each in own]
-        joined = jnp.concatenate([jnp.zeros(0, jnp.uint8), *flat])
+        joined = _vectors.join([jnp.zeros(0, jnp.uint8), exponents])
         return _Balanced(joined, compressor.compress(key, leaves))
 
     def decompress(payload, like):
-        shapes = _trees.wide_shapes(jax.tree.leaves(like))
-        exponents = jax.eval_shape(_scaled, shapes)[1]
+        shapes, exponents = jax.eval_shape(_scaled, _trees.wide_shapes(like))
         leaves = compressor.decompress(payload.inner, shapes)
-        return _restored(leaves, _trees.unravel(payload.exponents, exponents), like)
+        return _restored(leaves, _vectors.split(payload.exponents, exponents), like)
 
     def direct(key, v, like):
         leaves, exponents = _scaled(v)
         return _restored(roundtrip(compressor)(key, leaves, leaves), exponents, like)
 
-    return with_roundtrip(Compressor(compress, decompress), direct)
+    return _joined.marked(with_roundtrip(Compressor(compress, decompress), direct))
 
 
-def _scaled(v: Tree) -> tuple[list[jax.Array], list[list[jax.Array]]]:
+@jax.jit  # a step is traced several times
+def _scaled(v: Tree) -> tuple[Tree, Tree]:
     """Return the scaled leaves, and for each the exponents of its factors."""
-    pairs = [_scaled_leaf(leaf) for leaf in jax.tree.leaves(v)]
-    return [leaf for leaf, _ in pairs], [exponents for _, exponents in pairs]
+    leaves = v if _joined.is_joined(v) else jax.tree.leaves(v)
+    return _joined.map_leaves(_scaled_leaf, leaves) if leaves else ([], [])
+
+
+def _factor_shapes(leaf: jax.Array) -> list[tuple[int, ...]]:
+    """Return the shapes of a leaf's factors, which broadcast against it."""
+    longest = sorted(np.argsort(leaf.shape, kind="stable")[-2:])
+    axes = [a for a in longest if leaf.size >= _SHARED_BY * leaf.shape[a] > _SHARED_BY]
+    return [
+        tuple(length if a == axis else 1 for a, length in enumerate(leaf.shape))
+        for axis in axes or [None]
+    ]
 
 
 @jax.jit  # leaves of equal shapes are traced once
-def _scaled_leaf(leaf: jax.Array) -> tuple[jax.Array, list[jax.Array]]:
+def _scaled_leaf(leaf: jax.Array) -> tuple[jax.Array, jax.Array]:
     leaf, exponents = leaf.astype(_trees.wide_dtype(leaf)), []
-    longest = sorted(np.argsort(leaf.shape, kind="stable")[-2:])
-    axes = [a for a in longest if leaf.size >= _SHARED_BY * leaf.shape[a] > _SHARED_BY]
     # One axis after the other, so that no scaled entry is far above the others.
-    for axis in axes or [None]:
-        others = tuple(a for a in range(leaf.ndim) if a != axis)
+    for shape in _factor_shapes(leaf):
+        others = tuple(a for a, length in enumerate(shape) if length == 1)
         exponents.append(_exponent(jnp.mean(leaf * leaf, others, keepdims=True)))
         leaf = leaf * _power(254 - exponents[-1], leaf)
-    return leaf, exponents
+    return leaf, _trees.ravel(exponents)
 
 
-def _restored(leaves: list[jax.Array], exponents: list, like: Tree) -> Tree:
-    def restored(leaf, own):
-        return functools.reduce(lambda a, e: a * _power(e, a), own[::-1], leaf)
+@jax.jit
+def _restored_leaf(leaf: jax.Array, exponents: jax.Array) -> jax.Array:
+    shapes = [jax.ShapeDtypeStruct(shape, np.uint8) for shape in _factor_shapes(leaf)]
+    own = _trees.unravel(exponents, shapes)
+    return functools.reduce(lambda a, e: a * _power(e, a), own[::-1], leaf)
 
-    return _trees.shaped(list(map(restored, leaves, exponents)), like)
+
+def _restored(leaves: Tree, exponents: Tree, like: Tree) -> Tree:
+    restored = _joined.map_leaves(_restored_leaf, leaves, exponents)
+    return _trees.shaped(jax.tree.leaves(restored), like)
 
 
 def _exponent(square: jax.Array) -> jax.Array:

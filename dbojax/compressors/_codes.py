@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees, _vectors
+from dbojax import _joined, _trees, _vectors
 from dbojax.base import Compressor, Tree
 from dbojax.compressors.sparse import (
     Law,
@@ -71,7 +71,7 @@ def _unpack_leaves(
         else:
             codes = (words[:, None] >> _places(levels)[None]) & _mask(levels)
         flat = read(codes.reshape(-1)[: _trees.size(like)])
-        return [flat[start:stop] for start, stop in _trees.spans(like)]
+        return _joined.cut(flat, tuple(a.size for a in jax.tree.leaves(like)))
 
     def by_leaf(words):  # needs no memory for the whole vector
         leaves = _runs(words, levels, like)
@@ -110,10 +110,11 @@ class _Quantizer(OnVectors):
 
     def total_like(self, like: Tree) -> Tree:
         dtype = _vectors.vector_like(like).dtype
-        return [jax.ShapeDtypeStruct((a.size,), dtype) for a in jax.tree.leaves(like)]
+        leaves = jax.tree.leaves(_joined.in_order(like))
+        return [jax.ShapeDtypeStruct((a.size,), dtype) for a in leaves]
 
     def as_tree(self, total: Tree, like: Tree) -> Tree:
-        return _trees.shaped(total, like)
+        return _joined.like(like, _trees.shaped(total, _joined.in_order(like)))
 
     def is_finite(self, decoded: Tree) -> jax.Array:
         # All entries share one scale, so the first of them tells.
@@ -148,7 +149,8 @@ def from_codes(
         like = jax.tree.map(jnp.zeros_like, like)
         if not _trees.size(like):
             return like
-        return _trees.shaped(_unpack_leaves(payload.words, levels, like, values), like)
+        totals = _unpack_leaves(payload.words, levels, made.total_like(like), values)
+        return made.as_tree(totals, like)
 
     def add(payload, totals, change):
         def values(codes):
@@ -159,7 +161,7 @@ def from_codes(
     joined = from_vectors(compress, decompress, delta, omega)
     made = _Quantizer(joined.compress, decompress, joined.delta, joined.omega)
     made.numbers, made.add = lambda payload, like: payload.scale, add
-    return with_vector_roundtrip(made, roundtrip)
+    return with_vector_roundtrip(_joined.marked(made), roundtrip)
 
 
 def _runs(words: jax.Array, levels: int, like: Tree) -> Iterator[list[jax.Array]]:

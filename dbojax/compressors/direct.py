@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import jax
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax.base import Compressor, Tree
 
 __all__ = [
@@ -70,11 +70,12 @@ def roundtrip(compressor: Compressor) -> Roundtrip:
     def by_payload(key: jax.Array, v: Tree, like: Tree) -> Tree:
         return compressor.decompress(compressor.compress(key, v), like)
 
-    return getattr(compressor, "roundtrip", by_payload)
+    return getattr(compressor, "roundtrip", _joined.marked(by_payload, compressor))
 
 
 def without_payload(compressor: Compressor) -> Compressor:
     """Return a compressor with the same results, whose messages are already decoded."""
+    compressor = for_joined(compressor)
     return compressor._replace(
         compress=lambda key, v: roundtrip(compressor)(key, v, v),
         decompress=lambda decoded, like: decoded,
@@ -89,6 +90,7 @@ def message_bytes(compressor: Compressor, like: Tree) -> int:
 
 def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
     """Return a compressor of ``v / units``, for units that both ends of a link know."""
+    compressor = for_joined(compressor)
 
     def compress(key: jax.Array, v: Tree) -> Tree:
         return compressor.compress(key, divided(v, units))
@@ -100,7 +102,31 @@ def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
         return multiplied(roundtrip(compressor)(key, divided(v, units), like), units)
 
     made = Compressor(compress, decompress, compressor.delta, compressor.omega)
-    return with_roundtrip(made, direct) if is_direct(compressor) else made
+    return derived(compressor, made, direct)
+
+
+def for_joined(compressor: Compressor) -> Compressor:
+    """Return a compressor that also takes joined variables."""
+
+    def compress(key: jax.Array, v: Tree) -> Tree:
+        return compressor.compress(key, _joined.split(v))
+
+    def decompress(payload: Tree, like: Tree) -> Tree:
+        return _joined.like(like, compressor.decompress(payload, _joined.split(like)))
+
+    def direct(key: jax.Array, v: Tree, like: Tree) -> Tree:
+        return _joined.like(like, roundtrip(compressor)(key, *_joined.split((v, like))))
+
+    if _joined.accepted(compressor):
+        return compressor
+    made = Compressor(compress, decompress, compressor.delta, compressor.omega)
+    return _joined.marked(derived(compressor, made, direct))
+
+
+def derived(inner: Compressor, made: Compressor, direct: Roundtrip) -> Compressor:
+    """Give a wrapper a roundtrip and joined variables, as far as ``inner`` has them."""
+    made = with_roundtrip(made, direct) if is_direct(inner) else made
+    return _joined.marked(made, inner)
 
 
 def divided(v: Tree, units: Tree | None) -> Tree:

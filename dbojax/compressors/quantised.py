@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax.base import Compressor
 from dbojax.compressors import _kernels
 from dbojax.compressors._codes import Packed, from_codes, pack, unpack
@@ -36,12 +36,13 @@ def identity() -> Compressor:
         >>> c.decompress(c.compress(jax.random.key(0), v), v).tolist()
         [0.0, 1.0, 2.0]
     """
-    return Compressor(
+    made = Compressor(
         compress=lambda key, v: v,
         decompress=lambda payload, like: payload,
         delta=lambda d: 1.0,
         omega=lambda d: 0.0,
     )
+    return _joined.marked(made)
 
 
 @cached

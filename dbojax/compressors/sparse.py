@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
-from dbojax import _check, _trees, _vectors
+from dbojax import _check, _joined, _trees, _vectors
 from dbojax._hashing import hashed
 from dbojax.base import Compressor, Tree
 from dbojax.compressors import _bits, _kernels, direct
@@ -126,7 +126,7 @@ def from_vectors(
         dtypes = {jnp.result_type(leaf) for leaf in jax.tree.leaves(v)}
         if not all(jnp.issubdtype(dtype, jnp.floating) for dtype in dtypes):
             raise TypeError(f"Only floating-point arrays can be compressed: {dtypes}.")
-        flat, _ = ravel_pytree(v)
+        flat, _ = ravel_pytree(_joined.in_order(v))
         if flat.size >= longest:
             raise ValueError(
                 f"{flat.size} entries cannot be numbered in 32 bits. Compress leaves "
@@ -135,8 +135,10 @@ def from_vectors(
         return compress(key, flat) if flat.size else ()
 
     def decompress_tree(payload, like):
-        zeros, unravel = ravel_pytree(jax.tree.map(jnp.zeros_like, like))
-        return unravel(decompress(payload, zeros) if zeros.size else zeros)
+        zeros = jax.tree.map(jnp.zeros_like, _joined.in_order(like))
+        zeros, unravel = ravel_pytree(zeros)
+        flat = decompress(payload, zeros) if zeros.size else zeros
+        return _joined.like(like, unravel(flat))
 
     def add(payload, total, change):
         return total + change(decompress(payload, jnp.zeros_like(total)))
@@ -148,7 +150,7 @@ def from_vectors(
         omega and (lambda d: omega(d) if d else 0.0),
     )
     made.numbers, made.add = decompress, add
-    return made
+    return _joined.marked(made)
 
 
 def with_vector_roundtrip(
@@ -161,7 +163,7 @@ def with_vector_roundtrip(
             return jax.tree.map(jnp.zeros_like, like)
         return _vectors.split(function(key, _vectors.join(v)), like)
 
-    return direct.with_roundtrip(compressor, roundtrip)
+    return direct.with_roundtrip(compressor, _joined.marked(roundtrip))
 
 
 def from_entries(

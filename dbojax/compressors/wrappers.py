@@ -8,9 +8,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax.base import Compressor, Tree
-from dbojax.compressors.direct import is_direct, roundtrip, with_roundtrip
+from dbojax.compressors.direct import derived, roundtrip
 from dbojax.compressors.sparse import cached, from_vectors, on_vectors
 
 __all__ = ["composed", "multi_step", "per_leaf", "scaled"]
@@ -54,7 +54,7 @@ def scaled(compressor: Compressor) -> Compressor:
         return shrunk(partial(roundtrip(compressor), key, v), like)
 
     made = Compressor(compressor.compress, decompress, lambda d: 1 / (1 + omega(d)))
-    return with_roundtrip(made, direct) if is_direct(compressor) else made
+    return derived(compressor, made, direct)
 
 
 @cached
@@ -228,7 +228,7 @@ def multi_step(compressor: Compressor, rounds: int) -> Compressor:
         {"omega": lambda d: 1 / delta(d) - 1} if compressor.omega else {"delta": delta}
     )
     made = Compressor(compress, decompress, **law)
-    return with_roundtrip(made, direct) if is_direct(compressor) else made
+    return derived(compressor, made, direct)
 
 
 @cached
@@ -258,18 +258,21 @@ def per_leaf(compressor: Compressor, like: Tree | None = None) -> Compressor:
     sizes = None if like is None else [_trees.size(a) for a in jax.tree.leaves(like)]
 
     def compress(key, v):
-        leaves = jax.tree.leaves(v)
+        leaves = jax.tree.leaves(_joined.split(v))
         keys = jax.random.split(_trees.threefry(key), len(leaves))
         return tuple(map(compressor.compress, keys, leaves))
 
     def decompress(payload, like):
-        leaves, structure = jax.tree.flatten(like)
-        return structure.unflatten(map(compressor.decompress, payload, leaves))
+        leaves, structure = jax.tree.flatten(_joined.split(like))
+        decoded = structure.unflatten(map(compressor.decompress, payload, leaves))
+        return _joined.like(like, decoded)
 
     def direct(key, v, like):
-        leaves, (shapes, structure) = jax.tree.leaves(v), jax.tree.flatten(like)
-        keys = jax.random.split(_trees.threefry(key), len(leaves))
-        return structure.unflatten(map(roundtrip(compressor), keys, leaves, shapes))
+        def of_leaf(like, leaf, key):
+            return roundtrip(compressor)(key, leaf, like)
+
+        keys = jax.random.split(_trees.threefry(key), _joined.count(v))
+        return _joined.map_leaves(of_leaf, optax.tree.zeros_like(like), v, rows=keys)
 
     def worst(law, extreme, of_nothing):
         def of_length(d):
@@ -280,4 +283,4 @@ def per_leaf(compressor: Compressor, like: Tree | None = None) -> Compressor:
 
     laws = worst(compressor.delta, min, 1.0), worst(compressor.omega, max, 0.0)
     made = Compressor(compress, decompress, *laws)
-    return with_roundtrip(made, direct) if is_direct(compressor) else made
+    return _joined.marked(derived(compressor, made, direct))

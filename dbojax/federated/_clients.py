@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check
+from dbojax import _check, _joined
 from dbojax.base import Compressor, Problem, Tree, Variables
 from dbojax.federated._slots import Slots, assign, on_devices
 from dbojax.federated.coverage import counts, unit_marks
@@ -86,10 +86,10 @@ def open_round(
 ) -> Round:
     """Return a round without participants."""
     layout = channel.fleet.layout
-    z_labels = layout.y
-    if jax.tree.map(jnp.shape, server.z) != jax.tree.map(jnp.shape, server.y):
+    z_labels, (_, y, z) = layout.y, _joined.shapes(server)
+    if jax.tree.map(jnp.shape, z) != jax.tree.map(jnp.shape, y):
         # The z of this oracle has other shapes than y, so its axes are never cut.
-        z_labels = jax.tree.map(lambda a: " ".join([WHOLE] * a.ndim), server.z)
+        z_labels = jax.tree.map(lambda a: " ".join([WHOLE] * a.ndim), z)
     labels = Variables(layout.x, layout.y, z_labels)
     keys = jax.random.split(key, 3)
     return Round(channel, local, labels, server, channel.compressor, *keys)
@@ -98,9 +98,12 @@ def open_round(
 def with_participants(round_: Round, q: jax.Array, personal: bool) -> Round:
     """Draw the participants of round ``q``, and select their sub-models."""
     fleet, server = round_.channel.fleet, round_.server
-    # The server does not know personal variables, so they get no scores.
-    known = jax.tree.map(jnp.zeros_like, server.y) if personal else server.y
-    drawn = draw(fleet, round_.key_draw, q, unit_scores(fleet.layout, server.x, known))
+    scores = {}
+    if fleet.sends_masks:
+        # The server does not know personal variables, so they get no scores.
+        known = jax.tree.map(jnp.zeros_like, server.y) if personal else server.y
+        scores = unit_scores(fleet.layout, *_joined.split((server.x, known)))
+    drawn = draw(fleet, round_.key_draw, q, scores)
     slots = [
         assign(participants, level, fleet.clients, round_.mesh)
         for participants, level in zip(drawn, fleet.levels, strict=True)
@@ -132,8 +135,8 @@ def _with_holders(round_: Round, present: jax.Array) -> Round:
     by_level = [marks(level.clients, level.kept) for level in round_.drawn]
     held = jax.tree.map(lambda *levels: jnp.concatenate(levels), *by_level)
     answers = jnp.asarray(round_.answers)
-    holders = counts(round_.labels, units, held, round_.server, answers)
-    return round_._replace(holders=holders)
+    holders = counts(round_.labels, units, held, _joined.shapes(round_.server), answers)
+    return round_._replace(holders=_joined.like(round_.server, holders))
 
 
 def at_clients(
@@ -180,7 +183,7 @@ def checking_client(client: Client, server: Variables) -> AbstractContextManager
 
     def arguments():
         point = client.start("x", server.x), client.start("y", server.y)
-        return *point, client.batch(client.key)
+        return *_joined.split(point), client.batch(client.key)
 
     return _check.outputs(client.problem, arguments)
 
@@ -221,12 +224,11 @@ def as_client(round_: Round, level: int, number, kept: Kept, data: Tree) -> Clie
         # Arrays without the entries that the client does not hold.
         return client(local.problem, batch, start=cut, restrict=whole, part=whole)
     marks = jax.tree.map(lambda row: row[None], unit_marks(layout.units, kept))
-    held = counts(round_.labels, layout.units, marks, round_.server)
+    held = counts(round_.labels, layout.units, marks, _joined.shapes(round_.server))
 
     def zeroed(name, tree):
-        return jax.tree.map(
-            lambda m, a: jnp.where(m > 0, a, 0), getattr(held, name), tree
-        )
+        own = _joined.like(tree, getattr(held, name))
+        return jax.tree.map(lambda m, a: jnp.where(m > 0, a, 0), own, tree)
 
     if local.keep:
         # Arrays of full width, where other entries have the server's values.

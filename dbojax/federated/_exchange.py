@@ -11,6 +11,7 @@ import optax
 
 from dbojax import _trees, nodes
 from dbojax.base import Channel, Participation, Payload, State, Tree
+from dbojax.compressors.direct import for_joined
 from dbojax.federated._clients import Client, Round
 from dbojax.federated._slots import on_devices, sum_over_devices
 from dbojax.federated.submodels import FederatedChannel, Kept, Level, put, take
@@ -144,7 +145,9 @@ def part_bytes(round_: Round, name: str, dense: bool = False) -> np.ndarray:
 
     def message(kept, key):
         part = submodel(round_, name, kept)
-        return part if dense or compressor is None else compressor.compress(key, part)
+        if dense or compressor is None:
+            return part
+        return for_joined(compressor).compress(key, part)
 
     def size(level):
         like = jax.eval_shape(message, kept_like(level), jax.random.key(0))

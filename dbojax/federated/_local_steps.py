@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _trees
+from dbojax import _derivatives, _joined, _trees
 from dbojax.algorithms.compose import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Oracle, Problem, State, Tree, Variables, by_level
@@ -68,15 +68,15 @@ def take_local_steps(
 ) -> LocalResult:
     """Take the local steps of one client, from the initial values ``first``."""
     key_sample, key_oracle = jax.random.split(client.key)
-    oracle = settings.oracle(client.problem)
+    oracle = _joined.oracle(settings.oracle(client.problem))
 
     def batch_of(step):
         return client.batch(jax.random.fold_in(key_sample, step))
 
     def descend(step, y):
         _, samples = by_level(batch_of(step))
-        d_y = jax.grad(client.problem.lower, 1)(
-            first.x, optax.tree.cast_like(y, first.y), samples
+        d_y = _derivatives.gradient_in_y(
+            client.problem.lower, first.x, optax.tree.cast_like(y, first.y), samples
         )
         return moved(y, settings.step_sizes.y, client.restrict("y", d_y))
 
@@ -105,9 +105,10 @@ def take_local_steps(
     (end, _), quality = jax.lax.scan(take_step, start, jnp.arange(count))
     last = optax.tree.cast_like(end, first)
     samples, _ = by_level(batch_of(settings.inner_steps + count - 1))
-    upper = hyperobjective = client.problem.upper(last.x, last.y, samples)
+    point = _joined.split(last)
+    upper = hyperobjective = client.problem.upper(point.x, point.y, samples)
     if oracle.solution == "z":
-        hyperobjective = client.problem.upper(last.x, last.z, samples)
+        hyperobjective = client.problem.upper(point.x, point.z, samples)
     scale = settings.scales[client.level]
     moves = jax.tree.map(lambda a: _trees.times(scale, a), _trees.difference(wide, end))
     moves = _by_name(client.part, optax.tree.cast_like(moves, first))

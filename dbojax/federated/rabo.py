@@ -15,11 +15,20 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees, nodes
+from dbojax import _check, _joined, _trees, nodes
 from dbojax._attached import attach
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import StepSize
-from dbojax.base import Algorithm, Calls, Compressor, Oracle, Problem, Tree, by_level
+from dbojax.base import (
+    Algorithm,
+    Calls,
+    Compressor,
+    Oracle,
+    Problem,
+    State,
+    Tree,
+    by_level,
+)
 from dbojax.federated import submodels
 from dbojax.federated._local_steps import WithLowerStep
 from dbojax.federated.rounds import federated
@@ -140,6 +149,10 @@ def rafbo(
     def step(key, state, batch, **mask):
         return for_shapes(state.x, state.y).step(key, state, batch, **mask)
 
+    def joined(state: State) -> State:
+        return _joined.joined_state(for_shapes(state.x, state.y).step, state)
+
+    attach("joined_state", joined, step)
     any_shapes = Algorithm(lambda x, y: for_shapes(x, y).init(x, y), step)
     attach(
         "stages", lambda x, y: vars(for_shapes(x, y).step)["stages"](x, y), *any_shapes
@@ -150,6 +163,7 @@ def rafbo(
 def _layout(x: Tree, y: Tree, labels: tuple[Tree, Tree] | None) -> submodels.Layout:
     """Return the groups of units of stacked variables."""
     x, y = nodes.one(_trees.floating(x, "x")), nodes.one(_trees.floating(y, "y"))
+    x, y = _joined.split((x, y))
     if labels is not None:
         return submodels.layout(x, y, labels)
     _check.that(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import warnings
 from collections.abc import Callable, Sequence
@@ -12,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees, nodes
+from dbojax import _check, _joined, _trees, nodes
 from dbojax._attached import attach
 from dbojax.algorithms.compose import as_optimizer, size_at, solution_of
 from dbojax.algorithms.settings import Step, StepSize
@@ -67,13 +68,8 @@ class FederatedState(NamedTuple):
     round: jax.Array  # number of rounds so far, int32
 
 
-def start(
-    channel: FederatedChannel, oracle: Oracle, x: Tree, y: Tree, personal: bool = False
-) -> FederatedState:
-    """Return the initial state, without the states of the uplink and the server.
-
-    ``x`` and ``y`` have one row, or one row per client.
-    """
+def _checked(channel: FederatedChannel, x: Tree, y: Tree) -> tuple[Tree, Tree]:
+    """Return the initial x and y as arrays, after checking that they fit a fleet."""
     layout = channel.fleet.layout
     clients = channel.fleet.clients
     x, y = jax.tree.map(jnp.asarray, (x, y))
@@ -84,11 +80,24 @@ def start(
             f"`x` and `y` must have 1 or {clients} rows; got {rows}. Write e.g. "
             "`dbo.replicate(value, 1)`."
         )
-    units = make_layout(first_row(x), first_row(y), (layout.x, layout.y)).units
+    one = _joined.split(nodes.one((x, y)))
+    units = make_layout(one[0], one[1], (layout.x, layout.y)).units
     if units != layout.units:
         raise ValueError(
             f"`x` and `y` must have the layout's units, {layout.units}; got {units}."
         )
+    return x, y
+
+
+def start(
+    channel: FederatedChannel, oracle: Oracle, x: Tree, y: Tree, personal: bool = False
+) -> FederatedState:
+    """Return the initial state, without the states of the uplink and the server.
+
+    ``x`` and ``y`` have one row, or one row per client.
+    """
+    clients = channel.fleet.clients
+    x, y = _checked(channel, x, y)
     x = one_row(nodes.node_mean(x))
     if personal:
         y = jax.tree.map(lambda a: jnp.broadcast_to(a, (clients, *a.shape[1:])), y)
@@ -344,8 +353,11 @@ def federated(
         project=project if personal else lambda z: z,
     )
     sent = ("x",) if personal else Variables._fields
-    optimizers = {name: as_optimizer(server_steps[i]) for i, name in enumerate(sent)}
-    whole_model = oracle(problem)
+    optimizers = {
+        name: _joined.transform(as_optimizer(server_steps[i]))
+        for i, name in enumerate(sent)
+    }
+    whole_model = _joined.oracle(oracle(problem))
     calls = sum(whole_model.calls, start=Calls()) * max(steps)
     calls += Calls(gradients=1) * inner_steps
     if error_feedback:
@@ -386,5 +398,8 @@ def federated(
             )
         return method
 
-    attach("stages", stages, init, step)
-    return Algorithm(init, step).with_solution(solution_of(whole_model))
+    made = Algorithm(init, step)
+    if not isinstance(channel.uplink, Channel) or _joined.accepted(channel.uplink):
+        made = _joined.algorithm(init, step, functools.partial(_checked, channel))
+    attach("stages", stages, *made)
+    return made.with_solution(solution_of(whole_model))

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax.base import Channel, Compressor, Tree
 from dbojax.federated import rules
 from dbojax.federated.labels import WHOLE as WHOLE
@@ -218,7 +218,7 @@ def take(labels: Tree, units: dict[str, int], kept: Kept, tree: Tree) -> Tree:
             value = jnp.take(value, index, number, mode="clip")
         return value
 
-    return jax.tree.map(leaf, labels, tree)
+    return _by_label(leaf, labels, kept, tree)
 
 
 def put(labels: Tree, units: dict[str, int], kept: Kept, part: Tree) -> Tree:
@@ -236,7 +236,15 @@ def put(labels: Tree, units: dict[str, int], kept: Kept, part: Tree) -> Tree:
             value = jnp.take(value, index, number, mode="fill", fill_value=0)
         return value
 
-    return jax.tree.map(leaf, labels, part)
+    return _by_label(leaf, labels, kept, part)
+
+
+def _by_label(f: Callable, labels: Tree, kept: Kept, tree: Tree) -> Tree:
+    """Map ``f(label, leaf)``, which changes only leaves that are cut."""
+    is_cut = any(_cuts(label, kept) for label in jax.tree.leaves(labels))
+    if _joined.is_joined(tree) and not is_cut:
+        return tree
+    return _joined.on_trees(lambda tree: jax.tree.map(f, labels, tree))(tree)
 
 
 def _cuts(label: str, kept: Container[str]) -> list[tuple[int, Axis]]:

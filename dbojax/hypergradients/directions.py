@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees
+from dbojax import _check, _trees, _vectors
 from dbojax.base import Tree
 
 __all__ = [
@@ -179,7 +179,7 @@ def push(h: Callable[[Tree], tuple[jax.Array, Tree]], x: Tree) -> Slopes:
     """
 
     def along(v):
-        value, w, aux = jax.jvp(h, (x,), (_trees.unravel(v, x),), has_aux=True)
+        value, w, aux = jax.jvp(h, (x,), (_vectors.split(v, x),), has_aux=True)
         return w, value, aux
 
     def slopes(directions, own):

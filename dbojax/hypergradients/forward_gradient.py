@@ -8,7 +8,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _trees
+from dbojax import _joined, _trees, _vectors
 from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem, Tree
 from dbojax.hypergradients import _common
@@ -186,10 +186,10 @@ def forward_scalars(
 
     def mean(key, x, w):
         total = sampling.combine(w, x, draw(key, x), chunk).total
-        return _trees.unravel(total / directions, x)
+        return _vectors.split(total / directions, x)
 
     calls = solve_calls(inner, directions // chunk, directions)
-    return ForwardGradient(coefficients, mean, directions, calls)
+    return ForwardGradient(coefficients, _joined.marked(mean), directions, calls)
 
 
 def _projection(guess: Tree, h: Callable, x: Tree) -> jax.Array:

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _derivatives, _trees
+from dbojax import _check, _derivatives, _joined, _trees, _vectors
 from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem, Tree
 from dbojax.hypergradients import _common
@@ -82,7 +82,8 @@ def subspace(
         return solve_calls(inner, runs, directions) + guessing
 
     def estimate(key, x, y, state, batch):
-        x, start = _common.prepare(problem, x, y, batch)
+        like_x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
+        x, start = _common.prepare(problem, *_joined.split((x, y)), batch)
         run = Unroll(problem, inner, key, start, batch)
 
         def h(x):
@@ -100,10 +101,12 @@ def subspace(
             return basis.at[numbers].get(mode="fill", fill_value=0)
 
         swept = sweep(push(h, x), x, rows, chunks * width, width)
-        hypergrad, ends = _trees.unravel(swept.total, x), (start, swept.aux)
+        hypergrad = _vectors.split(swept.total, like_x)
+        ends = y, _joined.like(y, swept.aux)
         return _common.finish(hypergrad, ends, swept.value, calls(len(basis)), state)
 
-    return Hypergradient(_common.no_state, estimate, calls(windows * depth))
+    made = Hypergradient(_common.no_state, estimate, calls(windows * depth))
+    return _joined.marked(made)
 
 
 def _guesses(run: Unroll, x: Tree, windows: int, depth: int) -> jax.Array:
@@ -113,7 +116,7 @@ def _guesses(run: Unroll, x: Tree, windows: int, depth: int) -> jax.Array:
     _, adjoint, direct = run.loss_and_gradients(end, x)
 
     def flat(tree):
-        return _trees.ravel(_trees.widened(tree))
+        return _vectors.join(_trees.widened(tree))
 
     def replay(t, carry):
         state, sums = carry

@@ -90,6 +90,14 @@ def mesh_of(tree: Tree):
     return next((mesh for mesh in meshes if axis in mesh.axis_names), given)
 
 
+def has_other_axes(tree: Tree) -> bool:
+    """Return whether a mesh may shard these arrays along more than their nodes."""
+    axis, given = _SETTING.get()
+    meshes = {jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree)}
+    meshes |= {jax.sharding.get_abstract_mesh(), given} - {None}
+    return any(mesh.explicit_axes or set(mesh.auto_axes) - {axis} for mesh in meshes)
+
+
 def on_blocks(f: Callable, equal: bool = False) -> Callable:
     """Apply ``f`` to the nodes of each device; on one device, to all nodes.
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax import nodes as node_axis
 from dbojax.base import Participation, Traffic, Tree
 from dbojax.channels import server
@@ -51,6 +53,22 @@ def find_mesh(
             stacklevel=3,
         )
     return None
+
+
+def entrywise(
+    tx: optax.GradientTransformation, place: Mapping[str, Any]
+) -> optax.GradientTransformationExtraArgs:
+    """Compute a transform that treats all entries alike on joined vectors."""
+
+    def update(updates: Tree, state: Any, params: Tree = None, **extra: Any) -> Any:
+        with node_axis.along(place.get("axis_name", "nodes"), place.get("mesh")):
+            updates = _joined.join(updates)
+        if _joined.is_joined(updates):
+            state = _joined.like(jax.eval_shape(tx.init, updates), state)
+            params = None if params is None else _joined.like(updates, params)
+        return _joined.split(tx.update(updates, state, params, **extra))
+
+    return optax.GradientTransformationExtraArgs(tx.init, update)
 
 
 def is_apart(axis: str | None) -> bool:

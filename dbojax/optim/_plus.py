@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import functools
 from typing import Any, NamedTuple, Unpack
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax.base import Channel, Compressor
 from dbojax.channels._links import Link, over_server
 from dbojax.compressors import blockwise, identity
 from dbojax.compressors._balanced import balanced
 from dbojax.optim._guards import guarded
+from dbojax.optim._places import entrywise
 from dbojax.optim._sides import chain, server_params, sides_of, with_sides
 from dbojax.optim.communicate import Place, communicate
 
@@ -86,7 +86,8 @@ def cd_adam_plus(
         Link(up if up is identity() else balanced(up), lambda size: _RATE, gain=1.0),
         Link(down, residual=True),
     )
-    return chain(_at_server(optimizer, channel, place), guarded(optax.identity()))
+    guard = entrywise(guarded(optax.identity()), place)
+    return chain(_at_server(optimizer, channel, place), guard)
 
 
 class _ServedState(NamedTuple):
@@ -106,11 +107,14 @@ def _at_server(
     def update(updates, state, params=None, *, mask=None, key=None, **extra) -> Any:
         inner = state.optimizer
 
+        @_joined.marked
         def serve(mean):
             nonlocal inner
             exact = params
             if params is not None:
-                exact = server_params(params, state.exchange.channel)
+                exact = server_params(
+                    _joined.like(mean, params), state.exchange.channel
+                )
             steps, inner = optimizer.update(mean, inner, exact, **extra)
             return steps
 
@@ -127,15 +131,14 @@ def _tolerant(
     optimizer: optax.GradientTransformation,
 ) -> optax.GradientTransformationExtraArgs:
     """Keep the state if no worker is present; return NaN if a moment overflows."""
-    optimizer = optax.with_extra_args_support(optimizer)
+    optimizer = _joined.transform(optax.with_extra_args_support(optimizer))
 
     def update(updates, state, params=None, **extra) -> Any:
         steps, new = optimizer.update(updates, state, params, **extra)
-        sound = _trees.stays_finite(state, new)
+        before = _joined.join(state) if _joined.is_joined(updates) else state
+        sound = _trees.stays_finite(before, _joined.like(before, new))
         steps = jax.tree.map(lambda a: jnp.where(sound, a, jnp.nan), steps)
-        new = jax.tree.map(
-            functools.partial(jnp.where, _trees.finite(updates)), new, state
-        )
+        new = _trees.select(_trees.finite(updates), new, state)
         return optax.tree.cast_like(steps, updates), new
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
+from dbojax import _joined
 from dbojax._attached import attach, attached
 from dbojax.base import Channel, State, Tree
 
@@ -31,7 +32,8 @@ class Sides(NamedTuple):
 
 def server_params(params: Tree, channel: State) -> Tree:
     """Return the parameters plus the updates that the downlink has yet to deliver."""
-    return jax.tree.map(lambda a, e: (a - e).astype(a.dtype), params, channel.down)
+    unsent = _joined.like(params, channel.down)
+    return jax.tree.map(lambda a, e: (a - e).astype(a.dtype), params, unsent)
 
 
 def with_sides(tx: Any, sides: Callable[[], Sides]) -> Any:

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax import nodes as node_axis
 from dbojax.base import Channel, State, Traffic, Tree
 from dbojax.optim._places import find_mesh, is_apart, leave_out
@@ -113,7 +113,7 @@ def communicate(
         key = drawn if key is None else key
         options = {"mask": mask} if shared else {}
         if serve is not None:  # see `over_server`
-            options["serve"] = serve
+            options["serve"] = _joined.on_trees(serve)
         received, memory, _ = channel.send(key, rows, state.channel, **options)
         state = state._replace(key=jax.random.key_data(next_key), channel=memory)
         return _trees.first(received) if shared else received, state
@@ -124,6 +124,7 @@ def communicate(
 
     if place is None:
         place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
+    _joined.marked((start, step), channel)
     tx = over_workers(start, step, like, shared, **place)
     return with_sides(tx, functools.partial(_sides, channel, place))
 
@@ -187,8 +188,11 @@ def over_workers(
         return over_workers(start, step, like, shared, **place)
     register_with_flax()
 
+    def joined(tree: Tree, axes: int) -> Tree:
+        return _joined.join(tree, axes) if _joined.accepted(start, step) else tree
+
     def init(params) -> Any:
-        return like(params) if is_placeholder(params) else begin(params)
+        return like(params) if is_placeholder(params) else _joined.split(begin(params))
 
     @jax.jit  # otherwise one device would hold the rows of all workers
     def begin(params):
@@ -196,7 +200,10 @@ def over_workers(
             return _FrozenState()
         _trees.floating(params, "params")
         with node_axis.along(axis_name, find_mesh(axis_name, mesh, params)):
-            zeros = _zeros(params, nodes, shared, is_apart(axis_name))
+            apart = is_apart(axis_name)
+            zeros = _zeros(
+                joined(params, 0 if shared or apart else 1), nodes, shared, apart
+            )
             state = start(_own_key(seed, params), zeros)
             # Computed from `zeros`, the counter lies on the mesh. A constant would not,
             # and `update` would be compiled a second time.
@@ -212,14 +219,14 @@ def over_workers(
         placement = find_mesh(axis_name, mesh, updates, params, state)
         with node_axis.along(axis_name, placement):
             rows = updates if params is None else optax.tree.cast_like(updates, params)
-            if apart:
-                rows = jax.tree.map(lambda a: a[None], rows)
-            _check_state(state, start, rows, updates)
+            rows = _trees.as_row(joined(rows, 0)) if apart else joined(rows, 1)
+            state = _fitted(state, start, rows, updates)
             finite = node_axis.vmap(_trees.finite)(rows)
             state = state._replace(skipped=state.skipped + ~finite)
             rows, present = leave_out(rows, finite, mask, shared)
             out, state = step(rows, state, present, **extra)
-            return _trees.first(out) if apart and not shared else out, state
+            out = _trees.first(out) if apart and not shared else out
+            return _joined.split((out, state))
 
     return optax.GradientTransformationExtraArgs(init, update)
 
@@ -269,12 +276,12 @@ def _check_updates(updates, params, state, shared, apart):
     )
 
 
-def _check_state(state, start, rows, updates):
-    """Check that a state has the structure and shapes that these updates need."""
+def _fitted(state, start, rows, updates):
+    """Return a state in the form of the rows, after checking that it fits them."""
     wanted = jax.eval_shape(start, jax.random.key(0), rows)
     wanted = wanted._replace(skipped=state.skipped)
-    same = jax.tree.structure(state) == jax.tree.structure(wanted)
-    _check.that(same and _shapes(state) == _shapes(wanted), _misfit(state, updates))
+    _check.that(_joined.fits(wanted, state), _misfit(state, updates))
+    return _joined.like(wanted, state)
 
 
 def _misfit(state, updates):

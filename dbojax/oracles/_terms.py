@@ -44,7 +44,7 @@ def zeros(x: Tree, y: Tree) -> tuple[Tree, State]:
 
 def upper_terms(problem: Problem, x: Tree, y: Tree, batch: Tree) -> UpperTerms:
     """Return the gradients of f in x and in y."""
-    return UpperTerms(*jax.grad(problem.upper, (0, 1))(x, y, batch))
+    return UpperTerms(*_derivatives.gradients(problem.upper, x, y, batch))
 
 
 @_precision.highest
@@ -52,7 +52,7 @@ def lower_gradients(
     problem: Problem, x: Tree, y: Tree, batch: Tree
 ) -> tuple[Tree, Tree]:
     """Return both gradients of g, precise enough to be subtracted from nearby ones."""
-    return jax.grad(problem.lower, (0, 1))(x, y, batch)
+    return _derivatives.gradients(problem.lower, x, y, batch)
 
 
 def lower_terms(problem: Problem, x: Tree, y: Tree, z: Tree, batch: Tree) -> LowerTerms:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _trees
+from dbojax import _joined, _trees
 from dbojax.base import (
     Calls,
     Hypergradient,
@@ -76,4 +76,5 @@ def from_hypergradient(hyper: Hypergradient) -> Oracle:
         d_y = _trees.difference(y, new_y)
         return (d_x, d_y, jnp.zeros_like(z)), Estimated(state, *quality)
 
-    return Oracle(init, directions, (hyper.calls, Calls(), Calls()))
+    made = Oracle(init, directions, (hyper.calls, Calls(), Calls()))
+    return _joined.marked(made, hyper)

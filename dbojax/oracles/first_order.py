@@ -8,7 +8,7 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax.base import (
     Calls,
     Oracle,
@@ -16,7 +16,7 @@ from dbojax.base import (
     Tree,
     by_level,
 )
-from dbojax.oracles._terms import lower_gradients, plus
+from dbojax.oracles._terms import lower_gradients, plus, upper_terms
 
 _CALLS = Calls(gradients=3), Calls(gradients=2), Calls(gradients=1)
 
@@ -64,7 +64,7 @@ def penalty(problem: Problem, weight: float | jax.Array) -> Oracle:
         del x
         return jax.tree.map(jnp.asarray, y), ()
 
-    return Oracle(init, directions, _CALLS, solution="z")
+    return _joined.marked(Oracle(init, directions, _CALLS, solution="z"))
 
 
 def _penalized(
@@ -72,7 +72,7 @@ def _penalized(
 ) -> tuple[Tree, Tree, Tree]:
     """Return the directions of :func:`penalty`."""
     upper_batch, lower_batch = by_level(batch)
-    f_x, f_y = jax.grad(problem.upper, (0, 1))(x, y, upper_batch)
+    f_x, f_y = upper_terms(problem, x, y, upper_batch)
     g_x, g_y = lower_gradients(problem, x, y, lower_batch)
     g_x_at_z, d_z = lower_gradients(problem, x, z, lower_batch)
     d_x = plus(f_x, weight, optax.tree.sub(g_x, g_x_at_z))
@@ -155,7 +155,7 @@ def moreau(
         d_y, d_z = (plus(d, 1 / smoothing, gap) for d in (d_y, d_z))
         return (_trees.scaled(1 / factor, d_x), d_y, d_z), memory
 
-    return Oracle(init, directions, _CALLS, solution="z")
+    return _joined.marked(Oracle(init, directions, _CALLS, solution="z"))
 
 
 def _check_rounding(weight: float | jax.Array, y: Tree) -> None:

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _derivatives, _precision, _trees
+from dbojax import _check, _derivatives, _joined, _precision, _trees
 from dbojax.base import (
     Calls,
     Oracle,
@@ -64,7 +64,7 @@ def soba(problem: Problem) -> Oracle:
         g = lower_terms(problem, x, y, z, lower_batch)
         return assemble(f, g), memory
 
-    return Oracle(zeros, directions, SOBA_CALLS)
+    return _joined.marked(Oracle(zeros, directions, SOBA_CALLS))
 
 
 def neumann(
@@ -262,12 +262,12 @@ def finite_difference(
 
         def lower_gradient(carry):
             change_x, _, change_y = carry
-            d_y = jax.grad(problem.lower, 1)(x, y, lower_batch)
+            d_y = _derivatives.gradient_in_y(problem.lower, x, y, lower_batch)
             return change_x, d_y, change_y
 
         def upper_gradients(carry):
             change_x, d_y, change_y = carry
-            f_x, f_y = jax.grad(problem.upper, (0, 1))(x, y, upper_batch)
+            f_x, f_y = upper_terms(problem, x, y, upper_batch)
             cross, hessian = _trees.scaled(1 / (2 * delta), (change_x, change_y))
             return optax.tree.sub(f_x, cross), d_y, optax.tree.sub(hessian, f_y)
 
@@ -283,7 +283,7 @@ def finite_difference(
 
     calls_y = Calls() if reuse else Calls(gradients=1)
     calls = Calls(gradients=3), calls_y, Calls(gradients=3)
-    return Oracle(zeros, directions, calls)
+    return _joined.marked(Oracle(zeros, directions, calls))
 
 
 @_precision.highest
@@ -295,13 +295,13 @@ def _both_sides(
     Whatever depends on x alone, e.g. a network's features, is passed once each way.
     """
 
-    def difference(x, sides):
+    def difference(x, sides, batch):
         ahead, behind = jax.vmap(problem.lower, (None, 0, None))(x, sides, batch)
         return ahead - behind
 
     shifted = plus(y, delta, z), plus(y, -delta, z)
     sides = jax.tree.map(lambda *leaves: jnp.stack(leaves), *shifted)
-    g_x, g_y = jax.grad(difference, (0, 1))(x, sides)
+    g_x, g_y = _derivatives.gradients(difference, x, sides, batch)
     return g_x, (jax.tree.map(lambda a: a[0], g_y), jax.tree.map(lambda a: -a[1], g_y))
 
 

@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
 from dbojax._tracing.fingerprint import named
 from dbojax.base import Metrics, State, Tree
 from dbojax.runner.history import History
@@ -33,16 +32,30 @@ class DivergedError(FloatingPointError):
     quantity: str  # the column, e.g. `consensus_y`, or the leaf of the state
 
 
-def finite_since(before: State, state: State, metrics: Tree) -> jax.Array:
-    """Return whether all is finite, but for the infinities that ``before`` had."""
-    # Comparing counts, not entries, lets the steps reuse the memory of `before`.
-    pairs = zip(jax.tree.leaves(before), jax.tree.leaves(state), strict=True)
-    kept = [
-        ~jnp.isnan(new).any() & (jnp.isinf(new).sum() <= jnp.isinf(old).sum())
-        for old, new in pairs
-        if jnp.issubdtype(new.dtype, jnp.inexact)
-    ]
-    return jnp.array(kept, bool).all() & _trees.finite(metrics)
+def faults(tree: Tree) -> np.ndarray:
+    """Count the NaNs and the infinities of each floating-point leaf: (leaves, 2)."""
+    leaves = [a for a in jax.tree.leaves(tree) if jnp.issubdtype(a.dtype, jnp.inexact)]
+    if all(map(_is_on_host, leaves)):  # NumPy reads them in place, without compiling
+        return np.reshape([_faults_on_host(leaf) for leaf in leaves], (-1, 2))
+    return np.asarray(_faults(leaves))
+
+
+def _is_on_host(leaf: jax.Array) -> bool:
+    return leaf.is_fully_addressable and all(
+        d.platform == "cpu" for d in leaf.devices()
+    )
+
+
+def _faults_on_host(leaf: jax.Array) -> tuple[int, int]:
+    values = np.asarray(leaf)
+    if np.isfinite(values).all():
+        return 0, 0
+    return np.isnan(values).sum(), np.isinf(values).sum()
+
+
+@jax.jit
+def _faults(leaves: list[jax.Array]) -> jax.Array:
+    return jnp.array([(jnp.isnan(a).sum(), jnp.isinf(a).sum()) for a in leaves])
 
 
 def magnitudes(state: State, metrics: Tree) -> dict[str, jax.Array]:

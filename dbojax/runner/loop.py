@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from dbojax import _check, _trees
+from dbojax import _check, _joined, _trees
 from dbojax._tracing import cache as programs
 from dbojax._tracing import fingerprint
 from dbojax.base import Algorithm, State, Tree
@@ -24,7 +24,7 @@ from dbojax.runner.callbacks import Watcher, call, ordered
 from dbojax.runner.divergence import (
     Growth,
     diverged,
-    finite_since,
+    faults,
     is_stuck,
     magnitudes,
 )
@@ -120,7 +120,8 @@ def run(
     state = getattr(step, "upgraded", lambda state: state)(state)  # from a pickle
     callbacks = ordered(callbacks, evaluate, runs, seeds)
     replicated = batching.replicated_like(state)
-    state = batching.copied(state, replicated)
+    as_tree = _splitter(state if replicated and seeds is None else None)
+    state = batching.copied(_joined.joined_state(step, state), replicated)
     source = batching.source(batches, key, replicated, num_steps - 1)
     key, state = _seeded(key, state, seeds)
     history = History(num_steps=num_steps)
@@ -135,11 +136,14 @@ def run(
             fetch = source.fetch if source.on_host else None
             steps.trace(key, state, source.fetch(0, 1))
             sampled = source.sampler is not None
-            ours = identity(steps.digest(), key, state, data, sampled)
-            state = folder.restore(ours, fetch, state, history)
+            tree = as_tree(state)
+            ours = identity(steps.digest(), key, tree, data, sampled)
+            tree = folder.restore(ours, fetch, tree, history)
+            state = _joined.like(state, tree)
             if len(history):
                 # Callbacks may be new, or set the learning rate of the next step.
-                stopped = call(callbacks, state, history, set())
+                stopped = call(callbacks, tree, history, set())
+            del tree
         elif not callbacks and not source.on_host:
             every = max(every, _LONGEST)
         while len(history) < num_steps and not stopped:
@@ -152,11 +156,30 @@ def run(
             rows = columns_of(metrics, history, length, measure, seconds)
             history.append(rows)
             if stop_on_nonfinite and (not finite or is_stuck(rows)):
-                raise diverged(state, rows, history, steps.growth, folder)
-            stopped = call(callbacks, state, history, set(rows))
+                raise diverged(as_tree(state), rows, history, steps.growth, folder)
+            tree = as_tree(state) if callbacks or folder is not None else None
+            stopped = call(callbacks, tree, history, set(rows))
             if folder is not None:
-                folder.save(state, history, done, stopped)
-    return state, history
+                folder.save(tree, history, done, stopped)
+            del tree  # the next chunk may need its memory
+    return as_tree(state), history
+
+
+def _splitter(placed: State | None) -> Callable[[State], State]:
+    """Return a function that splits a joined state, and places it like ``placed``."""
+    shardings = [leaf.sharding for leaf in jax.tree.leaves(placed)]
+
+    def put(leaf: jax.Array, sharding: Any) -> jax.Array:
+        moves = isinstance(sharding, jax.NamedSharding) and sharding != leaf.sharding
+        return jax.device_put(leaf, sharding) if moves else leaf
+
+    def as_tree(state: State) -> State:
+        if (tree := _joined.split(state)) is state or not shardings:
+            return tree
+        leaves, structure = jax.tree.flatten(tree)
+        return structure.unflatten(map(put, leaves, shardings))
+
+    return as_tree
 
 
 def _check_inputs(key, state, batches, num_steps, every, measure):
@@ -197,6 +220,7 @@ class _Steps:
         self.step, self.source, self.replicated = step, source, replicated
         self.history, self.growth = history, Growth()
         self.program: Any = None
+        self.faults: np.ndarray | None = None  # of the state after the last chunk
         self.reader = batching.reader(replicated)
         self.arrays: list[jax.Array] = []  # that the step reads from elsewhere
         self.chunks: dict[int, Any] = {}  # compiled, by their length
@@ -225,10 +249,15 @@ class _Steps:
             if self.replicated and not self.replicated.is_fully_addressable:
                 # New links between CPUs time out after 30 s; compiling may take longer.
                 multihost_utils.sync_global_devices("dbojax.run")
+        # Comparing counts, not entries, lets the steps reuse the state's memory.
+        infinities = (faults(leaves) if self.faults is None else self.faults)[:, 1]
         begin = time.perf_counter()
-        leaves, metrics, (finite, (before, sizes)) = self.chunks[length](*given)
-        finite = bool(finite)  # waits for the device
+        results = jax.block_until_ready(self.chunks[length](*given))
         seconds = time.perf_counter() - begin
+        leaves, metrics, (before, sizes) = results
+        self.faults = found = faults(leaves)
+        is_worse = found[:, 0].any() or (found[:, 1] > infinities).any()
+        finite = not (is_worse or faults(metrics).any())
         numbers = len(self.history) + 1 + np.arange(length)
         self.growth.record(before, sizes, numbers, self.history.measure)
         return jax.tree.unflatten(structure, leaves), metrics, finite, seconds
@@ -292,7 +321,7 @@ def _chunk(
 ):
     """Scan steps; return the state's leaves, metrics, and the signs of divergence.
 
-    These are whether all is finite, and the `magnitudes` before and after each step.
+    These are the `magnitudes` before and after each step.
     """
 
     def measured(state, t):
@@ -320,5 +349,4 @@ def _chunk(
     steps = first + jnp.arange(length, dtype=jnp.int32)
     before = jax.tree.unflatten(structure, leaves)
     state, (metrics, sizes) = jax.lax.scan(body, before, steps)
-    signs = finite_since(leaves, state, metrics), (magnitudes(before, metrics), sizes)
-    return jax.tree.leaves(state), metrics, signs
+    return jax.tree.leaves(state), metrics, (magnitudes(before, metrics), sizes)

@@ -11,7 +11,8 @@ from collections.abc import Callable
 import jax
 import numpy as np
 
-from dbojax import _check, algorithms, runner
+from dbojax import _check, _joined, algorithms, runner
+from dbojax._attached import attach
 from dbojax.base import Algorithm, Problem, State, Traffic, Tree, Variables
 from dbojax.data import samplers
 from dbojax.hypergradients._bounds import Bounds
@@ -58,6 +59,7 @@ def run_method(
     def step(_, state, t):
         return take_step(method.step, sampler, t, key, state, nodes.data)
 
+    attach("joined_state", functools.partial(_joined.joined_state, method.step), step)
     end, advice = End.BUDGET, "Run it with more `steps`, or use Newton's method."
     try:
         if done < steps:

@@ -1,0 +1,155 @@
+"""The border between functions that take joined variables and those that take trees."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from dbojax import _trees
+from dbojax._attached import attach, own
+from dbojax._joined.variables import (
+    holds_joined,
+    is_joined,
+    join,
+    laid_out,
+    layout_of,
+    like,
+    split,
+)
+from dbojax.base import Algorithm, Oracle, State, Tree
+
+T = TypeVar("T")
+
+
+def marked(component: T, *parts: Any) -> T:
+    """Declare that a component takes joined variables, provided that its parts do.
+
+    A component is a function, or a tuple with functions. Whatever a user replaces or
+    wraps loses the mark.
+    """
+    if accepted(*parts):
+        for function in _functions(component):
+            if not accepted(function):
+                attach("takes_joined", object(), function)
+    return component
+
+
+def accepted(*components: Any) -> bool:
+    """Return whether all these components take joined variables."""
+    functions = (f for component in components for f in _functions(component))
+    return all(own("takes_joined", f) is not None for f in functions)
+
+
+def _functions(component: Any) -> list[Callable]:
+    """Return a function, or the first two of a contract and a compressor's shortcut."""
+    if not isinstance(component, tuple):
+        return [component]
+    return [*component[:2], *filter(None, [getattr(component, "roundtrip", None)])]
+
+
+def on_trees(f: Callable[[Tree], Tree]) -> Callable[[Tree], Tree]:
+    """Adapt a function from one node's tree to a tree of the same structure."""
+
+    def adapted(v: Tree) -> Tree:
+        if not is_joined(v):
+            return f(v)
+        result = f(split(v))
+        shapes = tuple(map(jnp.shape, jax.tree.leaves(result)))
+        return laid_out(v.layout._replace(shapes=shapes), result)
+
+    return f if accepted(f) else marked(adapted)
+
+
+def transform(tx: optax.GradientTransformation) -> Any:
+    """Adapt an optax transform, whose state then holds trees."""
+
+    def update(updates: Tree, state: State, params: Tree = None, **extra: Any) -> Any:
+        tree = split(updates)
+        steps, state = tx.update(tree, state, split(params), **extra)
+        return _like_at_node(updates, steps), state
+
+    if accepted(tx):
+        return tx
+    made = optax.GradientTransformationExtraArgs(lambda p: tx.init(split(p)), update)
+    return marked(made)
+
+
+def oracle(given: Oracle) -> Oracle:
+    """Adapt an oracle, whose memory then holds trees."""
+
+    def init(x: Tree, y: Tree) -> tuple[Tree, State]:
+        z, memory = given.init(*split((x, y)))
+        is_like_y = is_joined(y) and layout_of(z, 0) == y.layout
+        return like(y, z) if is_like_y else z, memory
+
+    def directions(key, x, y, z, memory, batch, **shared):
+        found, memory = given.directions(
+            key, *split((x, y, z)), memory, batch, **shared
+        )
+        return tuple(map(_like_at_node, (x, y, z), found)), memory
+
+    if accepted(given):
+        return given
+    return marked(given._replace(init=init, directions=directions))
+
+
+def _like_at_node(v: Tree, change: Tree) -> Tree:
+    """Join a change of v, whose leaves only need to broadcast against those of v."""
+    if not is_joined(v):
+        return change
+    structure, shapes, _ = v.layout
+    leaves = map(jnp.broadcast_to, structure.flatten_up_to(change), shapes)
+    return like(v, structure.unflatten(leaves))
+
+
+def algorithm(
+    init: Callable, step: Callable, checked: Callable = _trees.start
+) -> Algorithm:
+    """Return a method on trees, given functions that also take joined variables.
+
+    Its functions return the form that they get. So a loop can call `joined_state`
+    once, instead of joining and splitting in each step. ``checked`` returns the
+    user's x and y as arrays.
+    """
+
+    def begin(x: Tree, y: Tree) -> State:
+        return init(join(x, 1), join(y, 1))
+
+    def joined(state: State) -> State:
+        x, y = getattr(state, "x", ()), getattr(state, "y", ())
+        if holds_joined((x, y)) or not (layout_of(x, 1) or layout_of(y, 1)):
+            return state
+        template = jax.eval_shape(lambda x, y: begin(x, y), x, y)
+        # `step` says what is wrong with a state that does not fit.
+        return like(template, state) if fits(template, state) else state
+
+    def init_trees(x: Tree, y: Tree) -> State:
+        if holds_joined((x, y)):
+            return init(x, y)
+        return split(begin(*checked(x, y)))
+
+    def step_trees(key: jax.Array, state: State, batch: Tree, *mask: Any, **named: Any):
+        new, metrics = step(key, joined(state), batch, *mask, **named)
+        return new if holds_joined(state) else split(new), metrics
+
+    vars(step_trees)["__signature__"] = inspect.signature(step)
+    attach("joined_state", joined, step_trees)
+    return Algorithm(init_trees, step_trees)
+
+
+def fits(template: State, state: State) -> bool:
+    """Return whether a state has the structure and shapes of the split template."""
+    (ours, structure), (leaves, other) = map(jax.tree.flatten, (split(template), state))
+    return structure == other and [a.shape for a in ours] == [*map(np.shape, leaves)]
+
+
+def joined_state(step: Callable, state: State) -> State:
+    """Return a state in the form in which ``step`` computes."""
+    joined = own("joined_state", step)
+    return state if joined is None else joined(state)

@@ -1,0 +1,114 @@
+"""Functions of whole leaves, traced once for each distinct shape of a `Joined`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from dbojax._joined.variables import Joined, Layout, is_joined
+from dbojax.base import Tree
+
+
+def map_leaves(f: Callable, *trees: Tree, rows: jax.Array | None = None) -> Any:
+    """Like ``jax.tree.map`` on the split trees of one node, but joined ones stay so.
+
+    Args:
+        f: returns an array of any shape, or a tuple of arrays. The result is then a
+            tuple of trees.
+        trees: all joined, or none.
+        rows: has a row for each leaf, e.g. a key, which is the last argument of f.
+    """
+    tables = [] if rows is None else [rows]
+    if is_joined(trees[0]):
+        return _by_shape(jax.jit(lambda *a: f(*a), inline=True), trees, tables)
+    structure = jax.tree.structure(trees[0])
+    results = list(map(f, *map(structure.flatten_up_to, trees), *tables))
+    if results and isinstance(results[0], tuple):
+        return tuple(map(structure.unflatten, zip(*results, strict=True)))
+    return structure.unflatten(results)
+
+
+def sizes(tree: Tree) -> Tree:
+    """Return the number of entries of each leaf, as `map_leaves` would."""
+    if not is_joined(tree):
+        return jax.tree.map(lambda leaf: leaf.size, tree)
+    each = np.array(list(map(math.prod, tree.layout.shapes)), np.int32)
+    vectors = tuple(each[list(members)] for members in tree.layout.members)
+    return Joined(vectors, tree.layout._replace(shapes=((),) * len(each)))
+
+
+def spread(numbers: Tree, like: Tree) -> Tree:
+    """Return a number for each leaf in a form that broadcasts against ``like``."""
+    if not is_joined(like):
+        return numbers
+    like = jax.tree.map(lambda a: jnp.zeros(a.shape, a.dtype), like)
+    return map_leaves(lambda a, number: jnp.full(a.shape, number), like, numbers)
+
+
+def _by_shape(f: Any, trees: tuple[Joined, ...], tables: list[jax.Array]) -> Any:
+    """Loop over the leaves of each shape, and write the results in place."""
+    layout = trees[0].layout
+    groups: dict[tuple, list[int]] = {}  # (vector, shapes in all trees) -> leaves
+    for k, members in enumerate(layout.members):
+        for i in members:
+            shapes = tuple(tree.layout.shapes[i] for tree in trees)
+            groups.setdefault((k, shapes), []).append(i)
+
+    kinds: list[Any] = [None] * len(layout.shapes)  # of the results for each leaf
+    for (k, shapes), leaves in groups.items():
+        dtypes = (tree.vectors[k].dtype for tree in trees)
+        row = (jax.ShapeDtypeStruct(table.shape[1:], table.dtype) for table in tables)
+        kind = f.eval_shape(*map(jax.ShapeDtypeStruct, shapes, dtypes), *row)
+        for i in leaves:
+            kinds[i] = kind
+    each = zip(*map(jax.tree.leaves, kinds), strict=True)
+    layouts, vectors = zip(*(_zeros(trees[0], own) for own in each), strict=True)
+
+    for (k, shapes), leaves in groups.items():
+        sources = [tree.vectors[k] for tree in trees]
+        reads = [_starts(tree.layout)[leaves] for tree in trees]
+        writes = [_starts(own)[leaves] for own in layouts]
+        given = reads, writes, [table[np.array(leaves)] for table in tables]
+        targets = _loop(f, sources, shapes, [own[k] for own in vectors], given)
+        for own, target in zip(vectors, targets, strict=True):
+            own[k] = target
+    results = map(Joined, map(tuple, vectors), layouts)
+    return jax.tree.structure(kinds[0]).unflatten(results)
+
+
+def _loop(f: Callable, sources: list, shapes: tuple, targets: list, given: Any) -> list:
+    def read(source: jax.Array, start: jax.Array, shape: tuple) -> jax.Array:
+        return jax.lax.dynamic_slice(source, [start], [math.prod(shape)]).reshape(shape)
+
+    def write(target: jax.Array, start: jax.Array, leaf: jax.Array) -> jax.Array:
+        return jax.lax.dynamic_update_slice(target, leaf.ravel(), [start])
+
+    def one(targets: list, own: Any) -> tuple[list, None]:
+        reads, writes, row = own
+        results = f(*map(read, sources, reads, shapes), *row)
+        return list(map(write, targets, writes, jax.tree.leaves(results))), None
+
+    return jax.lax.scan(one, targets, given)[0]
+
+
+def _zeros(model: Joined, kinds: tuple) -> tuple[Layout, list[jax.Array]]:
+    """Return the layout and the vectors for leaves of other shapes and dtypes."""
+    layout = model.layout._replace(shapes=tuple(kind.shape for kind in kinds))
+    return layout, [
+        jnp.zeros_like(vector, kinds[own[0]].dtype, sum(kinds[i].size for i in own))
+        for vector, own in zip(model.vectors, layout.members, strict=True)
+    ]
+
+
+def _starts(layout: Layout) -> np.ndarray:
+    """Return the offset of each leaf in its vector."""
+    starts = np.zeros(len(layout.shapes), np.uint32)
+    for k, members in enumerate(layout.members):
+        sizes = list(map(math.prod, layout.shapes_in(k)))
+        starts[list(members)] = np.cumsum([0, *sizes[:-1]])
+    return starts
