@@ -204,6 +204,14 @@ def wide(tree: Tree) -> Tree:
     return jax.tree.map(lambda a: jnp.array(a, wide_dtype(a), copy=True), tree)
 
 
+def copied(tree: Tree) -> Tree:
+    """Copy all leaves, because a state may be donated, and make weak types strong.
+
+    A weakly typed leaf would make JAX trace the second step again.
+    """
+    return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), tree)
+
+
 def wide_shapes(tree: Tree) -> Tree:
     """Return the shapes of a tree, with dtypes of at least float32."""
     return jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, wide_dtype(a)), tree)
@@ -338,6 +346,19 @@ def select(condition: jax.Array, tree: Tree, otherwise: Tree) -> Tree:
     if operator.eq(*types):
         return jax.lax.cond(condition, lambda: tree, lambda: otherwise)
     return jax.tree.map(lambda a, b: jnp.where(condition, a, b), tree, otherwise)
+
+
+def opaque(numbers: list) -> list[jax.Array]:
+    """Return two or more scalars of one dtype, and hide their origin from XLA on CPUs.
+
+    It copies constants and cheap computations into each kernel that uses them, even
+    across a barrier, but not across a loop.
+    """
+
+    def reversed_twice(numbers: list) -> list:
+        return jax.lax.fori_loop(0, 2, lambda _, numbers: numbers[::-1], numbers)
+
+    return jax.lax.platform_dependent(numbers, cpu=reversed_twice, default=list)
 
 
 def stack_present(rows: Mapping[int, Tree], numbers: Iterable[int], like: Tree) -> Tree:

@@ -7,6 +7,8 @@ import functools
 import jax
 import numpy as np
 
+from dbojax import _trees
+
 FEW = 8  # pieces or leaves that may each have their own kernels
 
 
@@ -26,15 +28,9 @@ def _at_variables(sizes: tuple[int, ...], vector: jax.Array) -> list[jax.Array]:
     """Cut at offsets that the compiler for CPUs does not know.
 
     XLA compiles equal kernels once. A constant offset makes each slice a kernel of its
-    own, along with every operation of the model that it is fused into. A barrier does
-    not hide a constant on CPUs, but a loop does.
+    own, along with every operation of the model that it is fused into.
     """
-
-    def hidden(starts: list) -> list:
-        return jax.lax.fori_loop(0, 2, lambda _, starts: starts[::-1], starts)
-
-    known = list(np.cumsum((0, *sizes[:-1]), dtype=np.uint32))
-    starts = jax.lax.platform_dependent(known, cpu=hidden, default=list)
+    starts = _trees.opaque(list(np.cumsum((0, *sizes[:-1]), dtype=np.uint32)))
     return [
         jax.lax.dynamic_slice_in_dim(vector, start, size, vector.ndim - 1)
         for start, size in zip(starts, sizes, strict=True)

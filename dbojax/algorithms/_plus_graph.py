@@ -172,11 +172,10 @@ def on_graph(
             jnp.stack(gammas),
         )
         memory = _Memory(*common, zeros, plain.init(zeros), zeros, (state.y, state.z))
-        return state._replace(memory=memory)
+        return _trees.copied(state._replace(memory=memory))
 
     def init(x: Tree, y: Tree) -> BilevelState:
-        state = begin(*_trees.start(x, y))
-        return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
+        return begin(*_trees.start(x, y))
 
     @nodes.on_blocks
     def measure(*stacked: Tree, monitor: _rule.Monitor):

@@ -203,11 +203,10 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
         signals = _zero_signals(variables)
         (x, y, z), power, signals = _repeated(y, value=(variables, power, signals))
         links = {name: own.init(signals[name]) for name, own in sides.channels.items()}
-        return BilevelState(x, y, z, _Memory(rule, power), links, step)
+        return _trees.copied(BilevelState(x, y, z, _Memory(rule, power), links, step))
 
     def init(x: Tree, y: Tree) -> BilevelState:
-        state = begin(*nodes.common(_trees.start(x, y)))
-        return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
+        return begin(*nodes.common(_trees.start(x, y)))
 
     def step(key: jax.Array, state: BilevelState, batch: Tree, mask: Any = None):
         _check.key(key)

@@ -144,7 +144,8 @@ def observe(
         ceiling=jnp.where(waiting, bound, old.ceiling),
     )
     new = new._replace(above=jnp.where(~waiting & (_rise(new) > 0), old.above + 1, 0))
-    restart = new.above > c.patience
+    # The whole state depends on this decision, which should be compiled once.
+    restart, _ = _trees.opaque([new.above > c.patience, waiting])
     again = Monitor.first()._replace(
         restarts=old.restarts + 1, curvatures=new.curvatures
     )

@@ -222,9 +222,7 @@ def compose(
         if shared is not None:
             delay = nodes.count(x) if shared.delay is None else shared.delay
             state = state._replace(shared=jnp.zeros(1 + delay))
-        # Copy all leaves, because a state may be donated. Fix their dtypes, because a
-        # weakly typed leaf would make JAX trace the second step again.
-        return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
+        return _trees.copied(state)
 
     def step(key, state, batch, mask=None):
         _check.key(key)

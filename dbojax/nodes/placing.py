@@ -43,7 +43,7 @@ def replicate(tree: Tree, n: int) -> Tree:
     """
     _check.count(n, "n")
     tree = _trees.arrays(tree, "tree")
-    return jax.tree.map(lambda a: jnp.repeat(a[None], n, axis=0), tree)
+    return jax.tree.map(lambda a: jax.lax.broadcast(a, (n,)), tree)
 
 
 def consensus_error(tree: Tree) -> jax.Array:

@@ -174,10 +174,7 @@ def reader(replicated: jax.NamedSharding | None) -> Callable[[list], list[jax.Ar
     return read
 
 
-@jax.jit
-def _copies(leaves):
-    # Naming the dtype makes weak types strong, so that no later chunk is recompiled.
-    return [jnp.array(leaf, leaf.dtype, copy=True) for leaf in leaves]
+_copies = jax.jit(_trees.copied)
 
 
 def _sharding(leaf: Any) -> jax.NamedSharding | None:

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from dbojax import _check, _trees, nodes
+from dbojax import _check, _joined, _trees, nodes
 from dbojax._tracing import cache, fingerprint, jaxprs
 from dbojax.base import Algorithm, Calls, Problem, State, Tree
 from dbojax.bench._method import STEPS, Method, Setting
@@ -77,9 +77,8 @@ class Program:
             state = method.init(*nodes.replicate((x, y), n))
         else:
             state = nodes.start(method, x, y, mesh, n)
-        # The steps reuse its memory. Naming the dtype makes weak types strong.
-        state = _trees.arrays(state, "state")
-        return jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), state)
+        state = _joined.joined_state(method.step, _trees.arrays(state, "state"))
+        return _trees.copied(state)
 
     def _step(
         self, sizes: jax.Array, key: jax.Array, state: State, batch: Tree
@@ -100,7 +99,7 @@ class Program:
     def solution(self, state: State) -> tuple[Tree, Tree]:
         """Return the x and y that are scored."""
         try:
-            return self._example.solution(state)
+            return self._example.solution(_joined.split(state))
         except AttributeError as error:
             raise ValueError("The state must have the fields `x` and `y`.") from error
 
