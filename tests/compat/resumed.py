@@ -76,9 +76,9 @@ def load(client, t, directory):
     return ROWS[t] + client
 
 
-def serve(name, directory, until):
+def serve(protocol, directory, until):
     """Continue a server and two clients; return the reports, and all variables."""
-    protocol, clients, reports = PROTOCOLS[name](), directory / "clients", []
+    clients, reports = directory / "clients", []
     server = rounds.Server(protocol, directory / "server", jax.random.key(1))
     while server.round < until:
         replies = {
@@ -98,9 +98,9 @@ def main(path):
         for name in RECIPES:
             whole[name] = train(name)
             runs.interrupted(train, name, checkpoint=Path(top, name), callbacks=[stop])
-        for name in PROTOCOLS:
-            whole[name] = serve(name, Path(other, name), ROUNDS)[1]
-            serve(name, Path(top, name), LAST)
+        for name, build in PROTOCOLS.items():
+            whole[name] = serve(build(), Path(other, name), ROUNDS)[1]
+            serve(build(), Path(top, name), LAST)
         Path(top, "whole").write_bytes(pickle.dumps(whole))
         runs.pack(top, path)
 

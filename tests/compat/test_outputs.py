@@ -1,4 +1,4 @@
-"""Output directories of 2be1587 (v0_3) and de3482c (v0_4).
+"""Output directories of 2be1587 (v0_3), de3482c (v0_4) and 6792300e (v0_5).
 
 Their runs are kept, but computed again.
 """
@@ -17,7 +17,7 @@ from dbojax.bench import papers
 from tests.compat import bench_program, outputs
 
 DATA = Path(__file__).parent
-RELEASES = "v0_3", "v0_4"
+RELEASES = "v0_3", "v0_4", "v0_5"
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 
@@ -70,6 +70,16 @@ def test_experiment_files_are_read(top):
     assert (tuned.title, tuned.tune, tuned.batch_size) == ("Tuned", 2, 8)
     assert (list(given.methods), given.graph) == (["d_soba"], "complete")
     assert set(given.step_sizes) == {"d_soba", "frozen d_soba"}
+
+
+@pytest.mark.parametrize("top", RELEASES[2:], indirect=True)
+@pytest.mark.parametrize("label", outputs.TARGETS)
+def test_stored_models_predict_the_same(label, top):
+    released = json.loads((top / "predictions.json").read_bytes())[label]
+    today = outputs.predictions(top / label, top / "new.csv")
+    for new, old in zip(today, released, strict=True):
+        assert len(set(old)) > 1
+        assert new == (old if label == "stage" else pytest.approx(old))
 
 
 @pytest.mark.slow

@@ -235,7 +235,7 @@ def test_source_weighting_continues(name, interrupted):
 )
 def test_a_server_and_its_clients_continue(name, interrupted):
     top, whole = interrupted
-    reports, end = resumed.serve(name, top / name, resumed.ROUNDS)
+    reports, end = resumed.serve(resumed.PROTOCOLS[name](), top / name, resumed.ROUNDS)
     assert [report.round for report in reports] == [2, 3]
     assert [report.counted for report in reports] == [(0, 1), (0, 1)]
     assert_agrees(end, whole[name])
