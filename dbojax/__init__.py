@@ -1,6 +1,6 @@
 """Decentralized bilevel optimization with compressed communication, in JAX."""
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 from dbojax import _thread_pool
 
