@@ -4,7 +4,7 @@ __version__ = "0.5.0"
 
 from dbojax import _thread_pool
 
-_thread_pool.enlarge()
+_thread_pool.protect()
 
 from dbojax import (
     algorithms,

@@ -8,76 +8,138 @@ A pool of one thread is safe, since kernels do not split their work for it. Any 
 pool needs more threads than kernels can wait. XLA's thunk executor runs a program on
 the thread that launched it and on at most four more (``ExecuteSession::kMaxWorkers``).
 It exceeds that limit to continue after asynchronous operations, hence the margin.
+
+More threads than cores slow down every program. So on a small pool, LAPACK kernels are
+lowered to a loop over batches that are too small to be split. That holds for the whole
+process, because users compile our steps as parts of their own programs. An FFT splits
+even a single array, and needs the large pool.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import math
 import os
 import re
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import jax
 import jaxlib.version
-from jax._src import xla_bridge
+
+from dbojax import _private_jax
 
 VARIABLE = "PJRT_NPROC"  # XLA reads the size of the pool from it when JAX starts
 _AT_ONCE = 5  # kernels of one device
 _THREADS = 16
 
 _VERSION = tuple(map(int, re.findall(r"\d+", jaxlib.version.__version__)[:3]))
-_LAPACK = {"cholesky", "eig", "eigh", "geqp3", "geqrf", "lu", "qr", "svd"}
-_LAPACK |= {"householder_product", "triangular_solve"}
-# The primitives whose kernels wait.
-KERNELS = _LAPACK if _VERSION < (0, 11, 1) else {"fft"} if _VERSION < (0, 12, 1) else ()
-_SPLIT = 25_000  # below this product of batch, rows, columns and rank, no kernel splits
+_LAPACK = {"cholesky", "eig", "eigh", "geqp3", "geqrf", "hessenberg", "lu", "ormqr"}
+_LAPACK |= {"householder_product", "schur", "svd", "triangular_solve", "tridiagonal"}
+_LAPACK |= {"tridiagonal_solve"}
+# Up to these products of batch, rows, columns and rank, no kernel splits.
+_WHOLE_LAPACK, _WHOLE_FFT = 8_000, 25_000
 
-_threads = 0  # of this process's pool, or fewer; 0 if the version needs no care
+KERNELS: set[str] = set()  # the primitives that need a large pool and had no warning
 is_ours = False  # whether this module has set the variable
 
 
-def enlarge() -> None:
-    """Set the size of the pool, unless the user has, or JAX has started."""
-    global _threads, is_ours
-    if not KERNELS:
-        return
-    given = os.environ.get(VARIABLE, "")
+def protect() -> None:
+    """Apply the remedy that this version of jaxlib needs, if any."""
+    with contextlib.suppress(*_private_jax.MOVED):
+        if _VERSION < (0, 11, 1):
+            _lower_to_loops()
+        elif _VERSION < (0, 12, 1):
+            KERNELS.add("fft")
+            _enlarge()
+
+
+def _threads() -> int:
+    """Return the size of the pool; XLA raises it to the number of devices."""
+    if (given := os.environ.get(VARIABLE) or os.environ.get("NPROC", "")).isdigit():
+        return int(given)
     cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
-    _threads = len(cores) if cores else os.cpu_count() or 1
-    if given.isdigit():
-        _threads = int(given)
-    elif not xla_bridge.backends_are_initialized():
-        needed = max(_THREADS, _AT_ONCE * _virtual_devices() + 1)
-        if _threads < needed:
-            os.environ[VARIABLE], _threads, is_ours = str(needed), needed, True
+    return len(cores) if cores else os.cpu_count() or 1
 
 
-def _virtual_devices() -> int:
+def _devices() -> int:
     """Return the number of CPU devices that are asked for so far."""
     flags = os.environ.get("XLA_FLAGS", "")
     counts = re.findall(r"host_platform_device_count=(\d+)", flags)
-    return max([jax.config.values["jax_num_cpu_devices"], *map(int, counts)])
+    return max([1, jax.config.values["jax_num_cpu_devices"], *map(int, counts)])
+
+
+def _needed() -> int:
+    return max(_THREADS, _AT_ONCE * _devices() + 1)
+
+
+def _lower_to_loops() -> None:
+    from jax.interpreters.mlir import lower_fun, register_lowering
+
+    def rule(usual: Callable, context: Any, *operands: Any, **params: Any) -> Any:
+        # Hosts may differ in their cores, and must compile the same program.
+        is_small = 1 < max(_threads(), _devices()) < _needed()
+        if is_small or jax.distributed.is_initialized():
+            loop = _loop(context, functools.partial(context.primitive.bind, **params))
+            if loop is not None:
+                lower = lower_fun(loop, context.primitive.multiple_results)
+                return lower(context, *operands)
+        return usual(context, *operands, **params)
+
+    for primitive, usual in _private_jax.cpu_lowerings().items():
+        if primitive.name in _LAPACK:
+            register_lowering(primitive, functools.partial(rule, usual), "cpu")
+
+
+def _loop(context: Any, kernel: Callable) -> Callable | None:
+    """Return a kernel as a loop over small batches; None if its batch is small."""
+    shapes = [operand.shape for operand in context.avals_in]
+    if any(jax.export.is_symbolic_dim(n) for shape in shapes for n in shape):
+        return None
+    axes = max(map(len, shapes)) - 2  # of the batch
+    work = max(map(math.prod, shapes)) * min(shapes[0][axes:])
+    if math.prod(shapes[0][:axes]) < 2 or work <= _WHOLE_LAPACK:
+        return None
+    specs = tuple(operand.sharding.spec for operand in context.avals_in)
+    if any(map(any, specs)):  # no loop can run along an explicitly sharded axis
+        results = [result.sharding.spec for result in context.avals_out]
+        mesh = context.avals_out[0].sharding.mesh
+        return jax.shard_map(
+            kernel,
+            mesh=mesh,
+            in_specs=specs,
+            out_specs=results if context.primitive.multiple_results else results[0],
+            axis_names=set(mesh.explicit_axes),
+            check_vma=False,
+        )
+    length = shapes[0][0]
+    # A remainder would be compiled separately.
+    sizes = range(2, 1 + _WHOLE_LAPACK * length // work)
+    size = max((n for n in sizes if length % n == 0), default=None)
+    return lambda *stacks: jax.lax.map(lambda a: kernel(*a), stacks, batch_size=size)
+
+
+def _enlarge() -> None:
+    """Set the size of the pool, unless the user has, or JAX has started."""
+    global is_ours
+    is_given = os.environ.get(VARIABLE, "").isdigit()
+    if not is_given and _threads() < _needed() and not _private_jax.has_started():
+        os.environ[VARIABLE], is_ours = str(_needed()), True
 
 
 def warn_if_too_small(operands: Iterable[tuple[int, ...]]) -> None:
-    """Warn once if kernels with operands of these shapes can hold all threads."""
-    global _threads
-    if not _threads or jax.default_backend() != "cpu":
+    """Warn once if `KERNELS` with operands of these shapes can hold all threads."""
+    if not KERNELS or jax.default_backend() != "cpu":
         return
-    devices = jax.local_device_count()
-    waiting = devices * min(_AT_ONCE, sum(map(_splits, operands)))
-    if 1 < max(_threads, devices) <= waiting:
-        _threads, needed = 0, max(_THREADS, _AT_ONCE * devices + 1)
+    split = sum(math.prod(s) * min(s[-2:], default=1) >= _WHOLE_FFT for s in operands)
+    if 1 < max(_threads(), _devices()) <= _devices() * min(_AT_ONCE, split):
+        KERNELS.clear()
         warnings.warn(
             f"This step has batched linear algebra or FFTs, which can deadlock in "
             f"jaxlib {jaxlib.version.__version__} on a small thread pool. Set the "
-            f"environment variable {VARIABLE}={needed} before JAX starts, or import "
+            f"environment variable {VARIABLE}={_needed()} before JAX starts, or import "
             "dbojax after choosing the devices and before computing anything.",
             stacklevel=2,
         )
-
-
-def _splits(shape: tuple[int, ...]) -> bool:
-    size = math.prod(shape) * min(shape[-2:], default=1)
-    return size >= _SPLIT and (len(shape) > 2 or "fft" in KERNELS)

@@ -1,54 +1,123 @@
-"""Batched linear algebra and FFTs end, in a process with one device and two cores."""
+"""Batched linear algebra and FFTs end on two cores, and other code keeps its pool."""
 
 import os
 import subprocess
 import sys
+from unittest import mock
 
+import jax
+import jax.numpy as jnp
+import numpy as np
 import pytest
+from jax.lax import linalg
 
-from dbojax import _thread_pool
+import dbojax as dbo
+from dbojax import _private_jax, _thread_pool
 
-CORES = """
+STEPS = """
 import os
 os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])
-"""
-# Eight independent solves, and FFTs.
-STEP = """
 import jax, jax.numpy as jnp, numpy as np, dbojax as dbo
+assert ("PJRT_NPROC" in os.environ) == ("fft" in dbo._thread_pool.KERNELS)
+
+def node(v, r):
+    solved = jnp.linalg.solve(r @ r.T + jnp.eye(96), v) + jnp.linalg.qr(r * v)[0][0]
+    return solved + jnp.fft.irfft2(jnp.fft.rfft2(r * v)).mean(-1)
 
 def step(key, state, rows):
-    solve = lambda r: jnp.linalg.solve(r @ r.mT + jnp.eye(96), state[..., None])[..., 0]
-    blur = lambda r: jnp.fft.irfft2(jnp.fft.rfft2(r * state[..., None])).mean(-1)
-    return state + 1e-3 * sum(solve(r) + blur(r) for r in rows), {}
+    return state + 1e-3 * sum(dbo.nodes.vmap(node)(state, r) for r in rows), {}
 
-rows = list(np.random.default_rng(0).normal(size=(8, 10, 96, 40)).astype("float32"))
-run = lambda n: dbo.run(step, jax.random.key(0), jnp.ones((10, 96)), rows, n)[0]
+rows = list(np.random.default_rng(0).normal(size=(4, 10, 96, 96)).astype("float32"))
+key, state = jax.random.key(0), np.ones((10, 96), "float32")
+if jax.device_count() > 1:
+    state, rows = dbo.place((state, rows), dbo.mesh(10))
+state = dbo.run(step, key, state, rows, 2)[0]
+for own in [jax.jit(step)] * 2:
+    state = own(key, state, rows)[0]
+assert np.isfinite(state).all()
 """
+with_loops = pytest.mark.skipif(
+    _thread_pool._VERSION >= (0, 11, 1), reason="LAPACK does not wait in this jaxlib"
+)
+STACK = np.random.default_rng(0).normal(size=(4, 20, 12, 12)) + 9 * np.eye(12)
+KERNELS = {
+    "cholesky": linalg.cholesky,
+    "eig": linalg.eig,
+    "eigh": linalg.eigh,
+    "hessenberg": linalg.hessenberg,
+    "pivoted_qr": lambda a: linalg.qr(a, pivoting=True),
+    "qr": linalg.qr,
+    "schur": linalg.schur,
+    "solve": lambda a: jnp.linalg.solve(a, a.mT),
+    "svd": linalg.svd,
+    "tridiagonal": linalg.tridiagonal,
+    "bands": lambda a: linalg.tridiagonal_solve(*(a[..., k] for k in range(3)), a),
+    "many_right_sides": lambda a: linalg.triangular_solve(
+        a[:, 0, :2, :2], a.reshape(4, -1, 2)
+    ),
+}
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(sys.platform != "linux", reason="needs `sched_setaffinity`"),
-]
+
+def lowered(f, operand, threads):
+    with mock.patch.dict(os.environ, PJRT_NPROC=str(threads)):
+        return jax.jit(lambda a: f(a)).lower(operand)
 
 
-def child(code, **variables):
-    own = "PJRT_NPROC", "XLA_FLAGS"
-    env = {k: v for k, v in os.environ.items() if k not in own} | variables
-    command = [sys.executable, "-W", "error::UserWarning", "-c", CORES + code]
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=120)
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs `sched_setaffinity`")
+@pytest.mark.parametrize("devices", ["1", "2"])
+def test_steps_end_in_a_run_and_under_the_users_jit(devices):
+    env = {k: v for k, v in os.environ.items() if not k.endswith(("NPROC", "_THREADS"))}
+    env["JAX_NUM_CPU_DEVICES"] = devices
+    command = [sys.executable, "-W", "error::UserWarning", "-c", STEPS]
+    subprocess.run(command, env=env, check=True, timeout=300)
 
 
-def test_a_run_ends():
-    done = child(f"{STEP}print(bool(jnp.isfinite(run(60)).all()))")
-    assert done.stdout == "True\n", done.stderr
+@with_loops
+@pytest.mark.parametrize("f", KERNELS.values(), ids=KERNELS)
+def test_only_a_small_pool_gets_loops_and_their_results_are_the_same(f):
+    looped, usual = lowered(f, STACK, 2), lowered(f, STACK, 64)
+    assert looped.as_text().count(".while") > usual.as_text().count(".while")
+    found, wanted = (jax.tree.leaves(p.compile()(STACK)) for p in (looped, usual))
+    for a, b in zip(found, wanted, strict=True):
+        np.testing.assert_allclose(a, b, atol=1e-9)
 
 
-@pytest.mark.skipif(not _thread_pool.KERNELS, reason="this jaxlib has no deadlock")
-def test_a_users_size_stays_and_a_small_pool_is_reported():
-    shown = "import dbojax; print(os.environ['PJRT_NPROC'])"
-    assert child(shown, PJRT_NPROC="1").stdout == "1\n"
-    assert child(shown, JAX_NUM_CPU_DEVICES="8").stdout == "41\n"
-    if len(os.sched_getaffinity(0)) > 1:
-        late = child(f"import jax; jax.devices()\n{STEP}run(1)")
-        assert "UserWarning" in late.stderr
-        assert "PJRT_NPROC=16" in late.stderr
+@with_loops
+def test_other_programs_are_unchanged():
+    for operand in STACK[0, :2], np.eye(99), np.eye(99)[None], STACK[:0]:
+        assert ".while" not in lowered(linalg.cholesky, operand, 2).as_text()
+    shape = jax.ShapeDtypeStruct(jax.export.symbolic_shape("b, 99, 99"), float)
+    jax.export.export(jax.jit(linalg.cholesky))(shape)
+
+
+@with_loops
+@pytest.mark.parametrize("kind", ["Auto", "Explicit", "Manual"])
+def test_sharded_batches(kind):
+    def f(a):
+        return linalg.eigh(linalg.cholesky(a))[1]
+
+    types = (jax.sharding.AxisType[kind.replace("Manual", "Auto")],) * 2
+    mesh = jax.make_mesh((2, 2), ("nodes", "model"), types)
+    stack = jax.device_put(STACK, jax.NamedSharding(mesh, jax.P("nodes")))
+    program = lowered(dbo.nodes.vmap(f) if kind == "Manual" else f, stack, 2).compile()
+    np.testing.assert_allclose(program(stack), jax.jit(f)(STACK))
+    assert kind == "Auto" or "all-gather" not in program.as_text()
+
+
+@pytest.mark.parametrize(
+    ("given", "has_started", "size"),
+    [("", False, "41"), ("1", False, "1"), ("", True, "")],
+)
+def test_ffts_get_a_large_pool_or_one_warning(monkeypatch, given, has_started, size):
+    monkeypatch.setenv("PJRT_NPROC", given)
+    monkeypatch.setenv("NPROC", "2")
+    monkeypatch.setattr(_private_jax, "has_started", lambda: has_started)
+    own = {"_VERSION": (0, 11, 1), "KERNELS": set(), "is_ours": False}
+    with mock.patch.multiple(_thread_pool, **own):
+        _thread_pool.protect()
+        assert os.environ["PJRT_NPROC"] == size
+        if size != "41":
+            with pytest.warns(UserWarning, match="PJRT_NPROC=41"):
+                _thread_pool.warn_if_too_small([(10, 96, 96)])
+            assert not _thread_pool.KERNELS

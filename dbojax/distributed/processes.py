@@ -15,7 +15,7 @@ import time
 import traceback
 import warnings
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,7 +23,7 @@ import jax
 from jax.experimental import multihost_utils
 from jax.extend.backend import register_backend_factory
 
-from dbojax import _check
+from dbojax import _check, _private_jax
 
 __all__ = ["launch", "start"]
 
@@ -234,8 +234,8 @@ def _listen_on_the_network() -> None:
     that is 127.0.0.1 or 127.0.1.1, which leads each host to itself.
     """
     try:
-        address, cpu_client = _private_api()
-    except (ImportError, AttributeError) as error:
+        address, cpu_client = _private_jax.gloo()
+    except _private_jax.MOVED as error:
         warnings.warn(
             f"dbojax cannot choose the network interface in JAX {jax.__version__}: "
             f"{error}. To use the CPUs of several hosts, the name of each host must "
@@ -247,24 +247,6 @@ def _listen_on_the_network() -> None:
     if cpu_client and own and own != "::1" and not own.startswith("127."):
         factory = functools.partial(cpu_client, own)
         register_backend_factory("cpu", factory, priority=0, fail_quietly=False)
-
-
-def _private_api() -> tuple[str, Callable[[str], Any] | None]:
-    """Return the coordinator's address, and what makes a Gloo client at an address.
-
-    JAX has no public way to set the address of Gloo. Other collectives give None.
-    """
-    from jax._src import distributed, xla_bridge
-    from jax._src.lib import _jax  # pyright: ignore[reportPrivateImportUsage]
-
-    state, make = distributed.global_state, xla_bridge.make_cpu_client
-    client, collectives = state.client, _jax.make_gloo_tcp_collectives
-
-    def cpu_client(hostname: str) -> Any:
-        return make(collectives(distributed_client=client, hostname=hostname))
-
-    kind = getattr(jax.config, "jax_cpu_collectives_implementation")  # noqa: B009
-    return str(state.coordinator_address), cpu_client if kind == "gloo" else None
 
 
 def _own_address(address: str) -> str | None:

@@ -12,6 +12,7 @@ PACKAGE = Path(dbojax.__file__).parent
 # Each module imports only from those before it.
 LAYERS = (
     *(
+        "_private_jax",
         "_thread_pool",
         "_files",
         "_text",
@@ -51,6 +52,7 @@ def test_no_extra_is_imported_and_no_back_end_is_started():
     names = {name.partition(".")[0] for name in loaded()}
     assert "dbojax" in names
     assert not names & EXTRAS
+    assert not {"scipy.linalg", "scipy.sparse", "scipy.special"} & set(loaded())
 
 
 def test_each_module_imports_only_from_earlier_layers():

@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 
 import jax
-from jax._src.compilation_cache import decompress_executable
 
+from dbojax import _private_jax
 from dbojax.data import downloads
 
 _MOST_BYTES = 2**30
@@ -43,6 +43,10 @@ def tend(directory: Path, most_bytes: int = _MOST_BYTES) -> None:
 
 def _is_cut(path: Path) -> bool:
     try:
-        return not decompress_executable(path.read_bytes())
+        decode = _private_jax.cache_decoder()
+    except _private_jax.MOVED:
+        return False
+    try:
+        return not decode(path.read_bytes())
     except Exception:  # each of JAX's three codecs has errors of its own
         return True
