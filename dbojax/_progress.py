@@ -27,6 +27,11 @@ def bar(
     return own_bar(total, initial, unit, leave)
 
 
+def compiling(bar: Any, *names: str) -> None:
+    """Say that programs are being compiled, until the bar gets another postfix."""
+    bar.set_postfix_str(f"compiling {', '.join(names)}".strip())
+
+
 def own_bar(total: int | None, initial: int, unit: str, leave: bool = True) -> Any:
     """Return the bar of any process. It starts no back end of JAX."""
     from tqdm import auto  # warns in a notebook without ipywidgets

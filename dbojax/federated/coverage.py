@@ -20,6 +20,7 @@ def unit_marks(units: dict[str, int], kept: Kept) -> dict[str, jax.Array]:
     }
 
 
+@jax.named_scope("submodels")  # for profiles
 def counts(
     labels: Tree,
     units: dict[str, int],

@@ -239,6 +239,7 @@ def put(labels: Tree, units: dict[str, int], kept: Kept, part: Tree) -> Tree:
     return _by_label(leaf, labels, kept, part)
 
 
+@jax.named_scope("submodels")  # for profiles
 def _by_label(f: Callable, labels: Tree, kept: Kept, tree: Tree) -> Tree:
     """Map ``f(label, leaf)``, which changes only leaves that are cut."""
     is_cut = any(_cuts(label, kept) for label in jax.tree.leaves(labels))

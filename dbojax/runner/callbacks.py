@@ -24,6 +24,7 @@ class Watcher:
 
     look: Callable[[State, History], Any]
     last: bool = False  # called after all others, so that it sees their scores
+    compiling: Callable[[History], Any] = lambda history: None  # before a compilation
 
     def __call__(self, state: State, history: History) -> Any:
         """Look at the state and the history."""
@@ -33,6 +34,8 @@ class Watcher:
 def progress() -> Callable:
     """Return a callback that shows a progress bar with the latest metric.
 
+    While the steps are being compiled, the bar says so.
+
     Examples:
         >>> step = lambda key, state, batch: (state / 2, {"loss": state})
         >>> bar = [dbo.progress()]
@@ -40,11 +43,15 @@ def progress() -> Callable:
     """
     bar = shown = None
 
-    def show(_, history):
+    def bar_of(history: History) -> Any:
         nonlocal bar, shown
         if bar is None or shown is not history:
             bar = _progress.bar(history.num_steps, initial=len(history))
             shown = history
+        return bar
+
+    def show(_, history):
+        bar = bar_of(history)
         name = list(history)[1]  # the first metric, if there is any
         latest = {name: f"{np.mean(history.latest(name)[1]):.4g}"}
         if "total_bytes" in history:
@@ -54,7 +61,7 @@ def progress() -> Callable:
         if len(history) == history.num_steps:
             bar.close()
 
-    return Watcher(show)
+    return Watcher(show, compiling=lambda history: _progress.compiling(bar_of(history)))
 
 
 def log_csv(path: str | os.PathLike) -> Callable:
@@ -198,6 +205,13 @@ def ordered(callbacks, evaluate=None, runs=None, seeds=None) -> list[Callable]:
     if evaluate is not None:
         callbacks.insert(0, scoring(evaluate, runs, seeds))
     return sorted(callbacks, key=lambda each: isinstance(each, Watcher) and each.last)
+
+
+def announce(callbacks: list[Callable], history: History) -> None:
+    """Tell the callbacks that show progress that a compilation begins."""
+    for callback in callbacks:
+        if isinstance(callback, Watcher):
+            callback.compiling(history)
 
 
 def call(callbacks: list[Callable], state: State, history: History, names: set) -> bool:

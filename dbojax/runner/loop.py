@@ -20,7 +20,7 @@ from dbojax.base import Algorithm, State, Tree
 from dbojax.checkpoint.run_directory import opened
 from dbojax.checkpoint.run_identity import identity
 from dbojax.runner import batches as batching
-from dbojax.runner.callbacks import Watcher, call, ordered
+from dbojax.runner.callbacks import Watcher, announce, call, ordered
 from dbojax.runner.divergence import (
     Growth,
     diverged,
@@ -152,6 +152,8 @@ def run(
             data = source.fetch(done, length)
             if changing or steps.program is None:
                 steps.trace(key, state, data)
+            if length not in steps.chunks:
+                announce(callbacks, history)
             state, metrics, finite, seconds = steps.take(length, state, key, data)
             rows = columns_of(metrics, history, length, measure, seconds)
             history.append(rows)

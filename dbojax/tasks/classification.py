@@ -31,14 +31,17 @@ __all__ = [
     "supervised",
 ]
 
+_FEW_CLASSES = 16  # as the last axis, so few would not fill the vector registers
 _MOST_DENSE = 2**26  # entries of one batch of sparse rows that a network may get
 
 
 def _losses(logits, samples):
     # A selection, since the derivative of indexing is slow to compile and to run.
     labels, classes = samples.labels, logits.shape[-1]
-    is_label = jax.nn.one_hot(labels % classes, classes, dtype=bool)
-    losses = jax.nn.logsumexp(logits, -1) - jnp.where(is_label, logits, 0).sum(-1)
+    axis = 0 if classes <= _FEW_CLASSES and logits.shape[:-1] == labels.shape else -1
+    logits = jnp.moveaxis(logits, -1, axis)
+    is_label = jax.nn.one_hot(labels % classes, classes, dtype=bool, axis=axis)
+    losses = jax.nn.logsumexp(logits, axis) - jnp.where(is_label, logits, 0).sum(axis)
     return jnp.where(labels < classes, losses, jnp.nan)
 
 

@@ -10,6 +10,8 @@ from typing import Any
 import jax
 import jaxlib.version
 
+from dbojax import _thread_pool
+
 _MOST = 96  # executables of a process; a row has two to four
 _SPARE_MAPPINGS = 2500  # of Linux's limit; an executable can take several hundred
 
@@ -44,5 +46,7 @@ def _options() -> dict[str, Any] | None:
     options: dict[str, Any] = {"xla_backend_optimization_level": 1}
     if jaxlib.version.__version__.startswith("0.10."):  # later ones refuse it
         options["xla_cpu_use_fusion_emitters"] = False
+    if os.environ.get(_thread_pool.VARIABLE) == "1":  # the other cores are busy
+        options["xla_cpu_parallel_codegen_split_count"] = 1
     flags = os.environ.get("XLA_FLAGS", "")
     return {name: value for name, value in options.items() if name not in flags}

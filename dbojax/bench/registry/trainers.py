@@ -39,7 +39,10 @@ class Trainers:
 
     def __getitem__(self, entry: Entry) -> Trainer:
         # Without an upper step size of zero, only the objectives can freeze x.
-        blind = entry.control and "upper_step" not in entry.method.tuned
+        # They also spare the tangents of a method that unrolls its lower level.
+        method = entry.method
+        unrolls = method.personal and method.network == "server"
+        blind = entry.control and (unrolls or "upper_step" not in method.tuned)
         if (kind := (entry.method, entry.compression, blind)) not in self._trainers:
             e = self.experiment
             setting = Setting(

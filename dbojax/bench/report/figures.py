@@ -162,7 +162,9 @@ def sheet(panels: Sequence[Panel]) -> Any:
 
 def files(drawn: Any, stem: str) -> dict[str, bytes]:
     """Return a matplotlib figure as a PNG and a PDF file, by their names."""
-    return {f"{stem}.{kind}": _rendered(drawn, kind, 200) for kind in ("png", "pdf")}
+    png = _rendered(drawn, "png", 200)
+    drawn.set_layout_engine("none")  # the layout takes longer than the drawing
+    return {f"{stem}.png": png, f"{stem}.pdf": _rendered(drawn, "pdf", 200)}
 
 
 def _rendered(drawn: Any, kind: str, dpi: int) -> bytes:
