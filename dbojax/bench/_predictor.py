@@ -16,13 +16,14 @@ import numpy as np
 
 from dbojax import _check
 from dbojax._text import for_terminal
+from dbojax.data import _spellings
 from dbojax.data._columns import Column
 from dbojax.data._encoder import Encoder
 from dbojax.data._scaling import Scaling
 
 # NumPy arrays by "experiment/seed/name" and "experiment/seed/method/number", where all
 # three are numbers, and the JSON text "about" with their names and the table's columns.
-FILE, _FORMAT = "models.npz", 1
+FILE, _FORMAT = "models.npz", 2
 
 
 class Split(NamedTuple):
@@ -123,7 +124,7 @@ class Predictor:
         node: int | None,
     ) -> Predictor:
         about = json.loads(arrays["about"].tobytes())
-        _check.that(about["format"] == _FORMAT, f"{FILE} needs a later dbojax.")
+        _check.that(about["format"] in (1, _FORMAT), f"{FILE} needs a later dbojax.")
         titles = list(about["experiments"])
         title = titles[0] if title is None and len(titles) == 1 else title
         prefix = f"{_place(title, titles, 'experiment')}"
@@ -152,17 +153,26 @@ class Predictor:
         """The lines of the table that this seed held out; none with a test file."""
         return self._split.test_lines
 
-    def predict(self, path: str | os.PathLike) -> np.ndarray:
+    def predict(self, path: str | os.PathLike | Any) -> np.ndarray:
         """Return the name of a class, or a number in the target's units, for each row.
 
-        The file needs the columns that gave features, in any order. Gaps and new
-        categories are treated as in the training table, and a warning counts them.
+        Gaps and new categories are treated as in the training table, and a warning
+        counts them. A row of empty cells gets a value, too. An ambiguous cell, such as
+        ``1.073`` or ``02/03/2024``, follows the training file, unless the new rows show
+        another spelling. If that leaves a doubt, a warning names the cell.
+
+        Args:
+            path: a file or a pandas ``DataFrame`` with the columns that gave features,
+                in any order.
 
         Raises:
-            ValueError: if a column is missing, or if a cell is ambiguous.
+            ValueError: if a column is missing, or if a cell cannot be read.
         """
-        table = self._encoder.read(Path(path).expanduser())
-        rows = self._encoder.encode(table, notes := list(table.notes), is_fixed=True)
+        encoder = self._encoder
+        table = encoder.read(path)
+        notes = list(table.notes)
+        own = _spellings.of_new_rows(table, encoder.columns, encoder.spellings, notes)
+        rows = encoder.encode(table, own, notes, is_fixed=True)
         if notes:
             warnings.warn(for_terminal(" ".join(notes)), stacklevel=2)
         outputs = Scaling(self._split.shift, self._split.width)(rows)

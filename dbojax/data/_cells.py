@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import unicodedata
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -113,27 +114,44 @@ def missing(values: Cells) -> np.ndarray:
     return gaps
 
 
-def numbers(cells: Cells, notation: Any = None) -> Values | None:
-    """Return a column of numbers, in this notation if possible; None for others."""
+def numbers(cells: Cells, notation: Any = None, mark: str = "") -> Values | None:
+    """Return a column of numbers, in this notation if possible; None for others.
+
+    A decimal ``mark`` goes before the notation, and decides ambiguous cells.
+    """
     if cells.type == pa.float64():
         return Values(_finite(cells.to_numpy()), _NOTATIONS[0])
-    if notation in (None, _NOTATIONS[0]) and (values := _floats(cells)) is not None:
-        if notation is None:
+    is_usual = mark == "." if mark else notation in (None, _NOTATIONS[0])
+    if is_usual and (values := _floats(cells)) is not None:
+        if not (notation or mark):
             _check_mark(cells, ".")
         return Values(_finite(values), _NOTATIONS[0])
     texts, codes = distinct(cells)
-    texts = pc.replace_substring(texts, "\u2212", "-")
+    if not (found := with_mark(texts, mark) if mark else None):
+        found = _in_notation(texts, filter(None, (notation, *_NOTATIONS)))
+        if found and found.notation != notation:
+            _check_mark(_with_hyphens(texts).take(codes), found.notation[1])
+    return found and Values(_finite(found.values[codes]), found.notation)
+
+
+def with_mark(texts: Cells, mark: str) -> Values | None:
+    """Return distinct cells as numbers, if they can all have this decimal mark."""
+    return _in_notation(texts, (each for each in _NOTATIONS if each[1] == mark))
+
+
+def _in_notation(texts: Cells, notations: Iterable[Any]) -> Values | None:
+    texts = _with_hyphens(texts)
     gaps = _no_numbers(texts)
-    for pattern, mark in filter(None, (notation, *_NOTATIONS)):
-        if gaps.all() or not (gaps | matches(texts, pattern)).all():
-            continue
-        digits = pc.replace_substring_regex(texts, rf"[^\deE{mark}+-]", "")
-        digits = pc.if_else(gaps, "nan", pc.replace_substring(digits, ",", "."))
-        values = digits.cast(pa.float64()).to_numpy()[codes]
-        if (pattern, mark) != notation:
-            _check_mark(texts.take(codes), mark)
-        return Values(_finite(values), (pattern, mark))
+    for pattern, mark in () if gaps.all() else notations:
+        if (gaps | matches(texts, pattern)).all():
+            digits = pc.replace_substring_regex(texts, rf"[^\deE{mark}+-]", "")
+            digits = pc.if_else(gaps, "nan", pc.replace_substring(digits, ",", "."))
+            return Values(digits.cast(pa.float64()).to_numpy(), (pattern, mark))
     return None
+
+
+def _with_hyphens(texts: Cells) -> Cells:
+    return pc.replace_substring(texts, "\u2212", "-")
 
 
 def _floats(cells: Cells) -> np.ndarray | None:
@@ -171,29 +189,40 @@ def _check_mark(cells: Cells, mark: str) -> None:
         )
 
 
-def dates(texts: Cells, codes: np.ndarray, notation: Any = None) -> Values | None:
-    """Return dates as days since 1970; None for other columns. See `distinct`."""
-    known = ~missing(texts)
-    given = texts.filter(known)
-    if not len(given) or not re.search(r"\d\W.*\d|\w \d{4}$", given[0].as_py()):
+def dates(
+    texts: Cells, codes: np.ndarray, notation: Any = None, order: str = ""
+) -> Values | None:
+    """Return dates as days since 1970; None for other columns. See `distinct`.
+
+    An ``order`` such as ``"%d/%m"`` goes before the notation.
+    """
+    readings = date_readings(texts)
+    ordered = [form for form in readings if order and form.startswith(order)]
+    forms = ordered or ([notation] if notation in readings else list(readings))
+    if not forms or (notation and (notation in _TIMES) != (forms[0] in _TIMES)):
         return None
-    readings = {}
-    for form in filter(None, (notation, _ISO, *_DATES)):
+    days = readings[forms[0]]
+    for form in forms[1:]:
+        if (differs := (readings[form] != days) & ~np.isnan(days)).any():
+            reason = "whose day or month may come first. Save dates as 2024-01-31"
+            raise AmbiguityError(differs[codes].argmax(), reason)
+    return Values(days[codes], forms[0])
+
+
+def date_readings(texts: Cells) -> dict[str, np.ndarray]:
+    """Return distinct cells as days, in each form that fits all of them."""
+    known = ~missing(texts)
+    given, readings = texts.filter(known), {}
+    if not len(given) or not re.search(r"\d\W.*\d|\w \d{4}$", given[0].as_py()):
+        return {}
+    for form in _ISO, *_DATES:
         fits = _days(given[:1], form) is not None
         if fits and (days := _days(given, form)) is not None:
-            readings[form] = days
-            if form in (notation, _ISO):
+            readings[form] = np.full(len(texts), np.nan)
+            readings[form][known] = days
+            if form == _ISO:
                 break
-    if not readings:
-        return None
-    (form, days), *others = readings.items()
-    values = np.full(len(texts), np.nan)
-    values[known] = days
-    for _, other in others:
-        if len(differing := np.flatnonzero(known)[other != days]):
-            reason = "whose day or month may come first. Save dates as 2024-01-31"
-            raise AmbiguityError((codes == differing[0]).argmax(), reason)
-    return Values(values[codes], form)
+    return readings
 
 
 def _days(texts: Cells, form: str) -> np.ndarray | None:

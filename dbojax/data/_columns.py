@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import bisect
+import contextlib
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,6 +22,7 @@ _AMOUNT = (
     r"|(\d\d?|\d{4})[./-](\d\d?|\pL+)[./-]\d{1,4}( .*)?"
 )
 _VECTOR = rf"\[\[*\s*{_cells.NUMBER}[,\s].*\]"
+_ZEROS = re.compile(r"^(-?\d+)[.,]00?$")
 _IDENTIFIER = re.compile(r"(?i:(.*[\W_])?(id|no|nr|index)\.?)|.*[a-z]I[dD]")
 
 
@@ -54,8 +57,8 @@ class Column(NamedTuple):
         joint = "=" if self.kind == "category" else ": "
         return [name + joint + level for level in self.levels] or [name]
 
-    def encode(self, cells: Cells) -> Encoded:
-        """Return the features of training cells or of new ones."""
+    def encode(self, cells: Cells, spelled: str = "") -> Encoded:
+        """Return the features of cells; `_spellings` says how they are spelled."""
         if self.kind == "text":
             tfidf = vectorizer(self.levels)
             tfidf.idf_ = np.array(self.idf, np.float32)
@@ -65,11 +68,13 @@ class Column(NamedTuple):
             gaps = np.sum(numbers < 0)
             note = f"{gaps} missing or new, in no category"
             return Encoded(numbers, [note] * bool(gaps))
-        if self.kind == "date":
-            found = _cells.dates(*_cells.distinct(cells), self.notation)
-        else:
-            found = _cells.numbers(cells, tuple(self.notation))
-        values, notation = found or (_only_gaps(cells), None)
+
+        def read(cells: Cells) -> _cells.Values | None:
+            if self.kind == "date":
+                return _cells.dates(*_cells.distinct(cells), self.notation, spelled)
+            return _cells.numbers(cells, tuple(self.notation), spelled)
+
+        values, notation = read(cells) or (_only_gaps(cells, read), None)
         notes = ["two-digit years, read as 1969 to 2068"] * ("%y" in str(notation))
         if (gaps := np.isnan(values)).any():
             notes += [f"{gaps.sum()} missing, filled with the median {self.median:g}"]
@@ -80,9 +85,9 @@ class Column(NamedTuple):
 _EMPTY, _IDENTIFYING = Column("empty", "empty"), Column("identifier", "identifier")
 
 
-def fit(name: str, cells: Cells) -> Column:
+def fit(name: str, cells: Cells, mark: str = "") -> Column:
     """Return the treatment of a column, or raise an `AmbiguityError`."""
-    if found := _cells.numbers(cells):
+    if found := _cells.numbers(cells, mark=mark):
         values = found.values
         is_id = _IDENTIFIER.fullmatch(name) and len(np.unique(values)) == len(values)
         role = "number (an identifier? Then `ignore` it)" if is_id else "number"
@@ -113,13 +118,20 @@ def _numeric(kind: str, role: str, found: _cells.Values) -> Column:
     return Column(kind, role, found.notation, float(np.nanmedian(found.values)))
 
 
-def _only_gaps(cells: Cells) -> np.ndarray:
+def _only_gaps(cells: Cells, read: Callable[[Cells], Any]) -> np.ndarray:
+    """Return a column without values, or blame the first cell that ``read`` refuses."""
     texts, codes = _cells.distinct(cells)
-    if (known := ~_cells.missing(texts)[codes]).any():
-        words = known & ~matches(texts, _cells.NUMBER)[codes]
-        row = (words if words.any() else known).argmax()
-        raise AmbiguityError(row, "unlike the training file. Save both in one way")
-    return np.full(len(codes), np.nan)
+    known = np.flatnonzero(~_cells.missing(texts)[codes])
+    if not len(known):
+        return np.full(len(codes), np.nan)
+
+    def is_refused(last: int) -> bool:
+        with contextlib.suppress(AmbiguityError):
+            return read(cells[: last + 1]) is None
+        return False
+
+    place = bisect.bisect_left(known[:-1].tolist(), True, key=is_refused)
+    raise AmbiguityError(known[place], "unlike the training file. Save both in one way")
 
 
 def check_names(texts: Cells, codes: np.ndarray) -> None:
@@ -163,7 +175,10 @@ def numbered(cells: Cells, categories: dict[str, str]) -> np.ndarray:
     """Return the number of each row's category; -1 if it is none of them."""
     texts, codes = _cells.distinct(cells)
     numbers = {key: number for number, key in enumerate(categories)}
-    found = [numbers.get(spelling(text), -1) for text in texts.to_pylist()]
+    # pandas writes 2 as 2.0 in a column with gaps.
+    plain = {_ZEROS.sub(r"\1", key): number for key, number in numbers.items()}
+    keys = map(spelling, texts.to_pylist())
+    found = [numbers.get(key, plain.get(_ZEROS.sub(r"\1", key), -1)) for key in keys]
     return np.array(found, np.int32)[codes]
 
 

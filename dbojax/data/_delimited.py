@@ -78,6 +78,7 @@ def parse(
     keeps: Callable[[int, list[str]], bool],
     *,
     verbatim: bool = False,
+    empty: bool = False,
 ) -> tuple[list[pa.ChunkedArray], np.ndarray]:
     """Return the columns of a table, and the line of each row.
 
@@ -90,6 +91,7 @@ def parse(
         keeps: gets the line and the cells of a row that is not as wide as the header.
             It raises an error, or returns whether the row is data.
         verbatim: the cells are texts, of which no quote may be lost.
+        empty: keep the rows whose cells are all empty.
     """
     delimiter, width = layout.delimiter, len(layout.header)
     ends = (match.end() for match in re.finditer(rb"\r\n?|\n|\Z", content))
@@ -108,15 +110,23 @@ def parse(
     found = (
         _with_quotes(path, body, layout, split, verbatim) if quoted else split(False)
     )
-    columns, lines, odd = found
+    columns, lines, odd, blank = found
     odd = [(line, cells) for line, cells in odd if keeps(line, cells)]
     if odd and layout.floats:  # all cells of a column need one decimal mark
         return parse(
             path, content, layout._replace(floats=()), keeps, verbatim=verbatim
         )
+    odd += [(line, []) for line in blank if empty]
     if odd:
         columns, lines = _merged(columns, lines, odd)
-    dropped = _rows_like(columns, [""] * width) | _rows_like(columns, layout.header)
+    is_blank = rows_like(columns, [""] * width)
+    dropped = is_blank | rows_like(columns, layout.header)
+    if empty and is_blank.any():
+        # A blank line has no cells, except between the rows of a single column.
+        texts = content.splitlines()
+        filled = [n for n, text in enumerate(texts, 1) if text.strip(b" ")]
+        is_row = lines <= max(filled) if width == 1 else np.isin(lines, filled)
+        dropped &= ~(is_blank & is_row)
     if dropped.any():
         for place, column in enumerate(columns):
             columns[place] = column.filter(~dropped)
@@ -127,6 +137,7 @@ class _Split(NamedTuple):
     columns: list[pa.ChunkedArray]
     lines: np.ndarray
     odd: list[Row]  # rows of another width
+    blank: list[int]  # the lines of those without a value
 
 
 def _without_padding(body: Any, delimiter: str, verbatim: bool) -> Any:
@@ -228,7 +239,8 @@ def _split(body: Any, layout: Layout, quoted: bool, block: int) -> _Split:
         for row, text in texts.items()
         for _, cells in _rows([text], layout.delimiter, 1, quoting=quoting)
     ]
-    return _Split(columns, lines[is_even], odd)
+    blank = set(lines[~is_even].tolist()) - {line for line, _ in odd}
+    return _Split(columns, lines[is_even], odd, sorted(blank))
 
 
 def _merged(
@@ -244,7 +256,7 @@ def _merged(
     return merged, lines[order]
 
 
-def _rows_like(columns: list[pa.ChunkedArray], cells: Sequence[str]) -> np.ndarray:
+def rows_like(columns: list[pa.ChunkedArray], cells: Sequence[str]) -> np.ndarray:
     """Return which rows hold these cells, but for the spaces around them."""
     same = np.ones(len(columns[0]), bool)
     for column, cell in zip(columns, cells, strict=True):

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from dbojax import _check
-from dbojax.data import _cells, _columns
+from dbojax.data import _cells, _columns, _spellings
 from dbojax.data._cells import AmbiguityError, Cells
 from dbojax.data._columns import Column
 from dbojax.data._contents import Contents, coded, listed
@@ -75,11 +75,12 @@ def contents(
     names = sorted(first.columns.keys() - roles.keys(), key=_natural_order)
     train = _with_values(first, [label, clients], notes)
     tables = [train, *(_with_values(t, [t.name_of(label)], notes) for t in tables[1:])]
+    spelled = _spellings.of_training(train, [label, *names], notes)
 
     def fit(name: str, cells: Cells) -> Any:
         if name == label:
-            return _labels(cells, label_type)
-        return _columns.fit(name, cells)
+            return _labels(cells, label_type, spelled.get(name, ""))
+        return _columns.fit(name, cells, spelled.get(name, ""))
 
     columns = each_column(train, [label, *names], fit, [label])
     labels, label_type, notation, spellings = columns.pop(label)
@@ -96,14 +97,20 @@ def contents(
         notes.append(f"Classes with a single row: {listed(labels[single])}.")
     header = [name for name in train.columns if name != CLIENT]
     is_sparse = _is_sparse(list(columns.values()), len(labels))
-    encoder = Encoder(train.path.name, header, label, columns, is_sparse)
-    parts = [Labeled(encoder.encode(train, notes), labels)]
+    encoder = Encoder(train.path.name, header, label, columns, is_sparse, spelled)
+    parts = [Labeled(encoder.encode(train, spelled, notes), labels)]
     for test in tables[1:]:
         encoder.check(test, [label, *columns])
-        found = each_column(
-            test, [label], lambda _, c: _test_labels(c, notation), [label]
-        )
-        parts.append(Labeled(encoder.encode(test, notes), found[label]))
+        needed = dict(columns)
+        if not isinstance(notation, dict):
+            needed[label] = Column("number", "", notation, float(np.median(labels)))
+        own = _spellings.of_new_rows(test, needed, spelled, notes)
+
+        def read(name: str, cells: Cells, own: dict[str, str] = own) -> np.ndarray:
+            return _test_labels(cells, notation, own.get(name, ""))
+
+        found = each_column(test, [label], read, [label])
+        parts.append(Labeled(encoder.encode(test, own, notes), found[label]))
     sites = _clients(tables, clients) if clients else ()
     roles = {name: roles[name] for name in train.columns}
     origin = Origin(encoder, np.asarray(train.lines), train.files)
@@ -144,9 +151,9 @@ def _with_values(table: Table, names: list[str | None], notes: list[str]) -> Tab
     return table
 
 
-def _labels(cells: Cells, kind: LabelType | None) -> _Labels:
+def _labels(cells: Cells, kind: LabelType | None, mark: str) -> _Labels:
     """Read the labels as numbers, unless they are names or that would merge codes."""
-    if found := _cells.numbers(cells):
+    if found := _cells.numbers(cells, mark=mark):
         labels, notation = found
         if (gaps := np.isnan(labels)).any():
             raise AmbiguityError(gaps.argmax(), "among numbers. Leave the cell empty")
@@ -154,7 +161,7 @@ def _labels(cells: Cells, kind: LabelType | None) -> _Labels:
         if kind == "number":
             _check_targets(labels)
             return _Labels(labels, kind, notation, {})
-        if spellings := _spellings(cells, labels):
+        if spellings := _class_names(cells, labels):
             _check_classes(labels)
             return _Labels(labels, kind, notation, spellings)
     texts, codes = _cells.distinct(cells)
@@ -171,7 +178,7 @@ def _labels(cells: Cells, kind: LabelType | None) -> _Labels:
     return _Labels(labels, "class", names, {})
 
 
-def _spellings(cells: Cells, numbers: np.ndarray) -> dict[float, str] | None:
+def _class_names(cells: Cells, numbers: np.ndarray) -> dict[float, str] | None:
     """Return the spelling of each number; None if two codes are one number.
 
     3.1 and 3.10 are two codes, and so are 01 and 1. But 1, +1 and 1.0 are one class.
@@ -220,7 +227,7 @@ def _check_classes(labels: np.ndarray) -> None:
         )
 
 
-def _test_labels(cells: Cells, notation: Any) -> np.ndarray:
+def _test_labels(cells: Cells, notation: Any, mark: str) -> np.ndarray:
     """Return the labels of a test table, spelled like those of the training table."""
     if isinstance(notation, dict):
         numbers = _columns.numbered(cells, notation)
@@ -230,7 +237,7 @@ def _test_labels(cells: Cells, notation: Any) -> np.ndarray:
             )
             raise AmbiguityError(numbers.argmin(), reason)
         return np.array(list(notation.values()), object)[numbers]
-    if found := _cells.numbers(cells, notation):
+    if found := _cells.numbers(cells, notation, mark):
         return found.values
     texts, codes = _cells.distinct(cells)
     row = _cells.matches(texts, _cells.NUMBER)[codes].argmin()

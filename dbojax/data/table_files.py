@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,6 +23,7 @@ __all__ = ["MOST_BYTES", "Table", "read"]
 
 MOST_BYTES = 2**28
 CLIENT = "(directory)"  # the column that `joined` adds
+_FRAME = Path("DataFrame")  # stands for the file in messages
 _DELIMITERS = ",;\t| "
 _TITLE_LINES = 50  # rows above the header that are searched
 _POSITION = re.compile(r"-?\d+")
@@ -31,8 +33,8 @@ _NUMERIC = re.compile(r"[\W_]*\d[\W\d_eT]*")  # also dates and decimal commas
 class _Columns(Mapping):
     """Columns in the memory of pyarrow, which become strings on demand."""
 
-    def __init__(self, arrays: dict[str, Cells]):
-        self.arrays = arrays
+    def __init__(self, arrays: dict[str, Cells], marks: Mapping[str, str]):
+        self.arrays, self.marks = arrays, dict(marks)
 
     def __getitem__(self, name: str) -> tuple[str, ...]:
         texts, codes = _cells.distinct(self.arrays[name])
@@ -73,7 +75,8 @@ class Table(NamedTuple):
     def cell(self, column: str, row: int) -> str:
         """Describe a cell for a message."""
         path = self.path if self.files is None else self.files[row]
-        place = f"{path}, line {self.lines[row]}: column {column!r}"
+        line = f"position {row}" if path is _FRAME else f"line {self.lines[row]}"
+        place = f"{path}, {line}: column {column!r}"
         cell = clean(_cells.strings(cells_of(self, column)[row : row + 1])[0].as_py())
         return f"{place} holds {cell[:40]!r}" if cell else f"{place} is empty"
 
@@ -85,11 +88,16 @@ def cells_of(table: Table, name: str) -> Cells:
     return pa.chunked_array([table.columns[name]], pa.string())
 
 
+def marks_of(table: Table) -> dict[str, str]:
+    """Return the decimal marks that the format or the parser has settled, by column."""
+    return table.columns.marks if isinstance(table.columns, _Columns) else {}
+
+
 def rows_of(table: Table, kept: np.ndarray) -> Table:
     """Return the rows of a table for which ``kept`` is true."""
     columns = {name: cells_of(table, name).filter(kept) for name in table.columns}
     return table._replace(
-        columns=_Columns(columns),
+        columns=_Columns(columns, marks_of(table)),
         lines=np.asarray(table.lines)[kept],
         files=None if table.files is None else table.files[kept],
     )
@@ -97,8 +105,10 @@ def rows_of(table: Table, kept: np.ndarray) -> Table:
 
 def renamed(table: Table, names: Sequence[str]) -> Table:
     """Return a table whose columns have these names."""
-    pairs = zip(names, table.columns, strict=True)
-    return table._replace(columns=_Columns({a: cells_of(table, b) for a, b in pairs}))
+    new = dict(zip(table.columns, names, strict=True))
+    columns = {name: cells_of(table, old) for old, name in new.items()}
+    marks = {new[old]: mark for old, mark in marks_of(table).items()}
+    return table._replace(columns=_Columns(columns, marks))
 
 
 def joined(path: Path, files: Sequence[tuple[Path, str]], label: str) -> Table:
@@ -121,7 +131,10 @@ def joined(path: Path, files: Sequence[tuple[Path, str]], label: str) -> Table:
     lines = np.concatenate([table.lines for table in tables])
     notes = tuple(note for table in tables for note in table.notes)
     paths = np.array([table.path for table in tables], object)[numbers]
-    return Table(path, _Columns(columns), lines, notes, paths)
+    typed = (n for n in first.columns if all(n in marks_of(t) for t in tables))
+    return Table(
+        path, _Columns(columns, dict.fromkeys(typed, ".")), lines, notes, paths
+    )
 
 
 def read(
@@ -139,12 +152,46 @@ def read(
         floats: store fractions as numbers, which loses their spelling and saves memory.
         codes: columns that keep their spelling in any case.
     """
+    return _read(path, label, floats, codes, empty=False)
+
+
+def new_rows(source: Any, column: str | None) -> Table:
+    """Read all rows of a file or a data frame, including the empty ones.
+
+    ``column`` is a name in the header; None if columns are known by their positions.
+    """
+    if isinstance(source, str | os.PathLike):
+        return _read(Path(source).expanduser(), column or "1", False, (), empty=True)
+    _check.that(
+        hasattr(source, "columns") and hasattr(source, "to_numpy"),
+        f"`path` must be a path or a data frame, got {type(source).__name__}.",
+    )
+    names, columns = [clean(str(name)) for name in source.columns], []
+    if column is None:
+        names = [str(place + 1) for place in range(len(names))]
+    _check_names(_FRAME, [str(name) for name in source.columns])
+    for name in source.columns:
+        try:
+            cells = pa.array(source[name], from_pandas=True)
+        except (pa.ArrowException, OverflowError):  # e.g. both numbers and text
+            cells = pa.array(["" if c is None else str(c) for c in source[name]])
+        columns.append(pa.table([cells], ["cells"])[0])
+    return _typed(_FRAME, names, columns, len(source))
+
+
+def _read(
+    path: Path, label: str, floats: bool, codes: Sequence[str], empty: bool
+) -> Table:
     if path.suffix.lower() in (".parquet", ".pq"):
         return _parquet(path)
     content = in_utf8(formats.content_of(path, MOST_BYTES), str(path)).rstrip(b"\x1a")
     layout, rows, notes = _layout(path, content, str(label))
     names = list(map(clean, layout.header))
+    _check_row_names(path, names, rows)
     if not any(names):
+        above = content.splitlines()[: layout.line - 1] if empty else []
+        if above and not b"".join(above).strip(b'" ' + layout.delimiter.encode()):
+            layout = layout._replace(line=1)
         width = max(place for _, row in rows for place, c in enumerate(row, 1) if c)
         names = [str(place) for place in range(1, width + 1)]
     width = max(place for place, name in enumerate(names, 1) if name)
@@ -166,8 +213,22 @@ def read(
         header = Table(path, dict.fromkeys(filter(None, names), ()), ())
         spelled = {names.index(header.name_of(column)) for column in codes}
         layout = _with_floats(layout, rows, spelled)
-    columns, lines = _delimited.parse(path, content, layout, keeps)
-    return _table(path, (names + [""] * usual)[:usual], columns, lines, notes)
+    columns, lines = _delimited.parse(path, content, layout, keeps, empty=empty)
+    names = (names + [""] * usual)[:usual]
+    marks = {names[place]: layout.decimal for place in layout.floats}
+    return _table(path, names, columns, lines, notes, marks)
+
+
+def _check_row_names(path: Path, names: Sequence[str], rows: Sequence[Row]) -> None:
+    """Reject a header that lacks a cell for the first column."""
+    are_longer = _usual_width(rows) == len(names) + 1 and all(names)
+    if are_longer and all(clean(cells[-1]) for _, cells in rows):
+        _check.that(
+            len({cells[0] for _, cells in rows}) < len(rows),
+            f"A column of {path} needs a name: line {rows[0][0]} has more cells than "
+            "the header. If the first holds row names, save the table without them; in "
+            "R, with `row.names = FALSE`. Quote cells that hold the delimiter.",
+        )
 
 
 def _no_column(path: Path, column: str, names: list[str]) -> str:
@@ -192,6 +253,8 @@ def _layout(
         number = None if is_position else _row_with(label, rows)
         if number is not None and (delimiter != " " or _fit(rows[number:])):
             return _delimited.below(rows[number], delimiter), rows[number + 1 :], []
+        if number is not None:
+            _check_row_names(path, rows[number][1], rows[number + 1 :])
     if not is_position and (rows := tops["\t"]) and _is_alone(label, rows[0]):
         return _delimited.below(rows[0], "\t"), rows[1:], []  # a single column
     # Commas also mark decimals, so they come after the rarer delimiters.
@@ -302,32 +365,55 @@ def _parquet(path: Path) -> Table:
         columns = file.read(names).columns
     except (pa.ArrowException, OSError) as error:
         raise ValueError(f"{path} is not a valid Parquet file: {error}") from None
+    return _typed(path, list(map(clean, names)), columns, facts.num_rows)
+
+
+def _typed(path: Path, names: list[str], columns: list, rows: int) -> Table:
+    """Return the table of Arrow columns, whose numbers are never ambiguous."""
+    marks = {}
     for place, column in enumerate(columns):
+        if pa.types.is_dictionary(column.type):
+            column = column.cast(column.type.value_type)
+        if pa.types.is_floating(column.type) or pa.types.is_decimal(column.type):
+            marks[names[place]] = "."
         if pa.types.is_time(column.type):  # no notation has fractions of a second
             column = column.cast(pa.time32("s"), safe=False)
         is_float = pa.types.is_floating(column.type)
         columns[place] = column.cast("float64") if is_float else _cells.strings(column)
-    lines = np.arange(1, facts.num_rows + 1)
-    return _table(path, list(map(clean, names)), columns, lines, [])
+    return _table(path, names, columns, np.arange(1, rows + 1), [], marks)
 
 
-def _table(
-    path: Path, names: list[str], columns: list, lines: np.ndarray, notes: list[str]
-) -> Table:
+def _check_names(path: Path, names: Sequence[str]) -> None:
     twice = [name for name, count in Counter(names).items() if name and count > 1]
     _check.that(
         not twice,
         f"{path} has several columns named {twice[:20]}. Give each its own name, in "
         "one row of headers.",
     )
+
+
+def _table(
+    path: Path,
+    names: list[str],
+    columns: list,
+    lines: np.ndarray,
+    notes: list[str],
+    marks: Mapping[str, str],
+) -> Table:
+    _check_names(path, names)
     _check.that(len(lines), f"{path} has no rows below its header.")
     for place in (place for place, name in enumerate(names) if not name):
         texts, codes = _cells.distinct(columns[place])
+        filled = _cells.matches(texts, ".+")[codes]
         is_index = place == 0 and len(texts) == len(lines)
-        if not is_index and (filled := _cells.matches(texts, ".+")[codes]).any():
+        if place == 0 and not is_index:  # empty rows have no index
+            has_cells = ~_delimited.rows_like(columns, [""] * len(columns))
+            is_index = len(np.unique(codes[has_cells])) == has_cells.sum()
+        if not is_index and filled.any():
             raise ValueError(
                 f"Column {place + 1} of {path} needs a name; it has a value in line "
                 f"{lines[filled.argmax()]}. Quote cells that hold the delimiter."
             )
     named = {name: cells for name, cells in zip(names, columns, strict=True) if name}
-    return Table(path, _Columns(named), lines, tuple(notes))
+    marks = {name: mark for name, mark in marks.items() if name}
+    return Table(path, _Columns(named, marks), lines, tuple(notes))

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 
 from dbojax import _check
 from dbojax.base import Batch, Problem, Tree, by_level
+from dbojax.data.padding import Shard
 from dbojax.data.samplers import Sampler, minibatches
 from dbojax.hypergradients.inner import Inner
 from dbojax.nodes import node_mean
@@ -75,7 +76,8 @@ def from_problem(
         y0: the start of one node.
         batch: the data of all nodes, usually ``dbo.Batch(upper=validation,
             lower=training)``. Leaves are ``(nodes, examples, ...)``.
-        test: examples without a node axis, as ``problem.upper`` takes them.
+        test: examples without a node axis, as ``problem.upper`` takes them. If
+            ``batch`` is from ``dbo.shards``, the objective gets them as a ``Shard``.
         score: ``(x, y, test) -> dict`` of further scores. Tables show the first.
         maximize: whether more of that score is better.
 
@@ -124,10 +126,28 @@ def upper_losses(problem: Problem) -> Callable[..., dict[str, jax.Array]]:
 
     def score(x: Tree, y: Tree, batch: Tree, test: Tree) -> dict[str, jax.Array]:
         own = jax.vmap(problem.upper, (None, None, 0))(x, y, by_level(batch)[0])
-        tested = {} if test is None else {"test_loss": problem.upper(x, y, test)}
-        return {"validation_loss": own.mean()} | tested
+        if test is None:
+            return {"validation_loss": own.mean()}
+        test = _like(by_level(batch)[0], test)
+        return {"validation_loss": own.mean(), "test_loss": problem.upper(x, y, test)}
 
     return score
+
+
+def _like(upper: Tree, test: Tree) -> Tree:
+    """Return plain test data as a `Shard`, if the nodes' data are one."""
+    if not isinstance(upper, Shard) or isinstance(test, Shard):
+        return test
+    leaves = jax.tree.leaves(test)
+    if len(leaves) != len(jax.tree.leaves(upper.data)):  # e.g. with a mask of its own
+        return test
+    shapes = [jnp.shape(leaf) for leaf in leaves]
+    _check.that(
+        all(shapes) and len({shape[0] for shape in shapes}) == 1,
+        "`test` needs the same number of samples on axis 0 of all arrays, like the "
+        f"data of one node in `dbo.shards`; got shapes {shapes}.",
+    )
+    return Shard(test, jnp.ones(shapes[0][0], upper.mask.dtype))
 
 
 def at_mean(measure: Callable[[Tree, Tree], dict]) -> Callable[[Any], dict]:

@@ -1,0 +1,159 @@
+"""Decide how to read ambiguous cells, such as 1.073 or 02/03/2024.
+
+A *spelling* is a decimal mark, or the order of day and month with their separator. A
+column *shows* one if its cells allow no other, and is *ambiguous* if they allow both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from dbojax.data import _cells
+from dbojax.data._cells import Cells, matches, pc
+from dbojax.data._columns import Column
+from dbojax.data.table_files import Table, cells_of, marks_of
+
+_MARKS = {".", ","}
+_FIRST_ROWS = 64  # usually enough to show a spelling
+_DAY = r"\d\d?[/-]\d\d?[/-]\d\d(\d\d)?( .*)?"
+
+
+class _Allowed(NamedTuple):
+    """The spellings in which a column can be read; none if they do not matter."""
+
+    spellings: frozenset[str] = frozenset()
+    row: int = 0  # the first one in which they differ
+
+
+def of_training(table: Table, names: Iterable[str], notes: list[str]) -> dict[str, str]:
+    """Return the spelling of each column that has one; ``names`` are those in use."""
+    allowed = {name: _allowed(cells_of(table, name)) for name in table.columns}
+    found = _shown(allowed) | marks_of(table)
+    if {found.get(name) for name in names} & _MARKS == {","}:
+        for name in (name for name in names if name not in found):
+            own = allowed[name]
+            if own.spellings == _MARKS and "." in _text(table, name, own.row):
+                found[name] = ","
+                notes.append(_note(table, name, own.row, ","))
+    return found
+
+
+def of_new_rows(
+    table: Table,
+    columns: Mapping[str, Column],
+    trained: Mapping[str, str] | None,
+    notes: list[str],
+) -> dict[str, str]:
+    """Return the spelling of ambiguous columns, and add a note on each doubtful one.
+
+    They follow the training table, unless other columns have changed their spelling.
+
+    Args:
+        table: the new rows.
+        columns: those that are needed, by their names in the training table.
+        trained: from `of_training`; None if a stored model lacks it.
+        notes: for the user.
+    """
+    is_recorded = trained is not None
+    if trained is None:
+        trained = {name: _of_notation(column) for name, column in columns.items()}
+    # Names are those of the training table, which may differ in their case.
+    known = {name.casefold(): name for name in (*trained, *columns)}
+    names = {
+        n: n if n in columns else known.get(n.casefold(), n) for n in table.columns
+    }
+    typed = {names[name]: mark for name, mark in marks_of(table).items()}
+    allowed = {
+        name: _allowed(cells_of(table, own))
+        for own, name in names.items()
+        if name not in typed and (name not in columns or columns[name].notation)
+    }
+    shown, found = _shown(allowed), dict(typed)
+    for name, column in columns.items():
+        both, row = allowed.get(name, _Allowed())
+        if len(both) < 2:
+            continue
+        own = table.name_of(name)
+        before = both & ({trained[name]} if name in trained else {*trained.values()})
+        now = {n: spelling for n, spelling in shown.items() if spelling in both}
+        changed = {n: s for n, s in now.items() if s != trained.get(n)}
+        # A column that training did not have may hold anything, e.g. lists as 1,2.
+        has_changed = any(n.casefold() in known for n in changed)
+        if len({*now.values()}) == 1 and (has_changed or not before):
+            [spelling], is_sure = {*now.values()}, has_changed
+        elif len(before) == 1:
+            [spelling], is_sure = before, {*changed.values()} <= before
+        elif (spelling := _of_notation(column)) in both:
+            is_sure = False
+        else:
+            continue  # it is refused with its cell
+        if both == _MARKS:
+            text = _text(table, own, row)
+            if (
+                not is_recorded
+                and not now
+                and "," in text
+                and column.notation[0] == _cells.NUMBER
+            ):
+                continue  # such a notation also stands for decimal commas
+            if name not in trained or not is_recorded:
+                is_sure &= _is_plausible(text, spelling, column.median)
+        found[name] = spelling
+        notes += [_note(table, own, row, spelling)] * (not is_sure)
+    return found
+
+
+def _of_notation(column: Column) -> str:
+    if column.kind == "date":
+        return column.notation[: len("%d/%m")]
+    return column.notation[1] if column.notation else ""
+
+
+def _is_plausible(text: str, mark: str, median: float) -> bool:
+    """Return whether a reading is nearer to the median than the other one, by ratio."""
+    between = abs(float(text.replace(",", "."))) * 1000**0.5
+    return (abs(median) < between) == (mark in text)
+
+
+def _shown(allowed: Mapping[str, _Allowed]) -> dict[str, str]:
+    return {name: min(own) for name, (own, _) in allowed.items() if len(own) == 1}
+
+
+def _allowed(cells: Cells) -> _Allowed:
+    if cells.type != pa.string() or pc.all(pc.ascii_is_decimal(cells)).as_py():
+        return _Allowed()
+    if len(cells) > _FIRST_ROWS:
+        first = _allowed(cells[:_FIRST_ROWS])
+        if len(first.spellings) == 1:
+            return first
+    texts, codes = _cells.distinct(cells)
+    readings = {}
+    if matches(texts, _DAY).any():
+        forms = _cells.date_readings(texts)
+        readings = {form[: len("%d/%m")]: days for form, days in forms.items()}
+    elif matches(texts, r"[^a-df-zA-DF-Z]*[.,]\d.*").any():
+        for mark in _MARKS:
+            if (found := _cells.with_mark(texts, mark)) is not None:
+                readings[mark] = found.values
+    if len(readings) < 2:
+        return _Allowed(frozenset(readings))
+    first, second = map(np.nan_to_num, readings.values())
+    rows = np.flatnonzero((first != second)[codes])
+    return _Allowed(frozenset(readings), int(rows[0])) if len(rows) else _Allowed()
+
+
+def _text(table: Table, name: str, row: int) -> str:
+    return _cells.clean(cells_of(table, name)[row].as_py()).replace("\u2212", "-")
+
+
+def _note(table: Table, name: str, row: int, spelling: str) -> str:
+    if spelling in _MARKS:
+        how = f"{spelling!r} as the decimal mark. Save numbers as 1234 or 1.2340"
+    else:
+        first = "day" if spelling.startswith("%d") else "month"
+        how = f"the {first} first. Save dates as 2024-01-31"
+    return f"{table.cell(name, row)}, which is ambiguous and was read with {how}."
