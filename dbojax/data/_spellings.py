@@ -6,7 +6,8 @@ column *shows* one if its cells allow no other, and is *ambiguous* if they allow
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -60,51 +61,67 @@ def of_new_rows(
     """
     is_recorded = trained is not None
     if trained is None:
-        trained = {name: _of_notation(column) for name, column in columns.items()}
+        # The plain notation also stands for integers, and for parsed decimal commas.
+        telling = (n for n, c in columns.items() if c.notation != [_cells.NUMBER, "."])
+        trained = {name: _of_notation(columns[name]) for name in telling}
     # Names are those of the training table, which may differ in their case.
     known = {name.casefold(): name for name in (*trained, *columns)}
     names = {
         n: n if n in columns else known.get(n.casefold(), n) for n in table.columns
     }
-    typed = {names[name]: mark for name, mark in marks_of(table).items()}
+    found = {names[name]: mark for name, mark in marks_of(table).items()}
     allowed = {
         name: _allowed(cells_of(table, own))
         for own, name in names.items()
-        if name not in typed and (name not in columns or columns[name].notation)
+        if name not in found and (name not in columns or columns[name].notation)
     }
-    shown, found = _shown(allowed), dict(typed)
+    shown = _shown(allowed)
     for name, column in columns.items():
         both, row = allowed.get(name, _Allowed())
         if len(both) < 2:
             continue
+        spelling, is_sure = _choice(name, both, trained, shown, known.values())
         own = table.name_of(name)
-        before = both & ({trained[name]} if name in trained else {*trained.values()})
-        now = {n: spelling for n, spelling in shown.items() if spelling in both}
-        changed = {n: s for n, s in now.items() if s != trained.get(n)}
-        # A column that training did not have may hold anything, e.g. lists as 1,2.
-        has_changed = any(n.casefold() in known for n in changed)
-        if len({*now.values()}) == 1 and (has_changed or not before):
-            [spelling], is_sure = {*now.values()}, has_changed
-        elif len(before) == 1:
-            [spelling], is_sure = before, {*changed.values()} <= before
-        elif (spelling := _of_notation(column)) in both:
+        text = _text(table, own, row)
+        if not spelling:
+            if not (spelling := _by_notation(column, both, text)):
+                continue  # `Column.encode` refuses the cell
+            is_sure = not is_recorded and both & {*shown.values()} <= {spelling}
+        is_inferred = both == _MARKS and not (is_recorded and name in trained)
+        if is_inferred and not _is_plausible(text, spelling, column.median):
             is_sure = False
-        else:
-            continue  # it is refused with its cell
-        if both == _MARKS:
-            text = _text(table, own, row)
-            if (
-                not is_recorded
-                and not now
-                and "," in text
-                and column.notation[0] == _cells.NUMBER
-            ):
-                continue  # such a notation also stands for decimal commas
-            if name not in trained or not is_recorded:
-                is_sure &= _is_plausible(text, spelling, column.median)
+            if not is_recorded:  # its training may have read such cells in that way
+                spelling = _by_notation(column, both, text) or spelling
         found[name] = spelling
         notes += [_note(table, own, row, spelling)] * (not is_sure)
     return found
+
+
+def _choice(
+    name: str,
+    both: frozenset[str],
+    trained: Mapping[str, str],
+    shown: Mapping[str, str],
+    known: Collection[str],
+) -> tuple[str, bool]:
+    """Return the spelling that both files suggest, if any, and whether it is sure."""
+    before = both & ({trained[name]} if name in trained else {*trained.values()})
+    now = both & {*shown.values()}
+    changed = {n: s for n, s in shown.items() if s in both and s != trained.get(n)}
+    # A column that training did not have may hold anything, e.g. lists as 1,2.
+    if len(now) == 1 and not changed.keys().isdisjoint(known):
+        return min(now), True
+    if len(before) == 1:
+        return min(before), {*changed.values()} <= before
+    return "", False
+
+
+def _by_notation(column: Column, both: frozenset[str], text: str) -> str:
+    """Return the spelling that a column's notation alone gives to a cell, if any."""
+    usual = _of_notation(column)
+    if both != _MARKS:
+        return usual * (usual in both)
+    return usual if re.fullmatch(column.notation[0], text) else "." * ("." in text)
 
 
 def _of_notation(column: Column) -> str:

@@ -117,6 +117,14 @@ def test_a_doubt_names_the_cell(trained, text, old, new):
         assert trained(text, old=old)(new) == pytest.approx([1.073])
 
 
+def test_a_model_without_spellings_reads_an_english_file_after_a_german_one(trained):
+    rows = "3,754;2,5;a\n1,125;3,5;b\n" * 6
+    predict = trained(f"a;rate;y\n{rows}2,5;1;a", old=True)
+    assert predict("a,rate\n3.125,2.5") == [3.125]
+    with pytest.warns(UserWarning, match="column 'a' holds '3.125'"):
+        assert predict("a,rate\n3.125,2") == [3.125]
+
+
 def test_a_refusal_names_the_first_odd_cell(trained):
     predict = trained("day;y\n" + "31/01/2024;a\n01/02/2024;b\n" * 2)
     for new, cell in {
