@@ -22,8 +22,8 @@ def fault(
         return f"its new state is {TOO_LARGE}"
     if protocol.carried and max_norm < math.inf:
         change = _trees.difference(*map(protocol.carried, (after, before)))
-        if (norm := float(_trees.norm(change))) > max_norm:
-            return f"its state's change {norm:.3g} exceeds max_norm={max_norm:g}"
+        if float(_trees.norm(change)) > max_norm:
+            return f"its state's change exceeds max_norm={max_norm:g}"
     return None
 
 

@@ -161,7 +161,8 @@ def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
         protocol: that of :func:`server_app`; for :func:`clients`, an instance of
             :class:`~dbojax.distributed.rounds.Objectives`.
         load: function ``(client, round, directory) -> batch``. It returns the client's
-            row of the batch that the simulation gets.
+            row of the batch that the simulation gets. Of an error in it or in the
+            objectives, the server learns only the type.
     """
     count = math.inf  # the server of `dbo.minimize` alone knows it
     if not isinstance(protocol, Objectives):
@@ -188,7 +189,7 @@ def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
     def train(message: Any, context: Any) -> Any:
         config = context.node_config
         request, checkpoint = _packet(message), config.get("checkpoint")
-        packet = reply(protocol, load, *identity(config), request, checkpoint)
+        packet = _private_reply(protocol, load, *identity(config), request, checkpoint)
         if packet.header.get("lost"):
             _LOG.warning(
                 "The state of this client is missing, damaged or out of reach."
@@ -196,6 +197,31 @@ def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
         return _message(packet, reply_to=message)
 
     return app
+
+
+def _private_reply(
+    protocol: RoundProtocol | Objectives, load: Load, *arguments: Any
+) -> Packet:
+    """Call `reply`, and keep the text of an error at the site once it has read data.
+
+    Flower sends that text to the server, and it may quote cells.
+    """
+    has_data = False
+
+    def noted(*arguments: Any) -> Tree:
+        nonlocal has_data
+        has_data = True
+        return load(*arguments)
+
+    try:
+        return reply(protocol, noted, *arguments)
+    except (Exception, SystemExit) as error:
+        if not has_data:
+            raise
+        _LOG.exception("This client cannot answer.")
+        kind = type(error).__name__
+    # Outside the handler, so that no traceback has the error as its context.
+    raise RuntimeError(f"{kind} in `load` or after it; the site's log has the details")
 
 
 class _Clients:

@@ -278,6 +278,8 @@ def reply(
 ) -> Packet:
     """Compute a client's reply, after saving its new state.
 
+    Do not send the text of an error to the server, since it may quote the data.
+
     Args:
         protocol: the same as the server's; for ``dbo.minimize``, :class:`Objectives`.
         load: function ``(client, round, directory) -> batch``.
