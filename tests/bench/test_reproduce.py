@@ -1,9 +1,11 @@
 """The frame of `dbojax reproduce`, on a small paper."""
 
 import contextlib
+import dataclasses
 import functools
 import io
 import re
+from unittest import mock
 
 import pytest
 
@@ -18,7 +20,7 @@ from dbojax.bench.papers import (
     Table,
     reproducing,
 )
-from dbojax.bench.report import figures
+from dbojax.bench.report import figures, tables
 from dbojax.data import catalog
 from tests.bench import toys
 
@@ -79,7 +81,7 @@ def test_verdicts_follow_the_results_and_finished_parts_resume(reproduce, tmp_pa
     assert "0.123" in (tmp_path / "toy.md").read_text("utf-8")
     assert reproduce("--only", "squares") == (0, "[0, 1, 4]\n")
     assert "\nREPRODUCED" in reproduce()[1]
-    assert CALLS == [2, 3]
+    assert CALLS == [2, 3, 3]
     page = (tmp_path / "toy.md").read_text("utf-8")
     assert "| Squares reach 4 | reproduced | The last is 4. |" in page
     assert "![Accuracy.](toy.png)" in page
@@ -89,7 +91,7 @@ def test_verdicts_follow_the_results_and_finished_parts_resume(reproduce, tmp_pa
     text = reproduce("--full", "--compile")[1]
     assert "digits: compiled" in text
     assert re.search(r"AMSGrad: step [\d.]+ MB, \S+ operations; scores [\d.]+ MB", text)
-    assert CALLS == [2, 3]
+    assert CALLS == [2, 3, 3]
 
 
 def test_optional_parts_run_only_by_name_and_differences_follow_the_verdicts(
@@ -197,29 +199,15 @@ def test_a_users_paper_keeps_the_results_of_closures_apart(
         assert f"{{'small': 2, 'large': {large}}}" in capsys.readouterr().out
 
 
-def test_a_measurement_belongs_to_its_data_and_fresh_discards_all_at_once(tmp_path):
-    file, failing = tmp_path / "rows.txt", []
-
-    def count(name):
-        CALLS.append(name)
-        if name in failing:
-            raise KeyboardInterrupt
-        return len(file.read_text())
-
-    both = {k: Measurement(count, {"name": k}, data=str(file)) for k in "ab"}
-    paper = Paper("two", "Two", "Nobody", lambda size: both, lambda results: [])
-    run = functools.partial(papers.reproduce, paper, out=tmp_path / "out")
-    CALLS.clear()
-    for text in "0 1:1\n1 1:2", "0 1:1\n1 1:2", "0 1:1\n1 1:22":
+def test_a_measurement_follows_its_data_and_the_objects_that_it_holds(tmp_path):
+    file = tmp_path / "rows.txt"
+    setting = dataclasses.make_dataclass("Setting", ["factor"])(1)
+    part = Measurement(lambda: setting.factor * len(file.read_text()), data=str(file))
+    paper = Paper("one", "One", "Nobody", lambda size: {"a": part}, lambda results: [])
+    for text, setting.factor in ("0 1:1", 1), ("0 1:11", 1), ("0 1:11", 2):
         file.write_text(text)
-        assert run().results == {"a": len(text), "b": len(text)}
-    assert [*"abab"] == CALLS
-    failing.append("a")
-    with pytest.raises(KeyboardInterrupt):
-        run(resume=False)
-    failing.clear()
-    run()
-    assert [*"ababaab"] == CALLS
+        found = papers.reproduce(paper, out=tmp_path / "out")
+        assert found.results == {"a": setting.factor * len(text)}
 
 
 def test_a_redefined_measurement_is_computed_again(tmp_path):
@@ -237,4 +225,12 @@ def test_a_redefined_measurement_is_computed_again(tmp_path):
     assert after("def part(): return sum(A for _ in 'ab')") == 8
     assert after("def part(): return sum(A for _ in 'abc')") == 12
     assert after("LOG = []\ndef measure(): LOG.append(1); return len(LOG)") == 1
-    assert after("UNUSED = 1") == 1
+    assert after("UNUSED = 1") == 2
+
+
+def test_a_table_says_what_to_do_about_a_collapsed_row():
+    for end, is_advised in (0.1, True), (0.9, False):
+        outcomes = [toys.outcome("soba", [0.1, end])]
+        comparison = mock.Mock(score="test_accuracy", outcomes=outcomes)
+        with mock.patch.object(tables, "cells", return_value=[[]]):
+            assert ("raise `--steps`" in tables.legend(comparison)) == is_advised

@@ -10,7 +10,7 @@ import os
 import platform
 import shutil
 import zipfile
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -83,24 +83,6 @@ class Store:
     def _arrays(self, name: str) -> Path:
         assert self.runs
         return (self.runs / name).with_suffix(".npz")
-
-    def remembered(
-        self,
-        group: Any,
-        identity: Any,
-        compute: Callable[[], Any],
-        inputs: Callable[[], dict[str, str]] = dict,
-    ) -> Any:
-        """Return the stored value of a computation on one device, or compute it.
-
-        ``inputs`` returns digests of the variables that it reads. Those that it changes
-        itself, such as a log, do not count.
-        """
-        key, before = Key(group, identity, environment()), inputs().items()
-        if (found := self.get(key.name)) and found[0]["inputs"].items() <= before:
-            return found[0]["result"]
-        value = {"result": compute(), "inputs": dict(before & inputs().items())}
-        return self.put(key.name, key.environment, value)["result"]
 
     def names(self, group: Any) -> set[str]:
         """Return the names of a group's values."""

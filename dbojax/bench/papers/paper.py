@@ -22,8 +22,7 @@ class Measurement:
     """A part that is no :class:`~dbojax.bench.Experiment`: ``function(**arguments)``.
 
     It is for what no training run gives, e.g. memory. The arguments and the result must
-    be JSON values. The result is stored under the part's name, the function with the
-    values that it closes over, the arguments and the data.
+    be JSON values. It is computed in every call, also when the experiments resume.
     """
 
     function: Callable[..., Any]

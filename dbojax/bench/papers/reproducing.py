@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import inspect
+import json
 import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import CodeType
 from typing import Any, get_args
 
-import jax
-
 from dbojax import _check, data
-from dbojax._tracing import fingerprint
 from dbojax.bench import comparing, directory, report, running, sweeps
 from dbojax.bench.engine import store
 from dbojax.bench.experiment import Experiment
@@ -153,9 +149,7 @@ def _data_of(part: Experiment | Measurement) -> Iterator[str]:
 
 
 def _discard(name: str, part: Experiment | Measurement, out: Path | None) -> None:
-    if isinstance(part, Measurement):
-        store.Store(out).discard(name)
-    elif out and (out / name).is_dir():
+    if isinstance(part, Experiment) and out and (out / name).is_dir():
         with directory.claimed(out / name):
             running.discard(part, store.Store(out / name))
 
@@ -169,16 +163,8 @@ def _run(
 ) -> tuple[Any, dict[str, str]]:
     """Return the result of a part, and the environment in which it was computed."""
     if isinstance(part, Measurement):
-        compute = functools.partial(part.function, **part.arguments)
-        loaded = part.data and _digest(data.load(part.data))
-        identity = [_described(part.function, {}), dict(part.arguments), loaded]
-
-        def inputs() -> dict[str, str]:
-            _described(part.function, read := {})
-            return read
-
-        result = store.Store(out).remembered(name, identity, compute, inputs)
-        return result, store.environment()
+        result = part.function(**part.arguments)
+        return json.loads(json.dumps(result)), store.environment()
     experiment = part
     if part.tune and part.step_sizes:  # they are the result of the whole search
         changes = {"step_sizes": {}} if tune else {"search": (), "grid": {}}
@@ -193,59 +179,3 @@ def _run(
         for each in results.comparisons
     ]
     return comparisons if part.sweep else comparisons[0], results.environment
-
-
-def _described(value: Any, read: dict[str, str], seen: tuple = ()) -> Any:
-    """Describe a function by its code, and by the values that it holds.
-
-    ``read`` gets descriptions of the globals that it names. Of the functions of other
-    modules, only the names count.
-    """
-    inside = functools.partial(_described, read=read, seen=(*seen, value))
-    if isinstance(value, functools.partial):
-        return [inside(value.func), _digest((value.args, value.keywords))]
-    if hasattr(value, "__wrapped__") and not inspect.isfunction(value):  # e.g. jitted
-        return inside(value.__wrapped__)
-    if not inspect.isfunction(value):
-        return _digest(value)
-    name = [value.__module__, value.__qualname__]
-    callers = [each for each in seen if inspect.isfunction(each)]
-    if value in callers or (callers and value.__module__ != callers[0].__module__):
-        return name
-    codes = list(_codes(value.__code__))
-    for key in sorted({key for code in codes for key in code.co_names}):
-        if key in value.__globals__ and key not in read:
-            read[key] = ""  # so that each is described once
-            read[key] = _digest(repr(inside(value.__globals__[key])))
-    held = [
-        *(cell.cell_contents for cell in value.__closure__ or ()),
-        *(value.__defaults__ or ()),
-        *(value.__kwdefaults__ or {}).values(),
-    ]
-    texts = [[code.co_code.hex(), code.co_names, _constants(code)] for code in codes]
-    file = value.__globals__.get("__digest__")  # of a user's, as it was executed
-    return [*name, file, texts, *map(inside, held)]
-
-
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    """Yield the code of a function, and that of the functions in it."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _codes(constant)
-
-
-def _constants(code: CodeType) -> list[str]:
-    plain = (each for each in code.co_consts if not isinstance(each, CodeType))
-    return [repr(sorted(map(repr, c)) if type(c) is frozenset else c) for c in plain]
-
-
-def _digest(tree: Any) -> str:
-    """Return a digest of the numbers, texts and arrays in a tree."""
-    parts = []
-    for leaf in jax.tree.leaves(tree):
-        if hasattr(leaf, "indptr"):  # a sparse matrix
-            parts += leaf.data, leaf.indices, leaf.indptr
-        elif hasattr(leaf, "dtype") or isinstance(leaf, int | float | str):
-            parts.append(leaf)
-    return fingerprint.digest(parts)

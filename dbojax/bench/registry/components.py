@@ -179,7 +179,7 @@ def _execute(path: Path) -> tuple[dict[str, Any], str]:
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     sys.path.insert(0, directory := str(path.resolve().parent))
     source = path.read_bytes()
-    vars(module)["__digest__"] = digest = hashlib.sha256(source).hexdigest()
+    digest = hashlib.sha256(source).hexdigest()
     try:
         # Not the loader's bytecode cache, which misses edits within one second.
         exec(compile(source, path, "exec"), vars(module))

@@ -114,6 +114,11 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
         ),
         "A diverged seed counts as the untrained model; a collapsed one ended no "
         "better than that.": broken,
+        "If seeds collapse, raise `--steps`: x may stay near its start until y has "
+        "converged. For a method with step sizes, also try `--tune auto`.": any(
+            statistics.collapsed(outcome, score).all() and not outcome.control
+            for outcome in outcomes
+        ),
     }
     return [text for text, is_shown in parts.items() if is_shown]
 
