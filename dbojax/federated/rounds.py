@@ -49,6 +49,7 @@ from dbojax.federated.coverage import smallest
 from dbojax.federated.settings import Sample
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.federated.submodels import layout as make_layout
+from dbojax.nodes.axis import check_undivided
 from dbojax.oracles import soba
 
 __all__ = ["FederatedState", "federated"]
@@ -80,6 +81,7 @@ def start(
     _trees.floating((x, y), "x` and `y")
     rows = {_check.stacked(x, "x"), _check.stacked(y, "y")}
     if not rows <= {1, clients}:
+        check_undivided(y, clients)
         raise ValueError(
             f"`x` and `y` must have 1 or {clients} rows; got {rows}. Write e.g. "
             "`dbo.replicate(value, 1)`."
@@ -110,6 +112,7 @@ def begin_round(
 ) -> Round:
     """Draw the participants of a round, and select their sub-models."""
     clients = channel.fleet.clients
+    check_undivided(batch, clients)
     _check.stacked(batch, "batch", clients)
     if len(jax.tree.leaves(state.y)[0]) != (clients if personal else 1):
         raise ValueError("`state` is of another method. Write `method.init(x, y)`.")

@@ -18,6 +18,7 @@ from dbojax.channels import server
 from dbojax.hypergradients.inner import follow
 from dbojax.metagradients.replay import LOST, all_finite
 from dbojax.metagradients.training import training
+from dbojax.nodes.placing import largest_mesh
 from dbojax.optim import communicate
 
 
@@ -108,7 +109,7 @@ def federated_training(
     value = jax.eval_shape(target_loss, params)
     message = "`target_loss(params)` must return a scalar, e.g. a mean"
     _check.that(getattr(value, "shape", None) == (), f"{message}; got {value}.")
-    mesh = nodes.mesh(owners) if mesh is None else mesh
+    mesh = largest_mesh(owners) if mesh is None else mesh
 
     rows = nodes.load(_reader(loss, optimizer, batches, x, params, steps), owners, mesh)
     everywhere = jax.NamedSharding(mesh, jax.P())

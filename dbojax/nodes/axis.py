@@ -10,6 +10,8 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import functools
+import math
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -87,7 +89,39 @@ def mesh_of(tree: Tree):
         return jax.sharding.get_abstract_mesh()
     axis, given = _SETTING.get()
     meshes = (jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree))
-    return next((mesh for mesh in meshes if axis in mesh.axis_names), given)
+    found = next((mesh for mesh in meshes if axis in mesh.axis_names), given)
+    if found is None and axis is not None and (others := _mapped_axes()):
+        _warn_of_other_axis(axis, next(iter(others)))
+    return found
+
+
+def _mapped_axes() -> dict[Any, int]:
+    """Return the lengths of the enclosing axes of `pmap` or `shard_map`, if above 1."""
+    mesh = jax.sharding.get_abstract_mesh()
+    return {name: mesh.shape[name] for name in mesh.manual_axes if mesh.shape[name] > 1}
+
+
+@functools.cache  # a single step would repeat it dozens of times
+def _warn_of_other_axis(axis: str, other: Any) -> None:
+    name = "no name" if str(other).startswith("_internal") else f"the name {other!r}"
+    warnings.warn(
+        f"The axis of this `pmap` or `shard_map` has {name}, so each device solves a "
+        f"separate problem. To connect the devices' nodes, write `axis_name={axis!r}`. "
+        "For independent runs, call it inside `with dbo.nodes.along(None):`.",
+        stacklevel=2,
+    )
+
+
+def check_undivided(tree: Tree, clients: int) -> None:
+    """Reject the block of clients that `pmap` or `shard_map` gives to one device."""
+    devices = math.prod(_mapped_axes().values())
+    rows = {jnp.shape(leaf)[:1] for leaf in jax.tree.leaves(tree)}
+    _check.that(
+        devices == 1 or rows != {(clients / devices,)},
+        f"A federated method needs all {clients} clients in one program, but `pmap` or "
+        "`shard_map` has divided them. Use a mesh instead: write "
+        f"`dbo.place((state, batch), dbo.mesh({clients}), {clients})`.",
+    )
 
 
 def on_blocks(f: Callable, equal: bool = False) -> Callable:

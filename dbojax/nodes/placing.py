@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Callable, Sequence
+import warnings
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -107,7 +108,8 @@ def mesh(
             of one node may be sharded.
 
     Returns:
-        A mesh of as many devices as possible whose number divides ``n``.
+        A mesh of as many devices as possible whose number divides ``n``. A warning
+        reports the devices that stay idle.
 
     Raises:
         ValueError: if there are too few devices, or if devices of several processes
@@ -119,6 +121,26 @@ def mesh(
         >>> dict(mesh(16).shape), dict(mesh(6).shape), dict(mesh(2, model=4).shape)
         ({'nodes': 8}, {'nodes': 6}, {'nodes': 2, 'model': 4})
     """
+    given = None if devices is None else list(devices)
+    found, available = largest_mesh(n, given, axes), given or jax.devices()
+    if idle := len(available) - found.size:
+        blocks, rest = divmod(len(available), found.size // found.shape["nodes"])
+        advice = f"Take a multiple of {blocks} nodes"
+        if rest:
+            advice = f"Take axes whose lengths multiply to {len(available)}"
+        warnings.warn(
+            f"`mesh` leaves {idle} of {len(available)} devices idle, because each "
+            f"device needs an equal share of the {n} nodes. {advice}, or confirm this "
+            f"mesh with `dbo.mesh(..., devices=jax.devices()[:{found.size}])`.",
+            stacklevel=2,
+        )
+    return found
+
+
+def largest_mesh(
+    n: int, devices: Sequence[Any] | None = None, axes: Mapping[str, int] = {}
+) -> jax.sharding.Mesh:
+    """Return the result of `mesh` without its warning."""
     if "DBOJAX_PROCESS" in os.environ:
         raise RuntimeError(
             "`dbojax launch` started several processes, and this one has not joined "

@@ -53,4 +53,38 @@ def test_each_device_runs_a_whole_federation():
         return method.step(KEY, state, TASK.batch)[0].x
 
     starts = jax.random.normal(KEY, (8, *TASK.x0.shape))
-    np.testing.assert_allclose(jax.pmap(step)(starts)[3], jax.jit(step)(starts[3]))
+    with dbo.nodes.along(None):
+        ends = jax.pmap(step)(starts)
+    np.testing.assert_allclose(ends[3], jax.jit(step)(starts[3]))
+
+
+def trace(method, axis, devices=8):
+    def step(x, y, batch):
+        return method.step(KEY, method.init(x, y), batch)[0].x
+
+    given = *dbo.replicate((TASK.x0, TASK.y0), 8), TASK.batch
+    blocks = jax.tree.map(lambda a: a.reshape(devices, -1, *a.shape[1:]), given)
+    dbo.nodes.axis._warn_of_other_axis.cache_clear()
+    jax.eval_shape(jax.pmap(step, axis), *blocks)
+
+
+@pytest.mark.parametrize(
+    ("method", "axis"),
+    [
+        (A.soba(TASK.problem, channel=dbo.channels.server(), **STEPS), "batch"),
+        (METHODS["fg2u"], None),
+    ],
+)
+def test_another_axis_name_gets_one_warning(method, axis):
+    with pytest.warns(UserWarning, match="separate.*axis_name='nodes'") as caught:
+        trace(method, axis)
+    assert len(caught) == 1
+    with dbo.nodes.along(None):
+        trace(method, axis)
+
+
+@pytest.mark.parametrize("devices", [4, 8])
+def test_divided_clients_are_referred_to_a_mesh(devices):
+    method = dbo.federated.rafbo(TASK.problem, capacities=[1.0] * 8, **STEPS)
+    with pytest.raises(ValueError, match=r"dbo\.mesh\(8\)"):
+        trace(method, "nodes", devices)

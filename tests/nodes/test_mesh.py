@@ -1,5 +1,6 @@
 """Meshes over GPU hosts and TPU chips, with stand-ins for the devices."""
 
+import contextlib
 import dataclasses
 
 import jax
@@ -43,9 +44,23 @@ def tpus(slices=1):
     ],
 )
 def test_a_mesh_uses_each_device_once(devices, n, length):
-    mesh = dbo.mesh(n, devices=devices)
+    idle = len(devices) - length
+    warns = pytest.warns(
+        UserWarning, match=f"leaves {idle} of 8 .* multiple of 8 nodes"
+    )
+    with warns if idle else contextlib.nullcontext():
+        mesh = dbo.mesh(n, devices=devices)
     assert dict(mesh.shape) == {"nodes": length}
     assert len(set(mesh.devices.flat)) == length
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(("n", "axes", "used"), [(11, {}, 1), (2, {"model": 3}, 6)])
+def test_idle_devices_get_one_warning_whose_remedy_works(n, axes, used):
+    with pytest.warns(UserWarning, match=rf"jax.devices\(\)\[:{used}\]") as caught:
+        mesh = dbo.mesh(n, **axes)
+    assert [warning.filename for warning in caught] == [__file__]
+    assert mesh == dbo.mesh(n, devices=jax.devices()[:used], **axes)
 
 
 def test_the_devices_of_one_node_share_a_host():

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from dbojax import _trees
+from dbojax import _trees, nodes
 from dbojax.base import Tree
 from dbojax.bench.engine import executables
 
@@ -142,6 +142,7 @@ def _jitted(
         if mesh is not None:
             specs = {"in_specs": jax.tree.map(_spec, mapped), "out_specs": _spec(True)}
             each = jax.shard_map(each, mesh=mesh, check_vma=False, **specs)
+            each = nodes.along(None)(each)
         return each(leaves, *arguments)
 
     def placed(*arguments: Tree) -> Tree:

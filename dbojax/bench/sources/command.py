@@ -25,6 +25,7 @@ from dbojax.bench.sources import example_texts, recipes
 from dbojax.checkpoint import run_directory
 from dbojax.data import corpora
 from dbojax.models import causal_lm
+from dbojax.nodes.placing import largest_mesh
 
 NAME = "sources"
 _RUNS = "source_runs"  # the directory of the checkpoints
@@ -108,7 +109,7 @@ def main(flags: argparse.Namespace) -> int:
         name: recipes.METHODS[name](task, training, options.learning_rate)
         for name in options.methods
     }
-    mesh, results = nodes.mesh(task.n), {}
+    mesh, results = largest_mesh(task.n), {}
     identity = _identity(options, task, mesh.size)
     checkpoints = {name: out / _RUNS / f"{name}-{identity}" for name in chosen}
     with directory.claimed(out, files) as claimed:
