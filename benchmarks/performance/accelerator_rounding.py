@@ -6,29 +6,41 @@ the device are those of the command ``dbojax``:
 
     python -m benchmarks.performance.accelerator_rounding tpu bench --out results/tpu
 
-Use a new output directory, since stored runs do not know of the rounding.
+The benchmark's workers round, too. `compare` takes the flags of `dbojax bench`, and
+runs it on the CPU and with both roundings. It fails if a row differs from the CPU's by
+over a point (1 % of a loss) and two standard errors of the paired difference:
+
+    python -m benchmarks.performance.accelerator_rounding compare --out results/rounding
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
+import functools
 import math
+import os
 import sys
 from collections.abc import Iterator
+from typing import Any
 from unittest import mock
 
 import jax
+import numpy as np
 from jax._src.interpreters import mlir
 from jax._src.lib.mlir.dialects import hlo
 
-from dbojax import cli
+from dbojax import bench, cli
+from dbojax.bench import command, statistics
+from dbojax.bench.engine import executors, serving, store
 
 MANTISSAS = {"gpu": 10, "tpu": 7}  # bits
+_IN_WORKER = contextlib.ExitStack()
 
 
 @contextlib.contextmanager
 def rounding_of(device: str) -> Iterator[None]:
-    """Compile all programs with the rounding of a device, in all threads."""
+    """Compile all programs with the rounding of a device, also in workers."""
     rules = mlir._platform_specific_lowerings["cpu"]
 
     def rounded(primitive):
@@ -44,12 +56,32 @@ def rounding_of(device: str) -> Iterator[None]:
         return mlir.LoweringRuleEntry(rule, exact.inline)
 
     primitives = jax.lax.dot_general_p, jax.lax.conv_general_dilated_p
-    with mock.patch.dict(rules, {each: rounded(each) for each in primitives}):
+    plain = store.environment
+
+    def environment(devices: int = 1) -> dict[str, str]:  # a key of the stored runs
+        found = plain(devices)
+        return found | {"devices": f"{found['devices']}, rounded as a {device.upper()}"}
+
+    refusal = ValueError("The rounding does not reach an `executor`. Leave it out.")
+    with (
+        mock.patch.dict(rules, {each: rounded(each) for each in primitives}),
+        # Workers are replaced when the environment changes.
+        mock.patch.dict(os.environ, DBOJAX_ROUNDING=device),
+        mock.patch.object(serving, "enter", functools.partial(_enter, device)),
+        mock.patch.object(store, "environment", environment),
+        mock.patch.object(executors.Worker, "submit", side_effect=refusal),
+    ):
         jax.clear_caches()
         try:
             yield
         finally:
             jax.clear_caches()
+
+
+def _enter(device: str, to_caller: Any) -> None:
+    """Prepare a worker, which rounds until it ends."""
+    serving.enter(to_caller)
+    _IN_WORKER.enter_context(rounding_of(device))
 
 
 def _is_rounded(primitive, factors, options) -> bool:
@@ -67,6 +99,52 @@ def _is_rounded(primitive, factors, options) -> bool:
     )
 
 
+def compare(arguments: list[str]) -> int:
+    """Print the difference of each row from the CPU's; return 1 if one is too large."""
+    command.add_arguments(parser := argparse.ArgumentParser())
+    flags = parser.parse_args(arguments)
+
+    def scores(device: str) -> dict[tuple[str, str], np.ndarray]:
+        options = {"out": flags.out / device, "resume": not flags.fresh}
+        with contextlib.nullcontext() if device == "cpu" else rounding_of(device):
+            results = bench.run(*command.experiments_of(flags), **options)
+        return {
+            (f"{each.title}: {row.title}", each.score): statistics.final(
+                row, each.score
+            )
+            for each in results.comparisons
+            for row in each.outcomes
+        }
+
+    exact, *rounded = map(scores, ("cpu", *MANTISSAS))
+    misses = 0
+    print("| row | CPU | GPU - CPU | TPU - CPU |\n| --- | ---: | ---: | ---: |")
+    for (name, score), wanted in exact.items():
+        is_percent = statistics.is_percent(score)
+        scale, point = (100, 1) if is_percent else (1, abs(wanted.mean()) / 100)
+        cells = [name, f"{scale * wanted.mean():.4g}"]
+        for found in rounded:
+            gaps = scale * (found[name, score] - wanted)
+            error = gaps.std() / math.sqrt(max(1, len(gaps) - 1))
+            misses += (is_off := not abs(gaps.mean()) <= max(point, 2 * error))
+            cells.append(f"{gaps.mean():+.2g} ± {error:.2g}" + " DIFFERS" * is_off)
+        print("|", " | ".join(cells), "|")
+    return min(misses, 1)
+
+
+def main(device: str = "", *arguments: str) -> int | str:
+    if device == "compare":
+        return compare(list(arguments))
+    if device not in MANTISSAS:
+        return f"The first argument must be gpu, tpu or compare, got {device!r}."
+    if arguments[:1] == ("launch",):
+        return "The rounding does not reach the processes of `launch`."
+    with rounding_of(device):
+        return cli.main(list(arguments))
+
+
 if __name__ == "__main__":
-    with rounding_of(sys.argv[1]):
-        sys.exit(cli.main(sys.argv[2:]))
+    # Workers import `_enter` by the name of its module.
+    from benchmarks.performance import accelerator_rounding
+
+    sys.exit(accelerator_rounding.main(*sys.argv[1:]))
