@@ -6,6 +6,7 @@ and its caller then does without the feature.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -34,6 +35,19 @@ def cache_decoder() -> Callable[[bytes], bytes]:
     from jax._src.compilation_cache import decompress_executable
 
     return decompress_executable
+
+
+def pytree_entry(cls: type) -> tuple[Callable, Callable, dict[str, Any]]:
+    """Return the functions that flatten and unflatten a class, or raise a KeyError.
+
+    If JAX has made the first one, the dict has the arguments from which it did.
+    """
+    from jax._src import tree_util
+
+    entry = tree_util._registry[cls]
+    is_made = getattr(entry.to_iter, "__module__", None) == tree_util.__name__
+    given = inspect.getclosurevars(entry.to_iter).nonlocals if is_made else {}
+    return entry.to_iter, entry.from_iter, dict(given)
 
 
 def gloo() -> tuple[str, Callable[[str], Any] | None]:

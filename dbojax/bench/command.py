@@ -19,6 +19,7 @@ from dbojax.bench.registry import components, tasks
 from dbojax.bench.registry.methods import METHODS
 from dbojax.bench.report import formats
 from dbojax.bench.sources import command as sources_command
+from dbojax.distributed._ray_tasks import spare_accelerators
 
 DESCRIPTION = (
     "Compare methods at equal tuning, and write tables, figures and a report. Without "
@@ -110,6 +111,8 @@ def main(flags: argparse.Namespace) -> int:
     gc.set_threshold(100_000)  # tracing makes many objects; this saves a tenth of it
     if sources_command.is_requested(flags):
         return sources_command.main(flags)
+    if flags.executor == "ray":
+        spare_accelerators(for_good=True)
     experiments = experiments_of(flags)
     results = running.run(
         *experiments,

@@ -24,7 +24,7 @@ from dbojax.bench.experiment import Experiment
 from dbojax.bench.registry import problems
 from dbojax.bench.registry.trainers import Trainers
 from dbojax.bench.results import Comparison, Results
-from dbojax.distributed._ray_tasks import RayExecutor
+from dbojax.distributed._ray_tasks import RayExecutor, spare_accelerators
 
 # Up to so many rows and steps in all, a worker's start would cost more than it saves.
 _SMALL_ROWS, _SMALL_STEPS = 2, 2000
@@ -87,6 +87,8 @@ def compare(
         executor in (None, "ray") or hasattr(executor, "submit"),
         f'`executor` must be a `futures.Executor` or "ray", got {executor!r}.',
     )
+    if executor == "ray":
+        spare_accelerators()
     tables = []
     for experiment in experiments:
         if len(tables) == 1 and executor is None:

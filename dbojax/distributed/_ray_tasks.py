@@ -7,11 +7,24 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any
 
+import jax
+
 from dbojax import _check, _thread_pool
 
 
+def spare_accelerators(*, for_good: bool = False) -> None:
+    """Leave this host's accelerators to the tasks, unless JAX has started.
+
+    With ``for_good``, this process stays on the CPU. Otherwise it can still use a GPU,
+    but reserves none of its memory. The user's own settings win.
+    """
+    os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+    if for_good and not jax.config.values["jax_platforms"]:
+        jax.config.update("jax_platforms", "cpu")
+
+
 class RayExecutor(Executor):
-    """Runs each call as a task with one CPU, and one GPU if the cluster has any.
+    """Runs each call as a task with one CPU, and a GPU or TPU if the cluster has any.
 
     It uses the cluster that this process has joined, or else that of ``RAY_ADDRESS``.
     It never starts one, and searches for none.
@@ -28,13 +41,17 @@ class RayExecutor(Executor):
             _check.that(address, message)
             ray.init(address, log_to_driver=False)
         resources = ray.cluster_resources()
-        gpus = int(resources.get("GPU", 0))
-        self.slots = gpus or int(resources.get("CPU", 1))
-        threads = {} if gpus else {_thread_pool.VARIABLE: "1"}
+        gpus, tpus = (int(resources.get(kind, 0)) for kind in ("GPU", "TPU"))
+        self.slots = gpus or tpus or int(resources.get("CPU", 1))
+        # JAX holds its first accelerator until the process ends, although Ray assigns
+        # it to other tasks.
+        self.reuses_processes = not (gpus or tpus)
+        threads = {_thread_pool.VARIABLE: "1"} if self.reuses_processes else {}
         self._task = ray.remote(
             num_cpus=1,
             num_gpus=min(gpus, 1),
-            max_calls=0,  # a process keeps its compiled programs, also with a GPU
+            resources={"TPU": 1} if tpus and not gpus else {},
+            max_calls=0 if self.reuses_processes else 1,
             max_retries=0,  # the caller repeats a call
             runtime_env={"env_vars": threads},
         )(_call)

@@ -36,7 +36,7 @@ table = lambda results: [row | {"seconds": 0} for row in results.rows()]
 def started(directory, code, *arguments):
     (directory / "script.py").write_text(PRELUDE + code)
     env = {k: v for k, v in os.environ.items() if k != "PJRT_NPROC"}
-    env["JAX_COMPILATION_CACHE_DIR"] = str(directory / "xla")
+    env["JAX_COMPILATION_CACHE_DIR"] = str(directory.parent / "workers-xla")
     env["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0"
     command = [sys.executable, "script.py", *arguments]
     with (directory / "log").open("w") as log:
@@ -197,6 +197,39 @@ def test_a_notebooks_objects_run_in_workers_as_they_are_now(tmp_path):
     log = (tmp_path / "log").read_text()
     assert "built in a worker" in log
     assert (log.count("in this process"), "locked runs in this" in log) == (1, True)
+
+
+ROUNDED = """
+import resource, psutil
+from benchmarks.performance.accelerator_rounding import rounding_of
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass
+class Model:
+    w: jax.Array
+
+def task(seed):
+    data = toys.ridge(seed)
+    problem = dbo.Problem(*(lambda x, y, b, f=f: f(x, y.w, b) for f in data.problem))
+    return dbo.tasks.from_problem(problem, data.x0, Model(data.y0), data.batch)
+
+def losses(jobs):
+    results = bench.run(toys.experiment(task=task, jobs=jobs))
+    assert results.comparisons[0].shared == (jobs > 1)
+    return np.array([row["validation_loss"] for row in results.rows()])
+
+hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+resource.setrlimit(resource.RLIMIT_NOFILE, (psutil.Process().num_fds() + 12, hard))
+exact = losses(2)
+with rounding_of("tpu"):
+    here = losses(1)
+    assert abs(losses(2) - here).max() < 1e-6 < 1e-5 < abs(exact - here).max()
+"""
+
+
+def test_workers_get_descriptors_own_pytrees_and_the_emulated_rounding(tmp_path):
+    with started(tmp_path, ROUNDED) as child:
+        assert child.wait(300) == 0
 
 
 HUNGRY = """

@@ -5,6 +5,9 @@ import functools
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
+
+import pytest
 
 import dbojax
 
@@ -75,3 +78,20 @@ def test_each_module_imports_only_from_earlier_layers():
                     if reads and LAYERS[layer] == "_legacy":
                         continue  # the readers of earlier formats
                     assert layer <= LAYERS.index(path[1]), f"{file.name}: {name}"
+
+
+def test_private_names_of_jax_are_imported_in_functions_of_one_file():
+    files = [f for f in PACKAGE.rglob("*.py") if "jax._src" in f.read_text("utf-8")]
+    assert [file.name for file in files] == ["_private_jax.py"]
+    for node in ast.parse(files[0].read_text("utf-8")).body:
+        assert isinstance(node, ast.FunctionDef) or "_src" not in ast.unparse(node)
+
+
+@pytest.mark.parametrize("version", [(0, 10, 2), (0, 11, 1), (0, 13, 0)])
+def test_the_import_does_without_them(monkeypatch, version):
+    monkeypatch.setattr(dbojax._thread_pool, "_VERSION", version)
+    monkeypatch.setattr(dbojax._thread_pool, "KERNELS", set())
+    with mock.patch.dict(
+        sys.modules, {"jax._src": None, "jax._src.interpreters": None}
+    ):
+        dbojax._thread_pool.protect()

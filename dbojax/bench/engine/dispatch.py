@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures as futures
 import dataclasses
+import signal
 import sys
 import time
 import traceback
@@ -111,9 +112,7 @@ class Dispatcher:
         if not future.done():
             return self._failed(worker, call, "it stopped computing", False)
         if error := future.exception():
-            # That is how the kernel ends a process when the memory is exhausted.
-            is_killed = "SIGKILL" in str(error) or "OutOfMemory" in type(error).__name__
-            return self._failed(worker, call, str(error), is_killed)
+            return self._failed(worker, call, str(error), _may_lack_memory(error))
         reply: serving.Reply = future.result()
         self._show(call, iter(reply.events))
         result = parcels.unpack(reply.result, {}, {})
@@ -152,3 +151,11 @@ class Dispatcher:
                 warnings.warn_explicit(*value, registry=self._warned)
             else:
                 getattr(sys, kind).write(value)
+
+
+def _may_lack_memory(error: BaseException) -> bool:
+    """Return whether a worker has ended as it does when the memory is exhausted."""
+    if not hasattr(signal, "SIGKILL") and isinstance(error, futures.BrokenExecutor):
+        return True  # on Windows, loky reports no cause
+    is_killed = "SIGKILL" in str(error) or "OutOfMemory" in type(error).__name__
+    return is_killed or lacks_memory(error)

@@ -38,7 +38,8 @@ class Worker:
     def request(self, *call: Any) -> serving.Request:
         """Pickle a function and its arguments, with the present settings of JAX."""
         data, new = parcels.pack(call, self.sent)
-        self.sent |= new.keys()
+        if self.is_one_process or getattr(self.executor, "reuses_processes", True):
+            self.sent |= new.keys()
         settings = jax.config.values | {"jax_default_device": None}
         return serving.Request(data, new, parcels.alive(), settings, serving.process())
 
@@ -68,6 +69,11 @@ class Process(Worker):
         self.variables, self.sent = variables, set()
         self._pool: Any = None
         self._active = 0.0, 0.0  # the last sign of life, and the processor time then
+
+    @property
+    def has_started(self) -> bool:
+        """True if it holds the descriptors of a process."""
+        return self._pool is not None
 
     def submit(self, request: serving.Request) -> Future[serving.Reply]:
         """Start a call."""
@@ -112,8 +118,10 @@ class Process(Worker):
     def _processor_seconds(self) -> float:
         import psutil
 
+        if (pids := getattr(self._pool, "_processes", None)) is None:  # private in loky
+            return time.monotonic()  # as if it always computed
         total = 0.0
-        for pid in list(self._pool._processes):
+        for pid in list(pids):
             with contextlib.suppress(psutil.Error):
                 total += sum(psutil.Process(pid).cpu_times()[:4])
         return total
@@ -159,6 +167,9 @@ def processes(count: int) -> Iterator[list[Process]]:
         _end_unused()
         _started_with = inherited
     count = min(count, len(_unused) + layout.workers_in_memory())
+    _unused.sort(key=lambda each: not each.has_started)
+    started = sum(each.has_started for each in _unused[:count])
+    count = started + layout.workers_with_files(count - started)
     lent = [_unused.pop(0) if _unused else Process(variables) for _ in range(count)]
     try:
         yield lent

@@ -1,23 +1,32 @@
-"""Divide cores and devices among the runs of an experiment."""
+"""Fit the runs of an experiment to the devices and the limits of this process."""
 
 from __future__ import annotations
 
 import contextlib
-from pathlib import Path
+import math
+import sys
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import jax
 from jax.sharding import Mesh
 
-from dbojax import nodes
+from dbojax.nodes import placing
 
 _WIDEST = 64  # runs in one batch of an accelerator, unless `jobs` is given
+_CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 _WORKER_BYTES = 2**30  # of a process that has compiled some methods
-# The limit and the use of a container's memory, in cgroups 2 and 1.
-_CGROUPS = (
-    ("memory.max", "memory.stat", "anon"),
-    ("memory/memory.limit_in_bytes", "memory/memory.stat", "total_rss"),
+# Descriptors in the caller: of a worker, and for starting one and writing results.
+_WORKER_FILES, _SPARE_FILES = 10, 32
+# The controller, a limit and its use; cgroups 2 have a single, unnamed hierarchy.
+_MEMORY = (
+    ("", "memory.max", "anon"),
+    ("", "memory.high", "anon"),
+    ("memory", "memory.limit_in_bytes", "total_rss"),
 )
+_QUOTAS = ("", "cpu.max"), ("cpu", "cpu.cfs_quota_us", "cpu.cfs_period_us")
+_NO_LIMIT = OSError, ValueError, KeyError
 
 
 class Layout(NamedTuple):
@@ -40,24 +49,65 @@ def layout_of(n: int, seeds: int, jobs: int | None) -> Layout:
             processes = min(jobs or cores(), cores())
             return Layout(processes, (jobs or processes) // processes)
         jobs = jobs or 1  # virtual devices share the cores already
-    mesh, busy = nodes.mesh(n), min(jobs or seeds, jax.device_count())
+    mesh, busy = placing.largest_mesh(n), min(jobs or seeds, jax.device_count())
     return Layout(1, jobs or _WIDEST, mesh if mesh.size >= max(2, busy) else None)
 
 
-def cores() -> int:
+def cores(cgroup: Path = _CGROUPS) -> int:
     """Return the number of cores that affinity and quotas leave to this process."""
     import loky
 
-    return loky.cpu_count()
+    count = loky.cpu_count()
+    for controller, *files in _QUOTAS:
+        for group in _groups(cgroup, controller):
+            with contextlib.suppress(*_NO_LIMIT):
+                text = " ".join((group / name).read_text() for name in files)
+                quota, period = map(int, text.split())
+                count = min(count, math.ceil(quota / period)) if quota > 0 else count
+    return count
 
 
-def workers_in_memory(cgroup: Path = Path("/sys/fs/cgroup")) -> int:
+def workers_in_memory(cgroup: Path = _CGROUPS) -> int:
     """Return the number of further workers that the free memory holds."""
     import psutil
 
     free = psutil.virtual_memory().available
-    for limit, statistics, name in _CGROUPS:
-        with contextlib.suppress(OSError, ValueError, KeyError):  # there is no limit
-            used = dict(map(str.split, (cgroup / statistics).read_text().splitlines()))
-            free = min(free, int((cgroup / limit).read_text()) - int(used[name]))
+    for controller, limit, use in _MEMORY:
+        for group in _groups(cgroup, controller):
+            with contextlib.suppress(*_NO_LIMIT):
+                lines = (group / "memory.stat").read_text().splitlines()
+                used = int(dict(map(str.split, lines))[use])
+                free = min(free, int((group / limit).read_text()) - used)
     return max(0, free // _WORKER_BYTES)
+
+
+def _groups(top: Path, controller: str) -> Iterator[Path]:
+    """Yield this process's cgroup and its ancestors, since all their limits hold."""
+    own = PurePosixPath()
+    with contextlib.suppress(OSError, ValueError):
+        for line in _OWN_CGROUPS.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controller in controllers.split(","):
+                own = PurePosixPath(path.lstrip("/"))
+    yield from (top / controller / group for group in (own, *own.parents))
+
+
+def workers_with_files(wanted: int) -> int:
+    """Raise the soft limit of open files for further workers; return how many fit."""
+    if sys.platform == "win32":
+        return wanted
+    import resource
+
+    import psutil
+
+    used = psutil.Process().num_fds() + _SPARE_FILES
+    needed, limits = used + wanted * _WORKER_FILES, resource.RLIMIT_NOFILE
+    given = resource.getrlimit(limits)
+    soft, hard = (
+        needed if n == resource.RLIM_INFINITY else min(n, needed) for n in given
+    )
+    if soft < hard:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(limits, (hard, given[1]))
+            soft = hard
+    return max(0, (soft - used) // _WORKER_FILES)

@@ -7,9 +7,7 @@ import importlib
 import io
 import marshal
 import pickle
-import site
 import sys
-import sysconfig
 import uuid
 import weakref
 from collections.abc import Collection, Iterator, Mapping
@@ -20,9 +18,8 @@ import jax
 
 from dbojax import compressors
 from dbojax.base import Compressor
+from dbojax.bench.engine import own_code, pytrees
 
-# Workers import these, wherever they are installed.
-_IMPORTED = {"dbojax", "jax", "jaxlib", "optax", "flax", "numpy", "scipy", "__main__"}
 _JITTED: Any = type(jax.jit(abs))
 
 _alive: weakref.WeakValueDictionary[str, Shared] = weakref.WeakValueDictionary()
@@ -59,10 +56,12 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
     import cloudpickle
 
     parcels: dict[str, bytes] = {}
-    constants = _constants()
+    constants, own = _constants(), own_code.modules()
+    registered: set[type] = set()  # the classes that are sent with their registration
 
     class Pickler(cloudpickle.Pickler):
         top: Any = None
+        nodes: dict[type, Any]  # an instance of each pytree class
 
         def reducer_override(self, obj: Any) -> Any:
             if isinstance(obj, CodeType):  # cloudpickle drops the name of its file
@@ -70,6 +69,15 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
             if isinstance(obj, _JITTED):  # JAX drops attributes that `eval_shape` needs
                 make, arguments, state, *_ = obj.__reduce_ex__(2)
                 return make, arguments, (state, vars(obj)), None, None, _restore
+            if isinstance(obj, type):
+                usual = super().reducer_override(obj)
+                if (reduced := pytrees.reduced(obj, usual, own)) is not usual:
+                    registered.add(obj)
+                return reduced
+            if jax.tree_util.is_tree_node(type(obj)):
+                self.nodes.setdefault(type(obj), obj)
+                if name := _sentinel(obj, own):
+                    return _constant, name
             return super().reducer_override(obj)
 
         def persistent_id(self, obj: Any) -> Any:
@@ -81,11 +89,13 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
 
     def dumps(top: Any) -> bytes:
         pickler = Pickler(file := io.BytesIO())
-        pickler.top = top
+        pickler.top, pickler.nodes = top, {}
         pickler.dump(top)
+        nodes = [node for cls, node in pickler.nodes.items() if cls in registered]
+        pickler.dump([(node, pytrees.outline(node)) for node in nodes])
         return file.getvalue()
 
-    with _own_code_by_value(cloudpickle):
+    with _own_code_by_value(cloudpickle, own):
         return dumps(value), parcels
 
 
@@ -103,7 +113,10 @@ def unpack(data: bytes, parcels: Mapping[str, bytes], kept: dict[str, Shared]) -
                 kept[pid] = unpack(parcels[pid], parcels, kept)
             return kept[pid]
 
-    return Unpickler(io.BytesIO(data)).load()
+    unpickler = Unpickler(io.BytesIO(data))
+    value = unpickler.load()
+    pytrees.check(unpickler.load())
+    return value
 
 
 def _restore(jitted: Any, state: tuple[Any, dict[str, Any]]) -> None:
@@ -124,35 +137,36 @@ def _constants() -> dict[int, tuple]:
     return found
 
 
+def _sentinel(node: Any, own: Collection[str]) -> tuple[str, str] | None:
+    """Return the module and name of a library's empty node, which may need identity.
+
+    The tree structures of equinox hold one.
+    """
+    module = type(node).__module__
+    if module in {"__main__", *own} or getattr(node, "__dict__", None) != {}:
+        return None
+    names = getattr(sys.modules.get(module), "__dict__", {})
+    return next(((module, name) for name in names if names[name] is node), None)
+
+
 def _made(name: str) -> Compressor:
     return getattr(compressors, name)()
 
 
-def _constant(module: str, name: str) -> Compressor:
+def _constant(module: str, name: str) -> Any:
     return getattr(importlib.import_module(module), name)
 
 
 @contextlib.contextmanager
-def _own_code_by_value(cloudpickle: Any) -> Iterator[None]:
+def _own_code_by_value(
+    cloudpickle: Any, modules: Mapping[str, ModuleType]
+) -> Iterator[None]:
     """Send the code of modules that are not installed, as this process has it.
 
     A worker may lack their files, or have imported them before an edit.
     """
-    installed = (
-        sysconfig.get_path("stdlib"),
-        *site.getsitepackages(),
-        site.getusersitepackages(),
-    )
     registered = cloudpickle.list_registry_pickle_by_value()
-    own = [
-        module
-        for name, module in list(sys.modules.items())
-        if type(module) is ModuleType
-        and name == module.__name__
-        and name not in registered
-        and name.partition(".")[0] not in _IMPORTED
-        and not (vars(module).get("__file__") or installed[0]).startswith(installed)
-    ]
+    own = [module for name, module in modules.items() if name not in registered]
     for module in own:
         cloudpickle.register_pickle_by_value(module)
     try:
