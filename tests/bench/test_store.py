@@ -183,10 +183,11 @@ def test_only_files_that_we_wrote_as_they_are_get_replaced(tmp_path):
 
 def test_a_damaged_file_is_computed_again(tmp_path):
     runs = store.Store(tmp_path)
-    assert runs.remembered("group", 1, lambda: (1, 2)) == [1, 2]
+    assert runs.put("run.json", {}, (1, 2)) == [1, 2]
     [path] = (tmp_path / "finished").iterdir()
     path.write_text(path.read_text()[:-3])
-    assert runs.remembered("group", 1, lambda: 3) == runs.remembered("group", 1, int)
+    assert runs.get("run.json") is None
+    assert runs.put("run.json", {}, 3) == runs.get("run.json")[0]
 
 
 @pytest.mark.slow
