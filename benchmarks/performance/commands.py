@@ -1,6 +1,6 @@
 """Time whole commands: beside an earlier commit, plain JAX, one core and fewer runs.
 
-    python -m benchmarks.performance.commands --against de3482c
+    python -m benchmarks.performance.commands --against 6792300e
 
 These are wall times of processes, imports and reports included, so run it on an idle
 Linux machine with two cores or more; it uses two.
@@ -40,8 +40,6 @@ def python(command: str, package: Path, cache: Path, cores: int = 2) -> Cost:
     if "DBOJAX_DATA" not in environment:  # downloads stay where they are
         environment["JAX_COMPILATION_CACHE_DIR"] = str(cache)
         del environment["XDG_CACHE_HOME"]
-    if package != ROOT:  # de3482c can deadlock without it
-        environment["PJRT_NPROC"] = "16"
     pinned = ["taskset", "--cpu-list", ",".join(map(str, CORES[:cores]))]
     begin = time.perf_counter()
     with (cache.parent / "log").open("w+") as log:
@@ -96,7 +94,7 @@ def rows(old: Path, commit: str, work: Path, only: list[str]) -> Iterator[dict]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parts = ["empty", "warm", "tuned", "plain", "growth"]
-    parser.add_argument("--against", default="de3482c", help="a commit")
+    parser.add_argument("--against", default="6792300e", help="a commit")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()

@@ -109,21 +109,26 @@ def _like_at_node(v: Tree, change: Tree) -> Tree:
 
 
 def algorithm(
-    init: Callable, step: Callable, checked: Callable = _trees.start
+    init: Callable,
+    step: Callable,
+    checked: Callable = _trees.start,
+    large: bool = False,
 ) -> Algorithm:
     """Return a method on trees, given functions that also take joined variables.
 
     Its functions return the form that they get. So a loop can call `joined_state`
     once, instead of joining and splitting in each step. ``checked`` returns the
-    user's x and y as arrays.
+    user's x and y as arrays, and ``large`` is that of `join`.
     """
 
     def begin(x: Tree, y: Tree) -> State:
-        return init(join(x, 1), join(y, 1))
+        return init(join(x, 1, large), join(y, 1, large))
 
     def joined(state: State) -> State:
         x, y = getattr(state, "x", ()), getattr(state, "y", ())
-        if holds_joined((x, y)) or not (layout_of(x, 1) or layout_of(y, 1)):
+        if holds_joined((x, y)) or not (
+            layout_of(x, 1, large) or layout_of(y, 1, large)
+        ):
             return state
         template = jax.eval_shape(lambda x, y: begin(x, y), x, y)
         # `step` says what is wrong with a state that does not fit.

@@ -15,9 +15,9 @@ from dbojax._joined.cutting import FEW, cut
 from dbojax.base import Tree
 from dbojax.nodes.axis import has_other_axes
 
-# Entries of one node above which a tree is not joined. With few leaves, the copies
-# would cost more time than the compiler saves; with many, too much memory.
-_MOST_OF_FEW, _MOST = 2**14, 2**25
+# Entries at one node above which a tree is not joined. Copying large leaves soon costs
+# more time than the compiler saves, and copying a huge tree too much memory.
+_MOST_OF_FEW, _MOST_PER_LEAF, _MOST = 2**14, 2**14, 2**25
 
 Shape = tuple[int, ...]
 
@@ -58,13 +58,14 @@ def count(tree: Tree) -> int:
     return len(tree.layout.shapes if is_joined(tree) else jax.tree.leaves(tree))
 
 
-def layout_of(tree: Tree, axes: int) -> Layout | None:
+def layout_of(tree: Tree, axes: int, large: bool = False) -> Layout | None:
     """Return the layout of a tree with ``axes`` leading axes; None if it stays one."""
     leaves, structure = jax.tree.flatten(tree)
     if len(leaves) < 2 or holds_joined(tree) or not all(map(_is_numeric, leaves)):
         return None
     shapes = tuple(leaf.shape[axes:] for leaf in leaves)
-    most = _MOST_OF_FEW if len(leaves) <= FEW else _MOST
+    most = _MOST if large else min(_MOST, len(leaves) * _MOST_PER_LEAF)
+    most = _MOST_OF_FEW if len(leaves) <= FEW else most
     if (
         not 0 < sum(map(math.prod, shapes)) <= most
         or len({leaf.shape[:axes] for leaf in leaves}) > 1
@@ -82,9 +83,16 @@ def _is_numeric(leaf: Any) -> bool:
     return is_array and jnp.issubdtype(leaf.dtype, jnp.number)
 
 
-def join(tree: Tree, axes: int = 0) -> Tree:
-    """Return a tree as a `Joined`, or unchanged where that has no advantage."""
-    layout = layout_of(tree, axes)
+def join(tree: Tree, axes: int = 0, large: bool = False) -> Tree:
+    """Return a tree as a `Joined`, or unchanged where that has no advantage.
+
+    Args:
+        tree: a variable.
+        axes: the number of leading axes that stay, e.g. 1 for the nodes.
+        large: join large leaves, too. It is for steps that compute so much with each
+            entry that the copies do not count.
+    """
+    layout = layout_of(tree, axes, large)
     return tree if layout is None else laid_out(layout, tree)
 
 

@@ -242,7 +242,7 @@ def on_graph(
             progress=_rule.progress(plan, *at),
         )
 
-    return plus_states.upgrading(*_joined.algorithm(init, step), _Memory)
+    return plus_states.upgrading(*_joined.algorithm(init, step, large=True), _Memory)
 
 
 def _restarted(restart: jax.Array, state: BilevelState) -> BilevelState:

@@ -238,5 +238,5 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
         at = rule.monitor, rule.upper.origin, variables.x, 0.0, done
         return state, metrics._replace(progress=_rule.progress(plan, *at))
 
-    method = plus_states.upgrading(*_joined.algorithm(init, step), _Memory)
+    method = plus_states.upgrading(*_joined.algorithm(init, step, large=True), _Memory)
     return with_server_step(method, sides)
