@@ -42,7 +42,7 @@ def products(
     gradients, which needs little more memory than a gradient. x and y may only have
     differentiable leaves, and may be joined.
     """
-    found = _products(loss, *_joined.split((x, y)), batch, _joined.split(v))
+    found = _products(loss, batch, *_joined.split((x, y, v)))
     return _joined.like((y, (x, y)), found)
 
 
@@ -69,7 +69,7 @@ def hessian_in_y(loss: Callable, x: Tree, y: Tree, batch: Tree) -> Callable:
     return _joined.on_trees(lambda v: pull(v)[0])
 
 
-def _products(loss: Callable, x: Tree, y: Tree, batch: Tree, v: Tree) -> tuple:
+def _products(loss: Callable, batch: Tree, x: Tree, y: Tree, v: Tree) -> tuple:
     if not rules.commute(loss, x, y, batch):
         # Such rules may have no forward derivative. Others, e.g. one that clips
         # gradients, are not the derivative of any function: then the matrix of second

@@ -27,9 +27,10 @@ def bar(
     return own_bar(total, initial, unit, leave)
 
 
-def compiling(bar: Any, *names: str) -> None:
-    """Say that programs are being compiled, until the bar gets another postfix."""
-    bar.set_postfix_str(f"compiling {', '.join(names)}".strip())
+def compiling(bar: Any) -> None:
+    """Say that a program is being compiled, until the bar is drawn again."""
+    bar.set_postfix_str("compiling")
+    bar.set_postfix_str("", refresh=False)
 
 
 def own_bar(total: int | None, initial: int, unit: str, leave: bool = True) -> Any:

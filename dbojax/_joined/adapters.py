@@ -69,15 +69,16 @@ def on_trees(f: Callable[[Tree], Tree]) -> Callable[[Tree], Tree]:
 def transform(tx: optax.GradientTransformation) -> Any:
     """Adapt an optax transform, whose state then holds trees."""
 
+    def init(params: Tree) -> State:
+        return tx.init(split(params))
+
     def update(updates: Tree, state: State, params: Tree = None, **extra: Any) -> Any:
-        tree = split(updates)
-        steps, state = tx.update(tree, state, split(params), **extra)
+        steps, state = tx.update(split(updates), state, split(params), **extra)
         return _like_at_node(updates, steps), state
 
     if accepted(tx):
         return tx
-    made = optax.GradientTransformationExtraArgs(lambda p: tx.init(split(p)), update)
-    return marked(made)
+    return marked(optax.GradientTransformationExtraArgs(init, update))
 
 
 def oracle(given: Oracle) -> Oracle:

@@ -105,7 +105,7 @@ def curvatures(
         image = hessian(optax.tree.cast_like(tangent, y))
         return _trees.scaled(length, optax.tree.mul(scales, image))
 
-    def turn(before: Tree, given: tuple[Tree, jax.Array]) -> tuple[Tree, Any]:
+    def turn(before: Tree, given: tuple[Tree, Any]) -> tuple[Tree, Any]:
         """Multiply a vector, plus a share of the previous result."""
         v, share = given
         mixed = _trees.scaled(jnp.copysign(share, inner(before, v)), before)

@@ -98,11 +98,9 @@ def open_round(
 def with_participants(round_: Round, q: jax.Array, personal: bool) -> Round:
     """Draw the participants of round ``q``, and select their sub-models."""
     fleet, server = round_.channel.fleet, round_.server
-    scores = {}
-    if fleet.sends_masks:
-        # The server does not know personal variables, so they get no scores.
-        known = jax.tree.map(jnp.zeros_like, server.y) if personal else server.y
-        scores = unit_scores(fleet.layout, *_joined.split((server.x, known)))
+    # The server does not know personal variables, so they get no scores.
+    known = jax.tree.map(jnp.zeros_like, server.y) if personal else server.y
+    scores = unit_scores(fleet.layout, *_joined.split((server.x, known)))
     drawn = draw(fleet, round_.key_draw, q, scores)
     slots = [
         assign(participants, level, fleet.clients, round_.mesh)

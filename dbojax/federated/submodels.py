@@ -260,6 +260,7 @@ def _entries(chosen: jax.Array, units: int, span: int, length: int) -> jax.Array
     return (starts + np.arange(span)[None, None]).reshape(-1)
 
 
+@jax.named_scope("submodels")  # for profiles
 def unit_scores(layout: Layout, x: Tree, y: Tree) -> dict[str, jax.Array]:
     """Return the norm of the entries that belong to each unit: group -> (units,)."""
     squares = {name: jnp.zeros(size) for name, size in layout.units.items()}

@@ -83,7 +83,7 @@ def subspace(
 
     def estimate(key, x, y, state, batch):
         like_x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
-        x, start = _common.prepare(problem, *_joined.split((x, y)), batch)
+        x, start = _common.prepare(problem, _joined.split(x), _joined.split(y), batch)
         run = Unroll(problem, inner, key, start, batch)
 
         def h(x):

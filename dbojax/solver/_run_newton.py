@@ -56,7 +56,6 @@ def run_newton(
                 stopped = call(callbacks, _point(nodes, state), history, set())
             asked = _newton.question(settings, state.server)
             _progress.compiling(bar)
-            bar.set_postfix_str("", refresh=False)  # from the first answer on
             while asked and Traffic(*state.traffic).rounds < max_rounds and not stopped:
                 before = state.server.point
                 answer, sent = nodes.ask(asked)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import jax
 import numpy as np
 
-from dbojax import _progress, _text, _trees
+from dbojax import _text, _trees
 from dbojax.bench.engine import batches
 from dbojax.bench.engine.dispatch import Call, Dispatcher, Unsendable
 from dbojax.bench.engine.executors import Worker
@@ -94,9 +94,7 @@ class Engine:
         self._compiled: dict[Trainer, set[Worker]] = collections.defaultdict(set)
         self._seconds: dict[Trainer, tuple[float, float]] = {}  # of its setup; of a run
         self._bar: Any = None
-        self._compiling: dict[
-            _Progress, str
-        ] = {}  # rows that wait for their first step
+        self._compiling: dict[_Progress, str] = {}  # rows before their first step
 
     def check(self) -> None:
         """Trace each row, and raise the error of one whose parts do not fit together.
@@ -254,17 +252,21 @@ class Engine:
         self._calls[call] = own, numbers
         if row.trainer not in self._seconds and not own.stored:
             self._compiling[own] = _text.for_terminal(row.title)
-            _progress.compiling(self._bar, *self._compiling.values())
+            self._show_compiling(at_once=True)
         if worker and self._start(worker, own, call):
             self._compiled[row.trainer].add(worker)
         else:
             call.here()
             self._finish(call)
 
+    def _show_compiling(self, at_once: bool) -> None:
+        names = ", ".join(self._compiling.values())
+        self._bar.set_postfix_str(names and f"compiling {names}", refresh=at_once)
+
     def _advance(self, own: _Progress, steps: int) -> None:
         own.steps += steps
-        if self._compiling.pop(own, None) and not self._compiling:
-            self._bar.set_postfix_str("", refresh=False)
+        if self._compiling.pop(own, None):
+            self._show_compiling(at_once=False)
         self._bar.total = max(self._bar.total, self._bar.n + steps)
         self._bar.set_description(_text.for_terminal(own.row.title), False)
         self._bar.update(steps)
