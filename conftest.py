@@ -20,6 +20,12 @@ gc.set_threshold(100_000, 20, 100)  # tracing makes many objects
 
 # Child processes import the package, the benchmarks and the helpers of this checkout.
 os.environ["PYTHONPATH"] = str(Path(__file__).parent)
+# They also share the compiled programs.
+CACHE = Path(__file__).parent / ".pytest_cache" / "xla"
+os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(CACHE))
+os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.05"
+os.environ["JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES"] = "-1"
+os.environ["JAX_TRACEBACK_IN_LOCATIONS_LIMIT"] = "0"
 
 import chex
 import jax
@@ -32,11 +38,6 @@ import dbojax
 from dbojax import _vectors
 from dbojax.compressors import _kernels, sparse
 
-CACHE = Path(__file__).parent / ".pytest_cache" / "xla"
-jax.config.update("jax_compilation_cache_dir", str(CACHE))
-jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.05)
-jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
-jax.config.update("jax_traceback_in_locations_limit", 0)
 jax.config.update("jax_enable_x64", True)
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")

@@ -20,4 +20,6 @@ jobs:
           python-version: |
             3.13
             3.11
+      # The tests of Flower and Ray run in user namespaces, which Ubuntu restricts.
+      - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run

@@ -13,14 +13,15 @@ HERE = Path(__file__).parent
 
 
 def isolated(engine, home, scenario):
-    """Run a scenario; with `DBOJAX_ENGINES`, a missing engine is a failure."""
+    """Run a scenario; with `DBOJAX_ENGINES`, one that cannot run is a failure."""
+    stop = pytest.fail if os.environ.get("DBOJAX_ENGINES") else pytest.skip
     if importlib.util.find_spec(engine) is None:
-        stop = pytest.fail if os.environ.get("DBOJAX_ENGINES") else pytest.skip
         stop(f"{engine} is not installed.")
     probe = ["unshare", "--net", "--uts", "--pid", "--mount-proc", "--fork", "true"]
     probe[1:1] = ["--map-root-user"] * bool(os.getuid())
-    if subprocess.run(["env", *probe], capture_output=True).returncode:
-        pytest.skip("Namespaces cannot be made here.")
+    probed = subprocess.run(["env", *probe], capture_output=True, text=True)
+    if probed.returncode:
+        stop(f"Namespaces cannot be made here. {probed.stderr}")
     script = HERE / "scenarios" / scenario
     command = ["bash", HERE / "isolated.sh", sys.prefix, home, "python", script]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=3000)
