@@ -1,5 +1,6 @@
 """Settings and fixtures shared by the tests and the doctests."""
 
+import functools
 import gc
 import os
 from importlib.metadata import version
@@ -33,6 +34,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from jax._src.interpreters import mlir
 
 import dbojax
 from dbojax import _vectors
@@ -41,6 +43,10 @@ from dbojax.compressors import _kernels, sparse
 jax.config.update("jax_enable_x64", True)
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
+
+# JAX's caches hold an MLIR context for each program, and creating a context takes time
+# in proportion to the number that are alive. So all programs share one.
+mlir.make_ir_context = functools.cache(mlir.make_ir_context)
 
 
 def pytest_itemcollected(item):  # noqa: D103
@@ -54,6 +60,16 @@ def _doctest_names(request, doctest_namespace):
     doctest_namespace.clear()  # code on a page must run as it is
     if request.path.suffix == ".py":
         doctest_namespace.update(dbo=dbojax, jax=jax, jnp=jnp, np=np, optax=optax)
+    else:
+        request.getfixturevalue("bench_on_one_device")
+
+
+@pytest.fixture
+def bench_on_one_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run benchmarks without a mesh, whose virtual devices slow down each step."""
+    from dbojax.bench.engine import layout
+
+    monkeypatch.setattr(layout, "layout_of", lambda *_: layout.Layout())
 
 
 @pytest.fixture(autouse=True)
