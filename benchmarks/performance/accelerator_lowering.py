@@ -13,10 +13,11 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest import mock
 
+import jax
 import numpy as np
 import scipy.sparse
 
@@ -43,6 +44,19 @@ def refused(text: str, platform: str) -> list[str]:
     """Return what a platform's compiler would refuse in the text of a program."""
     patterns = REFUSED[platform].items()
     return [name for name, pattern in patterns if re.search(pattern, text, re.M)]
+
+
+def refusals(lower: Callable[[Sequence[str]], list[jax.stages.Lowered]]) -> list[str]:
+    """Return what each platform refuses in the programs that `lower` returns."""
+    # One lowering holds the code of all platforms. Only a suspect needs its own.
+    joint = "\n".join(program.as_text() for program in lower(tuple(REFUSED)))
+    return [
+        f"{platform} refuses {name}"
+        for platform in REFUSED
+        if refused(joint, platform)
+        for program in lower((platform,))
+        for name in refused(program.as_text(), platform)
+    ]
 
 
 def stand_in(name: str) -> tuple[str, list[Labeled]]:
@@ -90,12 +104,7 @@ def main(sizes: Sequence[str]) -> int:
             seen.add(kind(point, entry))
             with comparing.precision(point):
                 runs = [table().run(0, entry.keywords)]
-                found = [
-                    f"{platform} refuses {name}"
-                    for platform in REFUSED
-                    for program in table()[entry].lower(runs, (platform,))
-                    for name in refused(program.as_text(), platform)
-                ]
+                found = refusals(functools.partial(table()[entry].lower, runs))
             print(
                 f"{point.task}, {entry.label}: {'; '.join(found) or 'ok'}", flush=True
             )

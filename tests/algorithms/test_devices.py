@@ -181,14 +181,8 @@ def test_methods_equal_their_loops(name):
         assert np.abs(v).max() > 1e-3
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=[pytest.mark.slow] * (team != everywhere.teams()[0]))
-        for team in everywhere.teams()
-        for name in team
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", METHODS)
 def test_devices_make_no_difference(name):
     one, many = end(name), end(name, dbo.mesh(N))
     assert one[1].traffic == many[1].traffic
@@ -231,9 +225,8 @@ def test_messages_follow_their_formulas():
     assert end("c2dfb")[1].calls == dbo.Calls(gradients=3 + 3 * everywhere.INNER)
 
 
-@pytest.mark.parametrize(
-    "name", ["c2dfb", pytest.param("ma_dsbo", marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["c2dfb", "ma_dsbo"])
 def test_a_step_on_eight_devices_sends_what_the_meter_counts(name):
     """Also where trackers start anew in each step; metrics are left out."""
     task, mix = toys.task(), dbo.mixing.mixer(everywhere.W)

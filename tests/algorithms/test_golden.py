@@ -1,6 +1,6 @@
 """Golden values of the systems on the toys of their specifications.
 
-Short runs here; floors of long ones with `pytest -m slow`. float64, full batches.
+Short runs here; floors of long ones with `pytest -m slow`. Full batches.
 """
 
 import jax
@@ -158,9 +158,16 @@ def test_compression_and_rounds_leave_the_floor_of_c2dfb(case):
     assert norms(method, steps)[0][-1] == pytest.approx(floor, rel=0.03)
 
 
+@pytest.fixture
+def toy32():
+    """For the longest runs: on a CPU, top-k of float64 needs a sort."""
+    with jax.enable_x64(False):
+        yield dbo.tasks.quadratic()
+
+
 @slow
 @pytest.mark.parametrize(("rounds", "stalled"), [(10, 1.46), (50, 0.95), (200, 0.20)])
-def test_forgetting_the_memories_stalls(rounds, stalled):
+def test_forgetting_the_memories_stalls(rounds, stalled, toy32):
     """Trackers that start from zero in each step forget how the nodes differ."""
     move = dbo.strategies.gradient_tracking
     lower = move(top(30, 0.3), optax.sgd(0.05))
@@ -170,17 +177,17 @@ def test_forgetting_the_memories_stalls(rounds, stalled):
         A.Phase(x=move(C.exact(mix(), 0.6), optax.sgd(0.05))),
         A.Phase(y=lower, z=lower, times=rounds, restart=True),
     )
-    assert norms(method, 300)[0][-1] == pytest.approx(stalled, rel=0.25)
+    assert norms(method, 300, toy32)[0][-1] == pytest.approx(stalled, rel=0.25)
 
 
 @slow
 @pytest.mark.parametrize(
     ("percent", "gamma", "step"), [(30, 0.1, 0.02), (30, 0.3, 0.01), (10, 0.1, 0.01)]
 )
-def test_naive_compression_stays_away(percent, gamma, step):
-    found, _ = norms(c2dfb(naive(percent, gamma), lower_step=step), 1000)
+def test_naive_compression_stays_away(percent, gamma, step, toy32):
+    found, _ = norms(c2dfb(naive(percent, gamma), lower_step=step), 1000, toy32)
     assert found[-200:].mean() > 0.3
-    found, _ = norms(c2dfb(top(percent, gamma), lower_step=step), 1000)
+    found, _ = norms(c2dfb(top(percent, gamma), lower_step=step), 1000, toy32)
     assert found[-1] == pytest.approx(6.66e-2, rel=0.03)
 
 

@@ -32,6 +32,10 @@ ACCURACY = "test_accuracy", 0.05, 0.15, 0.99
 OURS = "c2dfb", "ef_soba"
 OURS += "c_soba", "cm_soba", "ef_soba+ternary", "EF-SOBA"
 OURS += "CM-SOBA-MSC", "rabo", "rafbo", "fg2u", "fg2u_zo", "cd_adam"
+SIZES = [
+    pytest.param(size, marks=[pytest.mark.slow] * (size != "default"))
+    for size in get_args(Size)
+]
 
 
 def task_of(point):
@@ -159,7 +163,7 @@ def claims(*arguments):
 
 
 @pytest.mark.parametrize("paper", PAPERS)
-@pytest.mark.parametrize("size", get_args(Size))
+@pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize(
     ("ours", "rivals"),
     [
@@ -210,7 +214,7 @@ def sentences(reported):
 
 
 @pytest.mark.parametrize("paper", PAPERS)
-@pytest.mark.parametrize("size", get_args(Size))
+@pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize(
     ("ours", "rivals"), [("fair", "best"), ("diverged", "best"), ("fair", "diverged")]
 )

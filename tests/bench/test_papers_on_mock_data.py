@@ -19,6 +19,7 @@ from dbojax.bench.registry.trainers import Trainers
 from dbojax.data import downloads
 from tests.data.test_loading import idx
 
+pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 RNG = np.random.default_rng(0)
 ROWS, SIGNS = RNG.normal(size=(47, 3)).round(3), RNG.choice([-1, 1], 47)
 

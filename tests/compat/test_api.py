@@ -140,5 +140,6 @@ def test_a_list_of_names_is_read_without_arguments_and_defaults():
 @pytest.mark.parametrize(
     "part", program.PARTS + bench_program.PARTS, ids=lambda part: part.__name__
 )
+@pytest.mark.usefixtures("bench_on_one_device")
 def test_a_program_still_runs(part, tmp_path):
     part(*[tmp_path] * part.__code__.co_argcount)

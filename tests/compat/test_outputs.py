@@ -16,6 +16,7 @@ from dbojax import bench
 from dbojax.bench import papers
 from tests.compat import bench_program, outputs
 
+pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
 RELEASES = "v0_3", "v0_4", "v0_5"
 POISON = 0.4321  # a valid loss and accuracy that no run gives

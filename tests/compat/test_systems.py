@@ -38,7 +38,7 @@ def assert_ends_near(new, old, half, variable):
         np.sqrt(sum(np.sum((other[path] - old[path]) ** 2) for path in paths))
         for other in (new, half)
     )
-    assert error < 0.5 * move
+    assert error < 0.25 * move
 
 
 @pytest.mark.parametrize("name", systems.FORMS)

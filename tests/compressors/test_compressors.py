@@ -483,6 +483,7 @@ def test_small_entries_stay_unbiased(dtype, key):
     assert (np.abs(z) < 5 * (p * (1 - p) / 8000) ** 0.5).all()
 
 
+@pytest.mark.slow
 def test_derivatives(key):
     v = jnp.array([1.0, -5.0, 2.0, 4.0, -0.5])
     dv = jnp.array([10.0, 20.0, 30.0, 40.0, 50.0])

@@ -108,7 +108,7 @@ CASES = {
 }
 
 
-LONG = ("rafbo, keep", "rabo, keep", "shrofbo", "fednest")
+LONG = ("rafbo, keep", "rabo, keep", "shrofbo", "fedbio", "fednest", "fednest, sgd")
 SLOW = [pytest.param(case, marks=pytest.mark.slow) for case in LONG]
 
 

@@ -302,6 +302,7 @@ def test_samples_are_drawn_anew_for_each_local_step(name, settings, count):
     assert len(seen) == count
 
 
+@pytest.mark.slow
 def test_server_steps_are_optax_transforms():
     end, _ = run(method(server_steps=(optax.adam(0.01), 1.0, 1.0)), rounds=1)
     moves = np.abs(np.asarray(end.x["kernel"] - start()[0]["kernel"]))
@@ -356,10 +357,7 @@ ON_DEVICES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "case",
-    [pytest.param(c, marks=[pytest.mark.slow] * (c != "parts")) for c in ON_DEVICES],
-)
+@pytest.mark.parametrize("case", ON_DEVICES)
 def test_devices_compute_their_own_clients(case):
     """Twelve clients on four devices, which have different numbers of participants."""
     name, uplink, settings = ON_DEVICES[case]

@@ -66,6 +66,7 @@ def random_start(key, x, y):
     return jax.tree.map(lambda a: a + jax.random.normal(key, a.shape), y)
 
 
+@pytest.mark.slow
 def test_slopes_are_those_of_the_gradient_however_they_are_found(key):
     """Through the optimiser's moments, with a random start and samples of each step."""
     inner = descent(PROBLEM, optax.sgd(0.1, momentum=0.9), T, start=random_start)

@@ -271,6 +271,7 @@ def test_defaults_and_keywords_of_the_solver():
         jax.grad(lambda t: solve(3.0, 0.0, option=t))(1.0)
 
 
+@pytest.mark.slow
 def test_solvers_for_symmetric_systems_are_not_trusted_with_others():
     lineax = pytest.importorskip("lineax")
     skew = jnp.array([[2.0, 0.6], [0.0, 2.0]])

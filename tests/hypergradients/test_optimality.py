@@ -26,6 +26,8 @@ def upper(x, y, bowl):
 
 
 BOWLS = dbo.Problem(upper, lambda x, y, bowl: jnp.sum((y - x) ** 2))
+# Traced once for each problem. The test of a flat lower level calls it without `jit`.
+optimality = jax.jit(dbo.optimality, static_argnums=0)
 
 
 @pytest.mark.slow
@@ -39,7 +41,7 @@ def test_the_gain_is_the_excess_over_the_optimum(condition):
     data = Bowl(*(np.stack([leaf, leaf]) for leaf in (hessian, target)))
     for distance in (1.0, 0.1, 0.0):
         x = target + distance * rng.normal(size=d)
-        found = dbo.optimality(BOWLS, x, jnp.zeros(d), data)
+        found = optimality(BOWLS, x, jnp.zeros(d), data)
         excess = 0.5 * (x - target) @ hessian @ (x - target)
         assert found.ok
         np.testing.assert_allclose(found.loss, 1 + excess, rtol=1e-6)
@@ -110,10 +112,9 @@ def test_methods_that_miss_the_solution_are_found_out(name):
     (build, which), size, steps, misses = ENDS[name]
     task = TASKS[which]
     method = build(task.problem, upper_step=size, lower_step=size)
-    state = method.init(*dbo.replicate((task.x0, task.y0), task.n))
-    state, _ = dbo.run(method, jax.random.key(0), state, task.batch, steps)
+    state, _ = toys.hypergradient_norms(method, task, steps)
     x, y = dbo.node_mean((state.x, state.y))
-    found = dbo.optimality(task.problem, x, y, task.batch)
+    found = optimality(task.problem, x, y, task.batch)
     best = task.exact.value(task.exact.x_star)
     excess = float(task.exact.value(x) - best)
     assert found.ok

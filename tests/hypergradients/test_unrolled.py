@@ -132,6 +132,7 @@ def network():
     return dbo.Problem(upper, lower), x, y, batch
 
 
+@pytest.mark.slow
 def test_all_exact_modes_agree_on_trees_with_an_optimiser():
     problem, x, y, batch = network()
     optimizer = optax.adam(0.05, eps_root=1e-8)
@@ -191,6 +192,7 @@ def test_a_start_that_depends_on_x_and_a_loop_of_unknown_length():
     np.testing.assert_allclose(converged[0], (y - centre) @ solution + x, rtol=1e-10)
 
 
+@pytest.mark.slow
 def test_memory_against_depth():
     problem = dbo.Problem(
         lambda x, y, batch: jnp.sum(y**2),
@@ -275,6 +277,7 @@ def zero_feature(optimizer, steps=10):
     return problem, h.descent(problem, optimizer, steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer",
     [
@@ -338,6 +341,7 @@ def test_a_run_whose_hypergradients_are_not_finite_stops():
         dbo.run(method, jax.random.key(0), state, (), 20)
 
 
+@pytest.mark.slow
 def test_the_history_tells_of_hypergradients_with_a_large_error():
     slow = jnp.array([1.0, 1e-4])
     problem = dbo.Problem(
@@ -358,6 +362,7 @@ def test_the_history_tells_of_hypergradients_with_a_large_error():
     assert history["error"].min() > 0.5
 
 
+@pytest.mark.slow
 def test_the_history_tells_if_y_stays_far_from_the_lower_solution():
     problem = dbo.Problem(
         lambda x, y, b: jnp.sum((y - 1) ** 2), lambda x, y, b: jnp.sum((y - x) ** 2)

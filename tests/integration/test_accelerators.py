@@ -32,6 +32,7 @@ COMPRESSORS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_compressors_decode_the_same_with_the_code_for_accelerators(name, key, code_of):
     # Processors add the terms of wide and narrow matrix products in different orders.
@@ -80,6 +81,7 @@ def test_exchanges_of_trees_are_the_same_on_all_platforms(name, key, code_of):
         chex.assert_trees_all_close(found, wanted, rtol=1e-6, atol=1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [routes._by_leaf, routes._in_one, routes._in_words])
 def test_rows_arrive_bit_for_bit(way):
     noise = np.random.default_rng(0).bytes
@@ -140,6 +142,11 @@ def test_the_search_finds_what_lowering_accepts(f, dtype, lowered_for, platform,
     traced = jax.jit(f).trace(jax.ShapeDtypeStruct((4, 4), dtype))
     text = traced.lower(lowering_platforms=(lowered_for,)).as_text()
     assert accelerator_lowering.refused(text, platform) == [fault] * bool(fault)
+    if lowered_for == platform:
+        found = accelerator_lowering.refusals(
+            lambda platforms: [traced.lower(lowering_platforms=platforms)]
+        )
+        assert found == [f"{platform} refuses {fault}"] * bool(fault)
 
 
 WITHOUT_CPU = """

@@ -13,7 +13,7 @@ C, P, T = dbo.channels, dbo.compressors, dbo.topology
 DTYPES = ("float16", "bfloat16", "float32")
 # Seeded numbers of nodes from 1 to 100; 1 / 30 is far from any bfloat16.
 MORE = [1, 2, 100, *np.random.default_rng(0).integers(3, 100, 2).tolist()]
-COUNTS = [30, *(pytest.param(n, marks=pytest.mark.slow) for n in MORE)]
+COUNTS = [30, *MORE]
 
 
 def values(seed):
@@ -43,6 +43,7 @@ def gossip(n):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", COUNTS)
 def test_equal_values_stay_equal_under_every_channel(n, key):
     whole = P.top_k(1.0)
@@ -108,6 +109,7 @@ def test_equal_gradients_stay_equal_under_every_aggregation(n, key):
     assert_unchanged(optax.apply_updates(start, updates), rows, "local_updates")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("devices", [3, 6])
 def test_equal_values_stay_equal_on_a_mesh(devices, key):
     mesh = dbo.mesh(30, devices=jax.devices()[:devices])

@@ -180,6 +180,7 @@ def test_the_commands_of_the_pages_are_accepted(page, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("bench_on_one_device")
 def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     page = (DOCS / "own_problem.rst").read_text("utf-8")

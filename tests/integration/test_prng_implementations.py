@@ -13,6 +13,7 @@ import dbojax as dbo
 from dbojax.hypergradients import directions
 from dbojax.hypergradients.inner import Inner
 
+pytestmark = pytest.mark.slow
 generators = pytest.mark.parametrize("name", ["threefry2x32", "rbg", "unsafe_rbg"])
 
 

@@ -67,13 +67,10 @@ def unrolled(optimizer, batches):
 MOMENTUM, ADAM = optax.sgd(0.3, momentum=0.9), optax.adam(0.01, eps_root=1e-8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "segments"),
-    [
-        (MOMENTUM, (10,)),
-        pytest.param(MOMENTUM, (30, 7, 3), marks=pytest.mark.slow),
-        pytest.param(ADAM, (30, 7, 3), marks=pytest.mark.slow),
-    ],
+    [(MOMENTUM, (10,)), (MOMENTUM, (30, 7, 3)), (ADAM, (30, 7, 3))],
 )
 def test_gradients_are_those_of_plain_code(optimizer, segments, tmp_path):
     batches, weights = dbo.epochs(digits()[0], SIZE, epochs=5), jnp.ones(N)
@@ -102,6 +99,7 @@ def test_gradients_are_those_of_plain_code(optimizer, segments, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_influence_is_the_jacobian_and_zero_for_samples_never_drawn():
     batches = dbo.epochs(digits()[0], SIZE, epochs=1)
     train = dbo.training(dbo.weighted(losses), optax.sgd(0.3), batches, steps=4)
@@ -176,6 +174,7 @@ def test_ten_thousand_steps_with_states_on_disk(tmp_path):
     np.testing.assert_allclose(jax.grad(h)(x) @ direction, change, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [float, jnp.asarray, np.asarray])
 def test_each_call_reads_present_values(kind):
     def loss(x, y, batch):
@@ -266,6 +265,7 @@ def test_an_interrupted_run_continues_from_its_states(tmp_path, monkeypatch):
         assert len(list(tmp_path.iterdir())) == segments - 2  # the useless state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", [False, True])
 def test_an_interrupted_backward_pass_goes_on(large, tmp_path, monkeypatch):
     """Large models are replayed one step at a time, with the same result."""
@@ -368,6 +368,7 @@ def test_tracin_is_the_product_of_gradients():
     np.testing.assert_allclose(found, -2 * a @ b.T, rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_what_a_run_costs_is_told_before():
     batches = dbo.epochs(digits()[0], SIZE, epochs=5)
     train = dbo.training(dbo.weighted(losses), ADAM, batches)
@@ -410,6 +411,7 @@ def test_batches_that_do_not_repeat():
         jax.grad(train)(1.0, 0.0)
 
 
+@pytest.mark.slow
 def test_derivatives_that_are_not_finite():
     def loss(x, y, batch):
         return x * (y[0] - 1) ** 2 + jnp.abs(y[1]) ** 1.5  # no curvature at 0
@@ -577,6 +579,7 @@ def test_samples_without_a_weight_make_the_loss_nan():
         assert jnp.isnan(loss(jnp.ones(weights), None, batch))
 
 
+@pytest.mark.slow
 def test_rank_correlation_of_useless_scores():
     """Scores of the wrong sign, and constant ones."""
     data = np.random.default_rng(0).normal(size=8)

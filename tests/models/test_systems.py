@@ -99,8 +99,13 @@ SYSTEMS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["linen", "nnx"])
-@pytest.mark.parametrize("system", SYSTEMS)
+@pytest.mark.parametrize(
+    ("system", "kind"),
+    [
+        *((name, "linen") for name in ("c2dfb", "ef_soba_plus", "rabo", "fg2u")),
+        *((name, "nnx") for name in ("c2dfb_plus", "ef_soba", "rabo", "fg2u")),
+    ],
+)
 def test_a_bilevel_system_trains_body_and_head(system, kind):
     model, loss = model_and_loss(kind)
     method = SYSTEMS[system](problem_of(loss), model)

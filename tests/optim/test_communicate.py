@@ -326,6 +326,7 @@ def test_map_params_finds_what_is_like_the_parameters():
     assert sent.traffic == before.traffic
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_memories_of_short_floats_are_long(method):
     tx, params = METHODS[method](**HERE), _params(jnp.bfloat16)
@@ -371,6 +372,7 @@ def test_clip_on_the_workers_and_freeze_a_part():
     assert optax.tree.get(state, "traffic").message == 2 * 8 + 4
 
 
+@pytest.mark.slow
 def test_random_numbers_differ_between_nodes_and_between_groups():
     zeros, noise = jnp.zeros((N, 3)), optax.add_noise(1.0, 0.0, 0)
     for tx, start in (

@@ -20,6 +20,7 @@ from flax.training.train_state import TrainState
 
 import dbojax as dbo
 from dbojax.testing import wire
+from tests.helpers.toys import THOROUGH
 from tests.reference.gossip import top_k_bytes
 
 N, STEPS, FAILS, KEPT = 8, 6, 1, 10
@@ -188,11 +189,9 @@ def placed(setup, tx, mesh):
     return jax.device_put((params, state), shardings), jax.device_put(batches, shards)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("channel", CHANNELS)
-@pytest.mark.parametrize(
-    "setup",
-    [s if s is apart else pytest.param(s, marks=pytest.mark.slow) for s in SETUPS],
-)
+@pytest.mark.parametrize("setup", SETUPS)
 def test_loops_end_where_the_plain_loop_does(setup, channel, tmp_path):
     gradient = jax.jit(short if setup is mixed else jax.grad(loss))
     tx, step, mesh = setup(jax.grad(loss), CHANNELS[channel])
@@ -343,6 +342,7 @@ def test_specs_name_the_memories_of_workers():
     assert (state.mu, state.channel) == (same, (workers, (), same))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 2])
 def test_powersgd_trains_on_after_a_gradient_of_zero(rank):
     x = jnp.zeros((4, 3))
@@ -479,7 +479,7 @@ def test_duals_stay_finite_over_compressed_channels(rule):
     four_bits = dbo.compressors.scaled(dbo.compressors.qsgd(7))
     rule, draw = getattr(dbo.strategies, rule), task.sampler(32)
 
-    @jax.jit
+    @jax.jit(compiler_options=THOROUGH)
     @jax.vmap
     def last(upper, lower):
         method = dbo.algorithms.sparkle(

@@ -88,6 +88,7 @@ def train_all(*problem, **place):
     return {name: train(tx, *problem)[0] for name, tx in golden(**place).items()}
 
 
+@pytest.mark.slow
 def test_methods_give_the_numbers_of_the_loops_wherever_the_workers_are():
     here = jax.device_get(jax.jit(train_all)(*problem()))
     for name, params in here.items():
@@ -271,6 +272,7 @@ def test_a_worker_without_samples_has_no_weight():
     assert anchor(jnp.array([False, True, False])) == 0
 
 
+@pytest.mark.slow
 def test_workers_count_by_their_samples():
     """The anchor is the weighted mean of those that take part, on any devices."""
     samples, moved = np.array([90.0, 10.0, 50.0, 50.0]), jnp.arange(8.0).reshape(N, 2)
@@ -415,6 +417,7 @@ def test_extra_arguments_are_those_of_each_worker():
             np.testing.assert_allclose(params, alone, 0, 1e-12, err_msg=name)
 
 
+@pytest.mark.slow
 def test_one_value_for_all_workers_and_values_on_devices():
     a, b, start = dbo.place(problem(), MESH)
     gradients, losses = a * (start - b), dbo.place(jnp.arange(1.0, N + 1), MESH)
@@ -485,6 +488,7 @@ def test_learning_rates_are_set_by_hand():
     np.testing.assert_array_equal(updates, -0.5 * a)
 
 
+@pytest.mark.slow
 def test_workers_draw_their_own_noise_and_survive_an_overflow():
     inner = optax.chain(optax.add_noise(1.0, 0.0, 0), optax.adam(0.1))
     tx = dbo.optim.local_updates(inner, optax.sgd(1.0), SERVER, every=9)

@@ -65,6 +65,7 @@ def test_units_of_the_lower_loss_and_the_order_of_nodes_do_not_matter():
         np.testing.assert_allclose(solve(other).x, first.x, rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("curvature", [1e-2, 0.0, -1.0])
 def test_lower_levels_without_a_single_minimum_are_told(curvature):
     """The last entry of y starts where the slope is zero, and stays there."""
