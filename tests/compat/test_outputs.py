@@ -30,14 +30,17 @@ def top(request, tmp_path):
 
 def poison(out):
     """Replace the scores of all stored runs; return the bytes of each file."""
-    files = sorted(set(out.rglob("finished/*.json")) - set(out.rglob("files.json")))
-    assert files
-    for file in files:
-        stored = json.loads(file.read_bytes())
-        scores = stored.get("value", stored)
+
+    def poisoned(scores):
         for name, value in scores.items():
             if name.endswith(("loss", "accuracy", "square")):
                 scores[name] = [POISON] * len(value) if type(value) is list else POISON
+        return scores
+
+    files = sorted(set(out.rglob("finished/*.json")) - set(out.rglob("files.json")))
+    assert files
+    for file in files:
+        stored = json.loads(file.read_bytes(), object_hook=poisoned)
         file.write_text(json.dumps(stored), "utf-8")
         assert str(POISON) in file.read_text("utf-8")
     return {file: file.read_bytes() for file in files}
