@@ -1,5 +1,6 @@
 """Settings and fixtures shared by the tests and the doctests."""
 
+import functools
 import gc
 import os
 from importlib.metadata import version
@@ -20,6 +21,12 @@ gc.set_threshold(100_000, 20, 100)  # tracing makes many objects
 
 # Child processes import the package, the benchmarks and the helpers of this checkout.
 os.environ["PYTHONPATH"] = str(Path(__file__).parent)
+# They also share the compiled programs.
+CACHE = Path(__file__).parent / ".pytest_cache" / "xla"
+os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(CACHE))
+os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.05"
+os.environ["JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES"] = "-1"
+os.environ["JAX_TRACEBACK_IN_LOCATIONS_LIMIT"] = "0"
 
 import chex
 import jax
@@ -27,19 +34,19 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from jax._src.interpreters import mlir
 
 import dbojax
 from dbojax import _vectors
 from dbojax.compressors import _kernels, sparse
 
-CACHE = Path(__file__).parent / ".pytest_cache" / "xla"
-jax.config.update("jax_compilation_cache_dir", str(CACHE))
-jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.05)
-jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
-jax.config.update("jax_traceback_in_locations_limit", 0)
 jax.config.update("jax_enable_x64", True)
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
+
+# JAX's caches hold an MLIR context for each program, and creating a context takes time
+# in proportion to the number that are alive. So all programs share one.
+mlir.make_ir_context = functools.cache(mlir.make_ir_context)
 
 
 def pytest_itemcollected(item):  # noqa: D103
@@ -53,6 +60,16 @@ def _doctest_names(request, doctest_namespace):
     doctest_namespace.clear()  # code on a page must run as it is
     if request.path.suffix == ".py":
         doctest_namespace.update(dbo=dbojax, jax=jax, jnp=jnp, np=np, optax=optax)
+    else:
+        request.getfixturevalue("bench_on_one_device")
+
+
+@pytest.fixture
+def bench_on_one_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run benchmarks without a mesh, whose virtual devices slow down each step."""
+    from dbojax.bench.engine import layout
+
+    monkeypatch.setattr(layout, "layout_of", lambda *_: layout.Layout())
 
 
 @pytest.fixture(autouse=True)
