@@ -44,6 +44,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.commands --save
+	$(RUN) benchmarks.performance.first_call --save
 	$(RUN) benchmarks.demo --save
 	$(RUN) benchmarks.performance.network.wire --steps
 	$(RUN) benchmarks.tuning

@@ -3,6 +3,7 @@
 import functools
 import gc
 import os
+import threading
 from importlib.metadata import version
 from pathlib import Path
 
@@ -45,8 +46,9 @@ jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 
 # JAX's caches hold an MLIR context for each program, and creating a context takes time
-# in proportion to the number that are alive. So all programs share one.
-mlir.make_ir_context = functools.cache(mlir.make_ir_context)
+# in proportion to the number that are alive. So all programs of a thread share one.
+_context_of = functools.cache(lambda thread, make=mlir.make_ir_context: make())
+mlir.make_ir_context = lambda: _context_of(threading.get_ident())
 
 
 def pytest_itemcollected(item):  # noqa: D103

@@ -13,8 +13,6 @@ from tests.compat import resumed, systems
 from tests.compat.test_stored_data import assert_agrees
 
 pytestmark = pytest.mark.slow
-# Their step sizes come from random probes, whose stream is not part of the interface.
-PROBING = "c2dfb_plus", "ef_soba_plus"
 
 
 @pytest.fixture(scope="module")
@@ -31,16 +29,6 @@ def assert_opens_whole(new, old):
         np.testing.assert_array_equal(new[path], leaf, path, strict=True)
 
 
-def assert_ends_near(new, old, half, variable):
-    """The ends are much closer to each other than to the checkpoint."""
-    paths = [path for path in old if path.startswith(f"{variable}[")]
-    error, move = (
-        np.sqrt(sum(np.sum((other[path] - old[path]) ** 2) for path in paths))
-        for other in (new, half)
-    )
-    assert error < 0.25 * move
-
-
 @pytest.mark.parametrize("name", systems.FORMS)
 def test_a_system_resumes(name, recorded):
     directory, (half, whole, columns) = recorded(f"run/{name}")
@@ -54,12 +42,8 @@ def test_a_system_resumes(name, recorded):
     # Times show which steps were not repeated.
     assert history["seconds"][:step].tolist() == table["seconds"][:step].tolist()
     assert history["step"].tolist() == columns["step"].tolist()
-    if name in PROBING:
-        assert_ends_near(systems.arrays(end), whole, half, ".x")
-        assert history["upper"][-1] < 1.02 * columns["upper"][-1]
-    else:
-        assert_agrees(systems.arrays(end), whole)
-        assert_agrees(dict(history), columns | {"seconds": None})
+    assert_agrees(systems.arrays(end), whole)
+    assert_agrees(dict(history), columns | {"seconds": None})
 
 
 @pytest.mark.filterwarnings("ignore:`minimize` ended with 'budget spent'")
@@ -79,7 +63,4 @@ def test_a_server_and_its_clients_resume(name, recorded):
     assert_opens_whole(systems.served(protocol, directory, 0), half)
     reports, end = resumed.serve(protocol, directory, resumed.ROUNDS)
     assert [(r.round, r.counted) for r in reports] == [(2, (0, 1)), (3, (0, 1))]
-    if name in PROBING:
-        assert_ends_near(systems.arrays(end), whole, half, "[0].y")
-    else:
-        assert_agrees(systems.arrays(end), whole)
+    assert_agrees(systems.arrays(end), whole)
