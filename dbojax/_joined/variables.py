@@ -89,8 +89,8 @@ def join(tree: Tree, axes: int = 0, large: bool = False) -> Tree:
     Args:
         tree: a variable.
         axes: the number of leading axes that stay, e.g. 1 for the nodes.
-        large: join large leaves, too. It is for steps that compute so much with each
-            entry that the copies do not count.
+        large: join large leaves, too. It is for steps that take minutes to compile
+            on trees.
     """
     layout = layout_of(tree, axes, large)
     return tree if layout is None else laid_out(layout, tree)

@@ -62,7 +62,7 @@ def entrywise(
 
     def update(updates: Tree, state: Any, params: Tree = None, **extra: Any) -> Any:
         with node_axis.along(place.get("axis_name", "nodes"), place.get("mesh")):
-            updates = _joined.join(updates)
+            updates = _joined.join(updates, large=True)
         if _joined.is_joined(updates):
             state = _joined.like(jax.eval_shape(tx.init, updates), state)
             params = None if params is None else _joined.like(updates, params)

@@ -135,7 +135,8 @@ def _tolerant(
 
     def update(updates, state, params=None, **extra) -> Any:
         steps, new = optimizer.update(updates, state, params, **extra)
-        before = _joined.join(state) if _joined.is_joined(updates) else state
+        joins = _joined.is_joined(updates)
+        before = _joined.join(state, large=True) if joins else state
         sound = _trees.stays_finite(before, _joined.like(before, new))
         steps = jax.tree.map(lambda a: jnp.where(sound, a, jnp.nan), steps)
         new = _trees.select(_trees.finite(updates), new, state)

@@ -189,7 +189,8 @@ def over_workers(
     register_with_flax()
 
     def joined(tree: Tree, axes: int) -> Tree:
-        return _joined.join(tree, axes) if _joined.accepted(start, step) else tree
+        joins = _joined.accepted(start, step)
+        return _joined.join(tree, axes, large=True) if joins else tree
 
     def init(params) -> Any:
         return like(params) if is_placeholder(params) else _joined.split(begin(params))
