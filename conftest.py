@@ -45,10 +45,22 @@ jax.config.update("jax_enable_x64", True)
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
 
-# JAX's caches hold an MLIR context for each program, and creating a context takes time
-# in proportion to the number that are alive. So all programs of a thread share one.
-_context_of = functools.cache(lambda thread, make=mlir.make_ir_context: make())
-mlir.make_ir_context = lambda: _context_of(threading.get_ident())
+_new_context = mlir.make_ir_context
+_context_of = functools.cache(lambda thread: _new_context())
+
+
+def _shared_context():
+    """Return one MLIR context for all programs of a thread.
+
+    JAX's caches hold a context for each program, and creating one takes time in
+    proportion to the number that are alive.
+    """
+    if mlir.ir.Context.current is not None:  # a lowering rule compiles a program
+        return _new_context()
+    return _context_of(threading.get_ident())
+
+
+mlir.make_ir_context = _shared_context
 
 
 def pytest_itemcollected(item):  # noqa: D103

@@ -36,12 +36,12 @@ def saved(release, name):
         return pickle.loads(archive.read(name))
 
 
-def assert_agrees(new, old):
+def assert_agrees(new, old, rtol=1e-10, atol=1e-12):
     """Compare all arrays that a saved state has, by their paths."""
     new = dict(jax.tree_util.tree_leaves_with_path(new))
     for path, leaf in jax.tree_util.tree_leaves_with_path(old):
         name = jax.tree_util.keystr(path)
-        np.testing.assert_allclose(new[path], leaf, 1e-10, 1e-12, err_msg=name)
+        np.testing.assert_allclose(new[path], leaf, rtol, atol, err_msg=name)
 
 
 @pytest.mark.slow

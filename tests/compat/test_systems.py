@@ -42,8 +42,10 @@ def test_a_system_resumes(name, recorded):
     # Times show which steps were not repeated.
     assert history["seconds"][:step].tolist() == table["seconds"][:step].tolist()
     assert history["step"].tolist() == columns["step"].tolist()
-    assert_agrees(systems.arrays(end), whole)
-    assert_agrees(dict(history), columns | {"seconds": None})
+    # These two normalize small directions, which amplifies rounding errors.
+    tolerances = (1e-7, 1e-8) if name in ("c2dfb_plus", "ef_soba_plus") else ()
+    assert_agrees(systems.arrays(end), whole, *tolerances)
+    assert_agrees(dict(history), columns | {"seconds": None}, *tolerances)
 
 
 @pytest.mark.filterwarnings("ignore:`minimize` ended with 'budget spent'")
