@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import psutil
 
 from benchmarks.common.report import ROOT, TIMINGS, header, insert, table
@@ -73,7 +74,9 @@ def rows(old: Path, commit: str, work: Path, only: list[str]) -> Iterator[dict]:
         return python(command, package, work / f"cache-{name}", cores)
 
     for cache in (each for each in ("empty", "warm") if each in only):
-        before, now = bench("", "before", old), bench("", "now")
+        pairs = [(bench("", f"old-{n}", old), bench("", f"now-{n}")) for n in range(3)]
+        print(*pairs, sep="\n", flush=True)
+        before, now = np.median(pairs, axis=0)
         yield row(f"default benchmark, {cache} cache, s", commit, now[0], before[0])
         yield row("the same, MB", commit, now[1], before[1])
     if "tuned" in only:
