@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from dbojax._staging import staged, stages
+
 __all__ = [
     "Algorithm",
     "Batch",
@@ -258,14 +260,15 @@ class Channel(NamedTuple):
     # neighbors' v), "directed" or "server". Strategies check that the kind suits them.
     kind: str = "symmetric"
 
+    @staged
     def send(self, key: jax.Array, v: Tree, state: State, **mask):
         """Exchange v once; return W v or the server's mean, the state and traffic.
 
         An ``exchange`` with a method ``send`` computes this result itself.
         """
         if direct := getattr(self.exchange, "send", None):
-            return direct(key, v, state, **mask)
-        result, state, traffic = self.exchange(key, v, state, **mask)
+            return (yield from stages(direct, key, v, state, **mask))
+        result, state, traffic = yield from stages(self.exchange, key, v, state, **mask)
         new = result if self.kind == "server" else jax.tree.map(jnp.add, v, result)
         return new, state, traffic
 

@@ -14,7 +14,9 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _check, _graphs, _trees, nodes
+from dbojax._staging import Stages, staged, stages
 from dbojax.base import Traffic, Tree
+from dbojax.nodes._parcels import to_neighbors
 
 __all__ = [
     "Mix",
@@ -44,7 +46,8 @@ class Mix(NamedTuple):
     # (key, step) -> (n, K) bool, true where the link delivers; None: no message is lost
     up: Callable[..., jax.Array] | None = None
 
-    def apply(self, v: Tree, gamma: float = 1.0) -> Tree:
+    @staged
+    def apply(self, v: Tree, gamma: float = 1.0) -> Stages[Tree]:
         r"""Return :math:`(1 - \gamma) v + \gamma W v` for stacked values, (n, ...).
 
         Raises:
@@ -58,7 +61,7 @@ class Mix(NamedTuple):
         v = _trees.floating(v, "v")
         wide = _trees.widened(v)
         if nodes.mesh_of(v) is not None:
-            change = pull(self, publish(self, v), wide, gamma)
+            change = pull(self, (yield from stages(publish, self, v)), wide, gamma)
             # The rows of `dbo.topology.push_weights` do not sum to one.
             own = nodes.scale(1 + gamma * (self.weights[0].sum(1) - 1), wide)
             return optax.tree.cast_like(jax.tree.map(jnp.add, own, change), v)
@@ -103,9 +106,10 @@ class Mix(NamedTuple):
         received = sent.reshape(len(sent), -1)[:, other_end(self.neighbours)]
         return np.allclose(sent, received, atol=1e-8)
 
+    @staged
     def fetch(
         self, sources: np.ndarray, held: np.ndarray, tree: Tree, step: int | jax.Array
-    ) -> Tree:
+    ) -> Stages[Tree]:
         """Return the rows ``sources`` of ``tree``, one per link, ``(n, K - 1, ...)``.
 
         Between devices, nothing is sent over links with weight 0 in this exchange. For
@@ -114,9 +118,9 @@ class Mix(NamedTuple):
         if nodes.mesh_of(tree) is None:
             return nodes.exchange(sources, tree)
         turns = np.where(np.asarray(self.weights)[:, :, 1:] != 0, sources, held)
+        if len(turns) == 1:
+            return (yield to_neighbors(turns[0], tree))
         branches = [functools.partial(nodes.exchange, turn) for turn in turns]
-        if len(branches) == 1:
-            return branches[0](tree)
         return jax.lax.switch(step % len(branches), branches, tree)
 
     def traffic(self, message: Tree) -> Traffic:
@@ -247,13 +251,14 @@ class Public(NamedTuple):
     copies: Tree
 
 
+@staged
 def publish(
     mix: Mix,
     message: Tree,
     read: Callable[..., Tree] = lambda message: message,
     *before: Public,
     step: int | jax.Array = 0,
-) -> Public:
+) -> Stages[Public]:
     """Send a message from each node to its neighbors, and decode it.
 
     Args:
@@ -281,7 +286,8 @@ def publish(
             "This state was made before its variables were placed on a mesh. Write "
             "`method.init(*dbo.place((x, y), mesh))`."
         )
-    arrived = mix.fetch(mix.neighbours[:, 1:], mix.neighbours[:, :1], message, step)
+    links = mix.neighbours[:, 1:], mix.neighbours[:, :1]
+    arrived = yield from stages(mix.fetch, *links, message, step)
 
     def read_all(*links):  # one after the other, which is faster on a TPU
         return jax.lax.map(lambda link: read(*link), links)

@@ -22,6 +22,7 @@ import numpy as np
 import optax
 
 from dbojax import _check, _joined, _trees, mixing, nodes
+from dbojax._staging import staged, stages, together
 from dbojax.base import Channel, State, Strategy, Tree
 from dbojax.mixing import Mix
 from dbojax.nodes.axis import once
@@ -118,8 +119,11 @@ def allreduce(
         optimizer_state = nodes.vmap(optimizer.init)(nodes.common(v))
         return _Plain(memory, optimizer_state)
 
+    @staged
     def update(key, v, direction, state, **mask):
-        mean, memory, traffic = channel.exchange(key, direction, state.channel, **mask)
+        mean, memory, traffic = yield from stages(
+            channel.exchange, key, direction, state.channel, **mask
+        )
         v, optimizer_state = once(move)(mean, state.optimizer, v)
         return v, _Plain(memory, optimizer_state), traffic
 
@@ -186,13 +190,12 @@ def _diffusion(channel, optimizer, adapt_first):
     def init(v):
         return _Plain(channel.init(v), _start(optimizer, v))
 
+    @staged
     def update(key, v, direction, state):
         step, optimizer_state = _step(optimizer, direction, state.optimizer, v)
-        if adapt_first:
-            v, memory, traffic = channel.send(key, _add(v, step), state.channel)
-        else:
-            v, memory, traffic = channel.send(key, v, state.channel)
-            v = _add(v, step)
+        v = _add(v, step) if adapt_first else v
+        v, memory, traffic = yield from stages(channel.send, key, v, state.channel)
+        v = v if adapt_first else _add(v, step)
         return v, _Plain(memory, optimizer_state), traffic
 
     return _joined.marked(Strategy(init, update), channel)
@@ -282,26 +285,25 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
         memory_t = tracker_channel.init(direction)
         return _Tracking(tracker, direction, memory_v, memory_t, _start(optimizer, v))
 
+    @staged
     def update(key, v, direction, state, **extra):  # stacked, for the optimizer
         key_v, key_t = jax.random.split(key)
         change = optax.tree.sub(direction, state.direction)
+        t = _add(state.tracker, change) if combine_last else state.tracker
+        of_t = stages(tracker_channel.send, key_t, t, state.tracker_channel)
         if combine_last:
-            t, memory_t, traffic_t = tracker_channel.send(
-                key_t, _add(state.tracker, change), state.tracker_channel
-            )
-        else:
-            t, memory_t, traffic_t = tracker_channel.send(
-                key_t, state.tracker, state.tracker_channel
-            )
-            t = _add(t, change)
-        step, optimizer_state = _step(optimizer, t, state.optimizer, v, **extra)
-        if combine_last:
-            v, memory_v, traffic_v = channel.send(key_v, _add(v, step), state.channel)
+            t, memory_t, traffic_t = yield from of_t
+            step, optimizer_state = _step(optimizer, t, state.optimizer, v, **extra)
+            of_v = stages(channel.send, key_v, _add(v, step), state.channel)
+            v, memory_v, traffic_v = yield from of_v
             traffic = traffic_t + traffic_v
-        else:
-            v, memory_v, traffic_v = channel.send(key_v, v, state.channel)
-            v = _add(v, step)
-            traffic = traffic_t | traffic_v  # the old V is sent in the packet of T
+        else:  # the old V is sent in the packet of T
+            of_v = stages(channel.send, key_v, v, state.channel)
+            both = yield from together([of_t, of_v])
+            (t, memory_t, traffic_t), (mixed, memory_v, traffic_v) = both
+            t = _add(t, change)
+            step, optimizer_state = _step(optimizer, t, state.optimizer, v, **extra)
+            v, traffic = _add(mixed, step), traffic_t | traffic_v
         state = _Tracking(t, direction, memory_v, memory_t, optimizer_state)
         return v, state, traffic
 
@@ -363,9 +365,12 @@ def extra(
     """
     gain = _dual_gain(channel, optimizer, dual_gain, "extra")
 
+    @staged
     def update(key, v, direction, state):
         step, optimizer_state = _step(optimizer, direction, state.optimizer, v)
-        change, memory, traffic = channel.exchange(key, v, state.channel)
+        change, memory, traffic = yield from stages(
+            channel.exchange, key, v, state.channel
+        )
         total = jax.tree.map(lambda c, s, p: c + s - p, change, step, state.dual)
         dual = _new_dual(state.dual, gain, change)
         return _add(v, total), _Dual(dual, memory, optimizer_state), traffic
@@ -462,10 +467,11 @@ def nids(
     def init(v):
         return _Nids(_start_dual(channel, optimizer, v), jnp.zeros((), bool))
 
+    @staged
     def update(key, v, direction, state):
         old, started = state
-        mixed, new, traffic = _exact_diffusion(
-            channel, optimizer, gain, key, v, direction, old
+        mixed, new, traffic = yield from stages(
+            _exact_diffusion, channel, optimizer, gain, key, v, direction, old
         )
         step, _ = _step(optimizer, direction, old.optimizer, v)
         if_started = functools.partial(jnp.where, started)
@@ -481,11 +487,14 @@ def _start_dual(channel, optimizer, v):
     return _Dual(nodes.zeros(v), channel.init(v), _start(optimizer, v))
 
 
+@staged
 def _exact_diffusion(channel, optimizer, gain, key, v, direction, state):
     """Update v once by exact diffusion."""
     step, optimizer_state = _step(optimizer, direction, state.optimizer, v)
     phi = optax.tree.sub(_add(v, step), state.dual)
-    change, memory, traffic = channel.exchange(key, phi, state.channel)
+    change, memory, traffic = yield from stages(
+        channel.exchange, key, phi, state.channel
+    )
     v = jax.tree.map(lambda a, c: a + c / 2, phi, change)
     dual = _new_dual(state.dual, gain, change)
     return v, _Dual(dual, memory, optimizer_state), traffic
@@ -649,6 +658,7 @@ def moving_average(
         average = _trees.averaged(weight, state.average, direction)
         return _trees.where(state.started, average, _trees.wide(direction))
 
+    @staged
     @functools.wraps(strategy.update)
     def update(key, v, direction, state, **mask):
         average = averaged(direction, state)
@@ -658,7 +668,9 @@ def moving_average(
             average = _trees.where(present, average, state.average)
             started = state.started | present
         direction = optax.tree.cast_like(average, direction)
-        v, memory, traffic = strategy.update(key, v, direction, state.strategy, **mask)
+        v, memory, traffic = yield from stages(
+            strategy.update, key, v, direction, state.strategy, **mask
+        )
         return v, _Average(average, memory, started), traffic
 
     def begin(inner, v):
@@ -699,9 +711,10 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
     _check_strategy(strategy, "projected")
     project = _joined.on_trees(project)
 
+    @staged
     @functools.wraps(strategy.update)
     def update(*args, **mask):
-        v, state, traffic = strategy.update(*args, **mask)
+        v, state, traffic = yield from stages(strategy.update, *args, **mask)
         return each(project)(v), state, traffic
 
     def move(inner, *args):

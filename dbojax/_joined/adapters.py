@@ -22,7 +22,9 @@ from dbojax._joined.variables import (
     like,
     split,
 )
+from dbojax._staging import staged, stages
 from dbojax.base import Algorithm, Oracle, State, Tree
+from dbojax.nodes._served import differ_in_form
 
 T = TypeVar("T")
 
@@ -140,8 +142,11 @@ def algorithm(
             return init(x, y)
         return split(begin(*checked(x, y)))
 
+    @staged
     def step_trees(key: jax.Array, state: State, batch: Tree, *mask: Any, **named: Any):
-        new, metrics = step(key, joined(state), batch, *mask, **named)
+        new, metrics = yield from stages(
+            step, key, joined(state), batch, *mask, **named
+        )
         return new if holds_joined(state) else split(new), metrics
 
     vars(step_trees)["__signature__"] = inspect.signature(step)
@@ -151,8 +156,12 @@ def algorithm(
 
 def fits(template: State, state: State) -> bool:
     """Return whether a state has the structure and shapes of the split template."""
-    (ours, structure), (leaves, other) = map(jax.tree.flatten, (split(template), state))
-    return structure == other and [a.shape for a in ours] == [*map(np.shape, leaves)]
+    ours, structure = jax.tree.flatten_with_path(split(template))
+    leaves, other = jax.tree.flatten(state)
+    return structure == other and all(
+        a.shape == shape or differ_in_form(jax.tree_util.keystr(path), a.shape, shape)
+        for (path, a), shape in zip(ours, map(np.shape, leaves), strict=True)
+    )
 
 
 def joined_state(step: Callable, state: State) -> State:

@@ -12,6 +12,7 @@ import optax
 
 from dbojax import _check, _joined, _trees, channels, nodes, oracles
 from dbojax._legacy import plus_states
+from dbojax._staging import finish, stages, together
 from dbojax.algorithms import _measurements, _rule
 from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms.c2dfb import EXACT_GAMMA
@@ -36,6 +37,7 @@ from dbojax.base import (
 )
 from dbojax.compressors.direct import in_units
 from dbojax.mixing import Mix
+from dbojax.nodes._summaries import pooled, sketch
 from dbojax.strategies import gradient_tracking, projected
 
 
@@ -223,18 +225,25 @@ def on_graph(
         monitor, restart = _rule.observe(plan, old.monitor, *numbers[:2], effect)
         units = _joined.spread(numbers.units, nodes.one(state.x))
         method = tuned(old, monitor, units, own.curvatures.largest, state.step)
-        new, metrics = method.step(key, state._replace(memory=()), batch)
         sharing = gossip(compressor, old.gammas[1])
-        log_norms, channel, sent = sharing.send(key_norms, log_norms, old.channel)
+        both: list[Any] = [
+            stages(method.step, key, state._replace(memory=()), batch),
+            stages(sharing.send, key_norms, log_norms, old.channel),
+        ]
+        (new, metrics), (log_norms, channel, sent) = finish(together(both))
 
         waiting = (monitor.pace == 0) & ~restart
         settled = optax.tree.where(waiting, state[1:3], old.settled)
         memory = _Memory(monitor, queue, old.gammas, log_norms, channel, power, settled)
         new = _restarted(restart, new._replace(memory=memory))
 
-        origin = nodes.node_mean(new.strategies["x"].optimizer.origin)
-        spread = metrics.consensus.x / math.sqrt(max(1, n * _trees.size(origin)))
-        at = monitor, origin, nodes.node_mean(new.x), spread, new.step
+        ends = sketch(new.strategies["x"].optimizer.origin), sketch(new.x)
+        origin, x = nodes.node_mean(pooled(ends))
+        size = max(1, _trees.size(nodes.one(new.x)))
+        # `progress` takes means over the entries, of which a sketch has fewer.
+        origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
+        spread = metrics.consensus.x / math.sqrt(n * size)
+        at = monitor, origin, x, spread, new.step
         sent |= one_number(metrics.traffic, n) * queue.shape[1]
         return new, metrics._replace(
             traffic=metrics.traffic | sent,

@@ -11,10 +11,12 @@ import optax
 
 from dbojax import _check, _joined, _trees, _vectors, channels, nodes, oracles
 from dbojax._legacy import plus_states
+from dbojax._staging import finish, stages, together
 from dbojax.algorithms import _measurements, _rule
 from dbojax.algorithms._measurements import Curvatures, Values
+from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._server_step import ServerStep, Signals, with_server_step
-from dbojax.algorithms.compose import BilevelState, Phase, _check_batch, _metrics
+from dbojax.algorithms.compose import BilevelState, Phase, _check_batch
 from dbojax.base import (
     Algorithm,
     Channel,
@@ -25,8 +27,10 @@ from dbojax.base import (
     Tree,
     Variables,
 )
-from dbojax.channels._links import DENSE, Link, over_server
+from dbojax.channels._codec import DENSE, Link
+from dbojax.channels._links import linked
 from dbojax.compressors.direct import in_units
+from dbojax.nodes import axis
 
 _TURNS = 4  # each step sends the probe's result for one in so many entries of y
 _NAMES = "x", "y", "z", "probe", "curvatures", "values", "participants"
@@ -84,13 +88,19 @@ def server_step(
         # Sparse messages fill small entries with noise, which Adam must not amplify.
         return c._replace(floor=c.floor / rule.speed)
 
-    def feedback(compressor: Compressor | None, units: Tree, rate: Any) -> Channel:
+    def feedback(
+        compressor: Compressor | None, units: Tree, rate: Any, backward: bool = False
+    ) -> Channel:
         # Control variates remove the differences between the workers, which would keep
         # the noise of compression and of sampling alive at the solution.
         if compressor is None:
             return channels.diana(DENSE, rate=1) if participants else channels.server()
         link = Link(in_units(compressor, units), lambda size: rate, True, gain=1.0)
-        return over_server(link, link)
+        return linked(link, link, chunks=True, backward=backward)
+
+    def plain(compressor: Compressor | None = None, rate: Any = None) -> Channel:
+        link = Link(compressor or DENSE)
+        return linked(link._replace(rate=rate), link, chunks=of_x is not None)
 
     def channels_at(replica: _Replica | None) -> Mapping[str, Channel]:
         x, y, rate = None, None, c.shift
@@ -101,10 +111,10 @@ def server_step(
         return {
             "x": feedback(of_x, x, rate),
             "y": feedback(of_y, y, rate),
-            "z": feedback(of_y, y, rate),
-            "probe": channels.server(of_x, of_x),
-            "curvatures": channels.server(),
-            "values": channels.ef21(DENSE) if participants else channels.server(),
+            "z": feedback(of_y, y, rate, backward=True),
+            "probe": plain(of_x),
+            "curvatures": plain(),
+            "values": plain(rate=lambda size: 1.0) if participants else plain(),
         }
 
     def init(x: Tree, y: Tree) -> tuple[_Replica, Tree]:
@@ -175,15 +185,6 @@ def server_step(
     )
 
 
-_first = nodes.on_blocks(_trees.first, equal=True)  # of rows that are equal
-
-
-@nodes.on_blocks
-def _repeated(like: Tree, *, value: Tree) -> Tree:
-    rows = len(jax.tree.leaves(like)[0])
-    return jax.tree.map(lambda a: jnp.broadcast_to(a, (rows, *a.shape)), value)
-
-
 def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
     """Return the method of a `server_step` whose workers are rows of arrays."""
     oracle = oracles.soba(problem)
@@ -199,9 +200,9 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
 
     @jax.jit
     def begin(x: Tree, y: Tree) -> BilevelState:
-        (variables, step, rule), power = sides.init(*_first((x, y)))
+        (variables, step, rule), power = sides.init(*axis.first((x, y)))
         signals = _zero_signals(variables)
-        (x, y, z), power, signals = _repeated(y, value=(variables, power, signals))
+        (x, y, z), power, signals = axis.repeated(y, value=(variables, power, signals))
         links = {name: own.init(signals[name]) for name, own in sides.channels.items()}
         return _trees.copied(BilevelState(x, y, z, _Memory(rule, power), links, step))
 
@@ -214,7 +215,7 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
         _check_batch(problem, [Phase()], state, batch)
         samples = batch.outer if isinstance(batch, InnerBatches) else batch
         keys, (rule, before) = sides.keys(key), state.memory
-        replica = _Replica(_first(Variables(*state[:3])), state.step, rule)
+        replica = _Replica(axis.first(Variables(*state[:3])), state.step, rule)
         signals, power = work(before, samples, key=key, replica=replica)
         n = nodes.count(power)
         if mask is None and sides.participants is not None:
@@ -222,19 +223,22 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
         if mask is not None:
             power = _trees.where(nodes.own(mask.mask, power), power, before)
         means, links, traffic = {}, {}, Traffic()
-        for name, channel in sides.channels_at(replica).items():
-            means[name], links[name], sent = channel.exchange(
-                keys[name], signals[name], state.strategies[name], mask=mask
-            )
+        exchanges = {
+            n: stages(own.exchange, keys[n], signals[n], state.strategies[n], mask=mask)
+            for n, own in sides.channels_at(replica).items()
+        }
+        results = finish(together(exchanges.values()))
+        for name, result in zip(exchanges, results, strict=True):
+            means[name], links[name], sent = result
             traffic |= sent
         if mask is not None:  # the other workers need all means for their replicas
             total = mask.count * traffic.message + n * traffic.down
             traffic = traffic._replace(total=total)
-        variables, done, rule = sides.move(replica, _first(means))
-        x, y, z = _repeated(power, value=variables)
+        variables, done, rule = sides.move(replica, axis.first(means))
+        x, y, z = axis.repeated(power, value=variables)
         state = BilevelState(x, y, z, _Memory(rule, power), links, done)
-        norm = _trees.norm(nodes.node_mean(signals["x"]))
-        metrics = _metrics(problem, oracle, state, batch, norm, traffic, calls)
+        given = problem, Variables(x, y, z), batch, signals["x"], traffic, calls
+        metrics = measured(*given, common="xyz")
         at = rule.monitor, rule.upper.origin, variables.x, 0.0, done
         return state, metrics._replace(progress=_rule.progress(plan, *at))
 

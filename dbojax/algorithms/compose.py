@@ -15,13 +15,14 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _check, _joined, _trees, channels, nodes
+from dbojax._staging import finish, staged, stages, together
+from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._server_step import ServerStep, with_server_step
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
     Algorithm,
     Calls,
     InnerBatches,
-    Metrics,
     Oracle,
     Participation,
     Problem,
@@ -33,6 +34,8 @@ from dbojax.base import (
     by_level,
 )
 from dbojax.hypergradients._common import check_objective
+from dbojax.nodes._summaries import sketch
+from dbojax.nodes.axis import repeated
 from dbojax.oracles import Estimated
 from dbojax.strategies import diffusion_cta, is_common, projected, sides_of
 
@@ -224,6 +227,7 @@ def compose(
             state = state._replace(shared=jnp.zeros(1 + delay))
         return _trees.copied(state)
 
+    @staged
     def step(key, state, batch, mask=None):
         _check.key(key)
         _check.kind(state, BilevelState, "state", "method.init(x, y)")
@@ -236,7 +240,7 @@ def compose(
         _check_batch(problem, phases, state, batch)
         traffic = Traffic()
         calls = Calls()
-        hypergrad_norm = jnp.zeros(())
+        direction = None
         *keys, key_mask, key_shared = _split(key, len(phases) + 2)
         if mask is not None:
             _check.kind(mask, Participation, "mask", "dbo.Participation(present, 2)")
@@ -251,19 +255,20 @@ def compose(
         if len(phases) > 1 and isinstance(state.step, Tracer):
             directions = jax.jit(directions, inline=True)  # one trace for all phases
         for phase, key_phase in zip(phases, keys, strict=True):
-            state, sent, norm = _run(directions, phase, key_phase, state, batch, mask)
+            state, sent, along = yield from _run(
+                directions, phase, key_phase, state, batch, mask
+            )
             traffic += sent * phase.times
             for name in phase.moves:
                 calls += oracle.calls[_VARIABLES.index(name)] * phase.times
-            if norm is not None:
-                hypergrad_norm = norm
+            direction = direction if along is None else along
         if shared is not None:
             traffic |= one_number(traffic, nodes.count(state.x))
         state = state._replace(step=state.step + 1)
-        metrics = _metrics(
-            problem, oracle, state, batch, hypergrad_norm, traffic, calls
+        given = problem, Variables(*state[:3]), batch, direction, traffic, calls
+        return state, measured(
+            *given, common=common, solution=oracle.solution, memory=state.memory
         )
-        return state, metrics
 
     moves = [strategy for phase in phases for strategy in phase.moves.values()]
     joins = shared is None and _joined.accepted(*moves)
@@ -344,35 +349,6 @@ def solution_of(oracle: Oracle) -> Callable[[State], tuple[Tree, Tree]]:
     return lambda state: (state.x, state.z if oracle.solution == "z" else state.y)
 
 
-def mean_upper(problem: Problem, x: Tree, y: Tree, samples: Tree) -> jax.Array:
-    """Return the mean of the nodes' upper losses."""
-    return nodes.node_mean(nodes.vmap(problem.upper)(*_joined.split((x, y)), samples))
-
-
-def _metrics(problem, oracle, state, batch, hypergrad_norm, traffic, calls):
-    samples, _ = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)
-    upper = hyperobjective = mean_upper(problem, state.x, state.y, samples)
-    if oracle.solution == "z":
-        hyperobjective = mean_upper(problem, state.x, state.z, samples)
-    consensus = Variables(*map(nodes.consensus_error, (state.x, state.y, state.z)))
-    metrics = Metrics(
-        upper,
-        hypergrad_norm,
-        consensus,
-        traffic,
-        calls,
-        hyperobjective=hyperobjective,
-    )
-    estimated = Estimated.within(state.memory)
-    if estimated is None:
-        return metrics
-    return metrics._replace(
-        error=estimated.error.max(),
-        distance=estimated.distance.max(),
-        ok=nodes.node_mean(estimated.ok),
-    )
-
-
 def _agree(shared, common, key, state, batch):
     """Measure the shared number at all nodes, and start to use the next result."""
     batch = batch.outer if isinstance(batch, InnerBatches) else batch
@@ -419,7 +395,7 @@ def _at_all_nodes(local: Callable, common: Sequence[str]) -> Callable:
 def _run(directions, phase, key, state, batch, mask):
     """Run all rounds of a phase.
 
-    Return the state, the traffic of one round, and the norm of the mean direction of x
+    Return the state, the traffic of one round, and the ``direction`` of `measured`
     (None if the phase does not move x).
     """
     if phase.restart:
@@ -429,21 +405,26 @@ def _run(directions, phase, key, state, batch, mask):
     if isinstance(batch, InnerBatches):
         # An estimator of hypergradients gives the inner batches to its own solver.
         if phase.times == 1 and Estimated.within(state.memory):
-            return _round(directions, phase, key, state, by_node(batch), mask)
+            batch = by_node(batch)
+            return (yield from _round(directions, phase, key, state, batch, mask))
         inner = jax.tree.map(lambda leaf: leaf[: phase.times], batch.inner)
         batch = batch.outer
     if phase.times == 1:
-        return _round(directions, phase, key, state, batch, mask)
+        return (yield from _round(directions, phase, key, state, batch, mask))
 
     def one_round(state, per_round):
         key, samples = per_round
         samples = batch if samples is None else samples
-        state, traffic, norm = _round(directions, phase, key, state, samples, mask)
+        one = _round(directions, phase, key, state, samples, mask)
+        state, traffic, along = finish(one)
+        norm = None if along is None else _trees.norm(nodes.node_mean(sketch(along)))
         return state, (traffic, norm)
 
     keys = jax.random.split(key, phase.times)
     state, (traffic, norms) = jax.lax.scan(one_round, state, (keys, inner))
-    return state, traffic, None if norms is None else norms[-1]
+    if norms is None:
+        return state, traffic, None
+    return state, traffic, repeated(state.y, value=norms[-1])
 
 
 def by_node(batch: InnerBatches) -> InnerBatches:
@@ -468,15 +449,15 @@ def _round(directions, phase, key, state, batch, mask):
     moved = {}
     strategies = dict(state.strategies)
     traffic = Traffic()
-    for (name, strategy), key_move in zip(phase.moves.items(), key_moves, strict=True):
-        moved[name], strategies[name], sent = strategy.update(
-            key_move, getattr(state, name), along[name], strategies[name], **mask
-        )
+    results = yield from together(
+        stages(s.update, key, getattr(state, n), along[n], strategies[n], **mask)
+        for (n, s), key in zip(phase.moves.items(), key_moves, strict=True)
+    )
+    for name, result in zip(phase.moves, results, strict=True):
+        moved[name], strategies[name], sent = result
         traffic |= sent  # all variables of a phase share their packets
     state = state._replace(memory=memory, strategies=strategies, **moved)
-    if "x" not in phase.moves:
-        return state, traffic, None
-    return state, traffic, _trees.norm(nodes.node_mean(along["x"]))
+    return state, traffic, along["x"] if "x" in phase.moves else None
 
 
 def _split(key, count):

@@ -15,13 +15,13 @@ import numpy as np
 import optax
 
 from dbojax import _check, _joined, _trees, channels, mixing, nodes, oracles, strategies
+from dbojax.algorithms._metrics import measured
 from dbojax.algorithms.compose import (
     Phase,
     as_optimizer,
     by_node,
     compose,
     local_update,
-    mean_upper,
 )
 from dbojax.algorithms.settings import Step
 from dbojax.algorithms.single_loop import Rule
@@ -30,12 +30,10 @@ from dbojax.base import (
     Channel,
     Hypergradient,
     InnerBatches,
-    Metrics,
     Problem,
     State,
     Tree,
     Variables,
-    by_level,
 )
 from dbojax.hypergradients.forward_gradient import ForwardGradient, forward_scalars
 from dbojax.hypergradients.inner import Inner, descent
@@ -170,16 +168,10 @@ def fg2u(
             grads, state.optimizer, state.x
         )
         x = optax.apply_updates(state.x, updates)
-        upper = mean_upper(problem, x, y, by_level(outer)[0])
         y = _joined.like(state.y, y)
-        metrics = Metrics(
-            upper,
-            _trees.norm(nodes.node_mean(grads)),
-            Variables(*map(nodes.consensus_error, (x, y, ()))),  # there is no z
-            traffic,
-            hyper.calls,
-        )
-        metrics = metrics._replace(hyperobjective=metrics.upper)
+        norms = nodes.vmap(_trees.norm)(grads)  # all nodes have the same gradient
+        given = problem, Variables(x, y, ()), batch, norms, traffic, hyper.calls
+        metrics = measured(*given, common="x")
         return ScalarState(x, y, memory, opt_state), metrics
 
     joins = _joined.accepted(hyper.combine)

@@ -21,6 +21,8 @@ from dbojax.base import (
     by_level,
 )
 from dbojax.hypergradients._common import check_objective
+from dbojax.nodes._summaries import is_remote, pooled
+from dbojax.nodes.axis import first
 
 __all__ = ["single_level"]
 
@@ -78,7 +80,7 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
     def init(x, y):
         x, y = nodes.common(_trees.start(x, y))
         _check_optimizer(tx, y)
-        rows = jax.tree.map(lambda leaf: leaf[:1], (x, y))
+        rows = _trees.as_row((first if is_remote(y) else _trees.first)((x, y)))
         # As in `compose`: a donated state must not share arrays or have weak types.
         x, y = jax.tree.map(lambda a: jnp.array(a, a.dtype, copy=True), rows)
         return SingleLevelState(x, y, jax.tree.map(jnp.copy, tx.init(_trees.first(y))))
@@ -96,7 +98,7 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         x, y = _trees.first((state.x, state.y))
         check_objective(problem.lower, "lower", x, y, nodes.one(samples))
         losses, gradients = at_workers(samples, x=x, y=y)
-        loss = nodes.node_mean(losses)
+        loss = nodes.node_mean(pooled(losses))
         updates, memory, sent = _update(tx, key, gradients, state.optimizer, y, loss)
         y = _trees.as_row(optax.apply_updates(y, updates))
         metrics = {"lower": loss, "calls": Calls(gradients=1), **sent}

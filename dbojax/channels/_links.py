@@ -10,34 +10,19 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees, _vectors, nodes
+from dbojax import _check, _joined, _trees, nodes
+from dbojax._staging import Stages, finish, staged
 from dbojax.base import Channel, Compressor, Payload, State, Traffic, Tree
+from dbojax.channels import _codec, _serving
+from dbojax.channels._codec import DENSE, Link, ServerState
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
 from dbojax.compressors.sparse import on_vectors
+from dbojax.nodes import axis
+from dbojax.nodes._means import averaging
+from dbojax.nodes._summaries import unless_equal
 
-
-class Link(NamedTuple):
-    """Compressor and state of one direction: to the server, or from it."""
-
-    compressor: Compressor
-    # Both ends keep a control variate m, and the sender compresses v - m. With d
-    # entries, m += rate(d) * sent. None: no control variate.
-    rate: Callable[[int], float] | None = None
-    # Error feedback: the sender keeps the compression error, C(v) - v. With `rate`
-    # as well, its state is the pair of m and this error.
-    residual: bool = False
-    # The receiver's estimate of v is m + gain * sent. None: the updated m.
-    gain: float | None = None
-    decay: float = 1.0  # factor of the residual in the next message
-
-
-class ServerState(NamedTuple):
-    """State of a channel with a server; () where a link has none."""
-
-    workers: Tree  # (n, ...), control variate or residual of each worker
-    server: Tree  # the server's copy of the mean of their control variates
-    down: Tree  # control variate or residual of the server's messages
+_FEW_NUMBERS = 8
 
 
 class Ends(NamedTuple):
@@ -59,62 +44,6 @@ class Ends(NamedTuple):
     decode: Callable[[Payload, Tree], Tree]  # (a worker's payload, like) -> its content
 
 
-DENSE = Compressor(lambda key, v: v, lambda payload, like: payload, lambda d: 1.0)
-_joined.marked(DENSE)
-
-
-def _content(link: Link, v: Tree, memory: Tree) -> Tree:
-    """Return what a sender compresses."""
-    if not jax.tree.leaves(memory):
-        return v
-    if link.residual and link.rate:
-        v, memory = optax.tree.sub(v, memory[0]), memory[1]
-    return jax.tree.map(lambda a, m: a - link.decay * m, v, memory)
-
-
-def _remembered(link: Link, content: Tree, sent: Tree, memory: Tree) -> Tree:
-    """Return the new state of a sender."""
-    control = _decode(link, sent, _control(link, memory))[1]
-    if not link.residual:
-        return control
-    error = jax.tree.map(jnp.subtract, sent, content)
-    return (control, error) if link.rate else error
-
-
-def _control(link: Link, memory: Tree) -> Tree:
-    """Return the part of a sender's state that its receiver holds as well."""
-    if not link.rate:
-        return ()
-    return memory[0] if link.residual else memory
-
-
-def _encode(link: Link, key: jax.Array, v: Tree, memory: Tree) -> tuple:
-    """Return the message of one sender, its decoded value, and the new state."""
-    content = _content(link, v, memory)
-    like = _trees.wide_shapes(content)
-    if vectors := on_vectors(link.compressor):  # the same in less memory on TPUs
-        message = vectors.compress(key, _vectors.join(content))
-        decoded = vectors.decompress(message, vectors.total_like(like))
-        sent = vectors.as_tree(decoded, like)
-    else:
-        message = link.compressor.compress(key, content)
-        sent = link.compressor.decompress(message, like)
-    return message, sent, _remembered(link, content, sent, memory)
-
-
-def _simulate(link: Link, key: jax.Array, v: Tree, memory: Tree) -> tuple:
-    """Like :func:`_encode` on one device, where no message is needed."""
-    content = _content(link, v, memory)
-    sent = direct.roundtrip(link.compressor)(key, content, _trees.wide_shapes(content))
-    return sent, _remembered(link, content, sent, memory)
-
-
-def _message_bytes(link: Link, v: Tree, memory: Tree) -> int:
-    """Return the size of one sender's message, given shapes."""
-    content = jax.eval_shape(partial(_content, link), v, memory)
-    return direct.message_bytes(link.compressor, content)
-
-
 class _Uploads(NamedTuple):
     """The messages that the workers have sent."""
 
@@ -124,15 +53,18 @@ class _Uploads(NamedTuple):
     size: int  # bytes of one message
 
 
-def _upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Uploads:
+def _upload(
+    link, keys, v, memory, per_sender: bool, some: bool, gathers: bool
+) -> Stages[_Uploads]:
     """Send the workers' messages; with ``some``, only finite ones count."""
-    message, sent, workers = nodes.vmap(partial(_encode, link))(keys, v, memory)
+    message, sent, workers = nodes.vmap(partial(_codec.encode, link))(keys, v, memory)
     if some:
         workers = _trees.where(nodes.vmap(_trees.finite)(sent), workers, memory)
     if jax.tree.leaves(workers):
         # Otherwise the compiler may keep what the workers sent until the end.
         message, workers = jax.lax.optimization_barrier((message, workers))
-    mean, share = _average(link, message, nodes.one(sent), per_sender, some)
+    like = nodes.one(sent)
+    mean, share = yield from _average(link, message, like, per_sender, some, gathers)
     return _Uploads(mean, share, workers, _trees.nbytes(nodes.one(message)))
 
 
@@ -142,7 +74,7 @@ def _simulate_upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Up
     is_finite = vectors.is_finite if vectors else _trees.finite
 
     def worker(key, v, before):
-        sent, after = _simulate(link, key, v, before)
+        sent, after = _codec.simulate(link, key, v, before)
         present = is_finite(sent) if some else jnp.array(True)
         sent = jax.tree.map(lambda c: jnp.where(present, c, 0), sent)
         senders = jax.tree.map(lambda c: (c != 0).astype(c.dtype), sent)
@@ -151,44 +83,9 @@ def _simulate_upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Up
 
     (mean, senders, share), workers = visit(worker, keys, v, memory)
     if per_sender:
-        mean = _per_sender(mean, senders, len(keys))
-    size = _message_bytes(link, *nodes.one((v, memory)))
+        mean = _codec.per_sender(mean, senders, len(keys))
+    size = _codec.message_bytes(link, *nodes.one((v, memory)))
     return _Uploads(mean, share if some else 1.0, workers, size)
-
-
-def _per_sender(mean: Tree, senders: Tree, n: int) -> Tree:
-    """Divide each entry by the fraction of the workers that have sent it."""
-    return jax.tree.map(lambda c, s: c / jnp.maximum(s, 1 / n), mean, senders)
-
-
-def _decode(
-    link: Link, sent: Tree, memory: Tree, share: float | jax.Array = 1.0
-) -> tuple[Tree, Tree]:
-    """Return the receiver's estimate of v, and its new state.
-
-    Args:
-        link: the direction.
-        sent: decoded message; at the server, the sum of all messages divided by n.
-        memory: of the receiver.
-        share: fraction of the workers that take part; their mean is ``sent / share``.
-    """
-    estimate = jax.tree.map(lambda c: c / share, sent)
-    if link.rate is None:
-        return estimate, ()
-    rate = link.rate(_trees.size(sent))
-    after = jax.tree.map(lambda m, c: (m + rate * c).astype(m.dtype), memory, sent)
-    if link.gain is None:
-        return after, after
-    return jax.tree.map(lambda m, c: m + link.gain * c, memory, estimate), after
-
-
-def _initial(link: Link, known: Tree) -> Tree:
-    """Return the initial state of a sender."""
-    control = _trees.wide(known) if link.rate else ()
-    if not link.residual:
-        return control
-    error = nodes.zeros(_trees.wide(known))
-    return (control, error) if link.rate else error
 
 
 def _keys(key: jax.Array) -> jax.Array:
@@ -201,14 +98,14 @@ def _ends(up: Link, down: Link, per_sender: bool) -> Ends:
 
     def init(zeros):
         def receiver(link):
-            return _control(link, _initial(link, zeros))
+            return _codec.control(link, _codec.initial(link, zeros))
 
-        server = ServerState((), receiver(up), _initial(down, zeros))
-        return _initial(up, zeros), server, receiver(down)
+        server = ServerState((), receiver(up), _codec.initial(down, zeros))
+        return _codec.initial(up, zeros), server, receiver(down)
 
     def upload(key, worker, v, state):
         key = jax.random.fold_in(_keys(key)[0], worker)
-        payload, _, state = _encode(up, key, v, state)
+        payload, _, state = _codec.encode(up, key, v, state)
         return payload, state
 
     def read(row, like):
@@ -220,18 +117,20 @@ def _ends(up: Link, down: Link, per_sender: bool) -> Ends:
         rows, wide = (payloads, present), _trees.wide_shapes(like)
         counted = present & jax.lax.map(lambda r: _trees.finite(read(r, wide)), rows)
         masked = Link(Compressor(up.compressor.compress, read))
-        mean, share = _average(masked, rows, wide, per_sender, some=True)
-        estimate, server = _decode(up, mean, state.server, 1.0 if per_sender else share)
+        mean, share = finish(_average(masked, rows, wide, per_sender, some=True))
+        estimate, server = _codec.decode(
+            up, mean, state.server, 1.0 if per_sender else share
+        )
         estimate = optax.tree.cast_like(estimate, like)
         return estimate, counted, state._replace(server=server)
 
     def broadcast(key, v, state):
-        payload, _, sender = _encode(down, _keys(key)[1], v, state.down)
+        payload, _, sender = _codec.encode(down, _keys(key)[1], v, state.down)
         return payload, state._replace(down=sender)
 
     def download(payload, like, state):
         sent = down.compressor.decompress(payload, _trees.wide_shapes(like))
-        mean, state = _decode(down, sent, state)
+        mean, state = _codec.decode(down, sent, state)
         return optax.tree.cast_like(mean, like), state
 
     def decode(payload, like):
@@ -253,6 +152,29 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
         down: link from the server to all workers.
         per_sender: average each entry only over the workers that sent a nonzero value.
     """
+    return linked(up, down, per_sender)
+
+
+def linked(
+    up: Link,
+    down: Link,
+    per_sender: bool = False,
+    *,
+    chunks: bool = False,
+    backward: bool = False,
+) -> Channel:
+    """Return :func:`over_server`, whose workers may share the server's state.
+
+    Args:
+        up: link from each worker to the server.
+        down: link from the server to all workers.
+        per_sender: as in :func:`over_server`.
+        chunks: let ``init`` on a mesh give each worker a chunk of the server's state,
+            if that saves bytes. ``exchange`` follows the form of its state. With rows,
+            it calls ``serve(means, masks of the chunks)`` on stacked values.
+        backward: the last worker serves the first chunk. Two small variables with
+            opposite orders share their bytes.
+    """
     for link in (up, down):
         _check.kind(link.compressor, Compressor, "compressor", "dbo.compressors.int8()")
     up, down = (
@@ -260,48 +182,82 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
         for link in (up, down)
     )
 
-    def init(known):
-        mean = nodes.mean(_trees.floating(known, "v"))
-        server = _control(up, _initial(up, mean))
-        return ServerState(_initial(up, known), server, _initial(down, mean))
+    is_dense = up.compressor is DENSE and down.compressor is DENSE
 
-    def exchange(key, v, state, mask=None, serve=lambda mean: mean):
+    def init(known):
+        mean = unless_equal(nodes.mean, axis.first, _trees.floating(known, "v"))
+        server = _codec.control(up, _codec.initial(up, mean))
+        state = ServerState(
+            _codec.initial(up, known), server, _codec.initial(down, mean)
+        )
+        # The specs of a user's `shard_map` say that all devices hold the same server.
+        may_cut = chunks and _serving.is_possible(known) and not axis.is_mapped()
+        if may_cut and _serving.pays(up, down, known):
+            return _serving.with_rows(down, state, known)
+        return state
+
+    def in_chunks(v, state, serve) -> bool:
+        if jax.tree.leaves(own := _serving.private(down, state)):
+            return _serving.has_rows(own, v)
+        if serve or is_dense or not _serving.is_possible(v):
+            return False
+        return _serving.pays(up, down, v, None if chunks else axis.devices(v))
+
+    def whole(keys, v, state, mask, serve):
+        # The workers send, and the server estimates the mean.
+        on_one_device = nodes.mesh_of((v, state)) is None
+        given = up, nodes.keys(keys[0], v), v, state.workers, per_sender, bool(mask)
+        if on_one_device and direct.is_direct(up.compressor):
+            mean, share, workers, size = _simulate_upload(*given)
+        else:  # a few numbers ride along with the chunks of other variables
+            few = chunks and _trees.size(nodes.one(v)) <= _FEW_NUMBERS
+            mean, share, workers, size = yield from _upload(*given, few)
+        divisor = 1.0 if per_sender else share
+        estimate, server = _codec.decode(up, mean, state.server, divisor)
+
+        # The server sends its estimate, and all workers decode the same message.
+        estimate = optax.tree.cast_like(estimate, v)
+        given = down, keys[1], serve(estimate) if serve else estimate, state.down
+        if on_one_device and direct.is_direct(down.compressor):
+            received, memory = _codec.simulate(*given)
+            back = _codec.message_bytes(down, *given[2:])
+        else:
+            answer, received, memory = _codec.encode(*given)
+            back = _trees.nbytes(answer)
+        result, _ = _codec.decode(down, received, _codec.control(down, state.down))
+        return result, ServerState(workers, server, memory), share, size, back
+
+    @staged
+    def exchange(key, v, state, mask=None, serve=None):
         dtypes = map(jnp.result_type, jax.tree.leaves(v))
         if not all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes):
             _trees.floating(v, "v")  # raises; a mean of equal integers may round down
-        key_up, key_down = _keys(key)
         n, v = nodes.count(v), nodes.without_absent(mask, v)
-
-        # The workers send, and the server estimates the mean.
-        on_one_device = nodes.mesh_of((v, state)) is None
-        simulated = on_one_device and direct.is_direct(up.compressor)
-        mean, share, workers, size = (_simulate_upload if simulated else _upload)(
-            up, nodes.keys(key_up, v), v, state.workers, per_sender, mask is not None
-        )
-        estimate, server = _decode(up, mean, state.server, 1.0 if per_sender else share)
-
-        # The server sends its estimate, and all workers decode the same message.
-        estimate = serve(optax.tree.cast_like(estimate, v))
-        if on_one_device and direct.is_direct(down.compressor):
-            received, memory = _simulate(down, key_down, estimate, state.down)
-            back = _message_bytes(down, estimate, state.down)
+        given = tuple(_keys(key)), v, state, mask, serve
+        if in_chunks(v, state, serve):
+            served = _serving.exchange(up, down, *given, per_sender, backward)
+            result, new, share = yield from served
+            size, back = (_bytes(link, nodes.one(v)) for link in (up, down))
         else:
-            answer, received, memory = _encode(down, key_down, estimate, state.down)
-            back = _trees.nbytes(answer)
-        result, _ = _decode(down, received, _control(down, state.down))
-
+            result, new, share, size, back = yield from whole(*given)
         if mask is not None:
             good = n * share > mask.least - 0.5  # enough messages are finite
-            memory = jax.tree.map(partial(jnp.where, good), memory, state.down)
+            memory = jax.tree.map(partial(jnp.where, good), new.down, state.down)
+            new = new._replace(down=memory)
             result = jax.tree.map(lambda r: jnp.where(good, r, jnp.nan), result)
         rows = jax.tree.map(
             lambda r, a: jnp.broadcast_to(r, a.shape).astype(a.dtype), result, v
         )
-        traffic = _traffic(down, size, back, n, mask)
-        return rows, ServerState(workers, server, memory), traffic
+        return rows, new, _traffic(down, size, back, n, mask)
 
     vars(exchange)["ends"] = _ends(up, down, per_sender)
     return _joined.marked(Channel(init, exchange, "server"))
+
+
+def _bytes(link: Link, like: Tree) -> int:
+    """Return the size of a whole message for one worker's value."""
+    memory = jax.eval_shape(partial(_codec.initial, link), like)
+    return _codec.message_bytes(link, like, memory)
 
 
 def _traffic(down, up, back, n, mask):
@@ -313,7 +269,7 @@ def _traffic(down, up, back, n, mask):
     return Traffic(up, senders * up + receivers * back, 2, back)
 
 
-def _average(link, message, like, per_sender, some):
+def _average(link, message, like, per_sender, some, gathers=False):
     """Return the sum of the messages divided by n, and the fraction of finite ones.
 
     With ``some``, workers may be absent: messages that are not finite count as zero.
@@ -354,9 +310,9 @@ def _average(link, message, like, per_sender, some):
         share = jnp.zeros(()) if some else ()
         return add((zeros, zeros if per_sender else (), share), message, 1)
 
-    mean, senders, share = nodes.mean(message, read, add)
+    mean, senders, share = yield from averaging(message, read, add, gathers)
     if per_sender:
-        mean = _per_sender(mean, senders, nodes.count(message))
+        mean = _codec.per_sender(mean, senders, nodes.count(message))
     if vectors:
         mean = vectors.as_tree(mean, like)
     return mean, share if some else 1.0

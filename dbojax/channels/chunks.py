@@ -8,7 +8,9 @@ import jax
 import jax.numpy as jnp
 
 from dbojax import _check, _joined, _trees, _vectors, nodes
+from dbojax._staging import Stages, staged
 from dbojax.base import Compressor, Participation, Traffic, Tree
+from dbojax.nodes._parcels import to_all, to_each
 
 __all__ = ["exchange_dense_chunks", "exchange_in_chunks"]
 
@@ -21,6 +23,7 @@ def exchange_in_chunks(up: Compressor, down: Compressor) -> Callable:
     worker compresses and decodes the chunks one after the other, in the memory of one.
     """
 
+    @staged
     def exchange(key, v, state, mask=None):
         n, (chunk, dtype) = nodes.count(v), _chunk(v)
         _check.that(
@@ -66,9 +69,9 @@ def exchange_in_chunks(up: Compressor, down: Compressor) -> Callable:
         key_up, key_down = jax.random.split(_trees.threefry(key))
         v = nodes.without_absent(mask, v)
         sent = nodes.vmap(send)(nodes.keys(key_up, v), v)
-        means = nodes.vmap(average)(nodes.keys(key_down, v), nodes.transpose(sent))
+        means = nodes.vmap(average)(nodes.keys(key_down, v), (yield to_each(sent)))
         zeros = jnp.zeros(n * chunk.size, chunk.dtype)
-        flat, _ = jax.lax.scan(write, zeros, (begins, nodes.gather(means)))
+        flat, _ = jax.lax.scan(write, zeros, (begins, (yield to_all(means))))
         traffic = _traffic(n, nodes.one(nodes.one(sent)), nodes.one(means))
         return _rows(flat, v), state, traffic
 
@@ -76,9 +79,10 @@ def exchange_in_chunks(up: Compressor, down: Compressor) -> Callable:
 
 
 @_joined.marked
+@staged
 def exchange_dense_chunks(
     key: jax.Array, v: Tree, state: Tree, mask: Participation | None = None
-) -> tuple[Tree, Tree, Traffic]:
+) -> Stages[tuple[Tree, Tree, Traffic]]:
     """Do the same without compression; on CPUs, loops would take twice as long."""
     del key
     n, (chunk, dtype) = nodes.count(v), _chunk(v)
@@ -96,7 +100,8 @@ def exchange_dense_chunks(
         return jnp.where(count >= mask.least, total / count, jnp.nan).astype(dtype)
 
     sent = nodes.vmap(cut)(nodes.without_absent(mask, v))
-    means = nodes.gather(nodes.vmap(average)(nodes.transpose(sent)))
+    arrived = yield to_each(sent)
+    means = yield to_all(nodes.vmap(average)(arrived))
     message = jax.ShapeDtypeStruct(chunk.shape, dtype)
     return _rows(means.reshape(-1), v), state, _traffic(n, message, message)
 

@@ -11,10 +11,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _check, _joined, _trees, mixing, nodes
+from dbojax._staging import staged, stages
 from dbojax.base import Channel, Compressor, Traffic, Tree
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
 from dbojax.mixing import Mix
+from dbojax.nodes._summaries import is_remote, unless_equal
 
 __all__ = ["choco", "choco_links", "exact", "local"]
 
@@ -26,9 +28,10 @@ class _Exact:
     mix: Mix
     gamma: float
 
+    @staged
     def __call__(self, key, v, step):
         """Return the change W v - v, the number of exchanges, and the traffic."""
-        public = mixing.publish(self.mix, v, step=step)
+        public = yield from stages(mixing.publish, self.mix, v, step=step)
         weights = self.mix.at(key, step)
         change = mixing.pull(self.mix, public, v, self.gamma, weights)
         return change, step + 1, self.mix.traffic(v)
@@ -37,10 +40,12 @@ class _Exact:
 class _ExactOnFixedGraph(_Exact):
     """The same with `Channel.send`'s shortcut, which is faster on CPU."""
 
+    @staged
     def send(self, key, v, step):
         """Return W v directly, instead of the change that is added to v."""
         del key
-        return self.mix.apply(v, self.gamma), step + 1, self.mix.traffic(v)
+        mixed = yield from stages(self.mix.apply, v, self.gamma)
+        return mixed, step + 1, self.mix.traffic(v)
 
 
 def exact(mix: Mix, gamma: float = 1.0) -> Channel:
@@ -138,6 +143,7 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         return direct.multiplied(compressor.decompress(message, copy), units)
 
     # `units` is a state of this channel. Differences are compressed in its units.
+    @staged
     def exchange(key, v, public, units=None):
         keys, own = nodes.keys(key, v), units and units.own
         if direct.is_direct(compressor) and nodes.mesh_of((v, public)) is None:
@@ -147,14 +153,21 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
             return change, public, _traffic(mix, compressor, v)
         difference = direct.divided(_trees.difference(v, public.own), own)
         message = nodes.vmap(compressor.compress)(keys, difference)
-        decoded = mixing.publish(mix, message, read, *filter(None, (public, units)))
+        before = filter(None, (public, units))
+        decoded = yield from stages(mixing.publish, mix, message, read, *before)
         # A node and its neighbors add the same decoded message to their copies.
         public = jax.tree.map(jnp.add, public, decoded)
         change = mixing.pull(mix, public, v, gamma)
         return change, public, mix.traffic(message)
 
     def init(known):
-        return mixing.publish(mix, _trees.wide(_trees.floating(known, "v")))
+        known = _trees.wide(_trees.floating(known, "v"))
+        if not is_remote(known):
+            return mixing.publish(mix, known)
+        copies = unless_equal(
+            lambda v: mixing.publish(mix, v).copies, partial(_for_links, mix), known
+        )
+        return mixing.Public(known, copies)
 
     kind = "compressed" if mix.is_symmetric() else "directed"
     return _joined.marked(Channel(init, exchange, kind))
@@ -211,7 +224,7 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
     def from_other_end(message, step):
         """Return the messages that the other ends of the links have sent."""
         flat = jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), message)
-        return mix.fetch(mixing.other_end(mix.neighbours), links, flat, step)
+        return stages(mix.fetch, mixing.other_end(mix.neighbours), links, flat, step)
 
     def updated(decompress, delivered, message, copy, units):
         """Add a message to a copy, unless the message is lost."""
@@ -227,10 +240,11 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
 
     def init(known):
         known = _trees.wide(_trees.floating(known, "v"))
-        sent = jax.tree.map(lambda a: jnp.repeat(a[:, None], others.shape[1], 1), known)
-        start = jnp.zeros((), jnp.int32)
-        return _LinkCopies(sent, nodes.exchange(others, known), start)
+        own = partial(_for_links, mix)
+        received = unless_equal(partial(nodes.exchange, others), own, known)
+        return _LinkCopies(own(known), received, jnp.zeros((), jnp.int32))
 
+    @staged
     def exchange(key, v, state, units=None):  # `units` as in `choco`
         ours, theirs = units[:2] if units else (None, None)
         weights = nodes.own(mix.at(key, state.step), v)[:, 1:]
@@ -244,7 +258,7 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         on_one_device = nodes.mesh_of((v, state)) is None
         codec = direct.without_payload(compressor) if on_one_device else compressor
         message = on_links(codec.compress)(keys, direct.divided(difference, ours))
-        answer = from_other_end(message, state.step)
+        answer = yield from from_other_end(message, state.step)
         update = on_links(partial(updated, codec.decompress))
         sent = update(delivered, message, state.sent, ours)
         received = update(delivered, answer, state.received, theirs)
@@ -270,6 +284,12 @@ def local() -> Channel:
         return jax.tree.map(jnp.zeros_like, v), state, Traffic()
 
     return _joined.marked(Channel(lambda known: (), exchange, "local"))
+
+
+def _for_links(mix: Mix, v: Tree) -> Tree:
+    """Return a copy of each node's value for each of its links."""
+    links = mix.neighbours.shape[1] - 1
+    return jax.tree.map(lambda a: jnp.repeat(a[:, None], links, 1), v)
 
 
 def _traffic(mix: Mix, compressor: Compressor, v: Tree) -> Traffic:

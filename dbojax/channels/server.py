@@ -13,9 +13,12 @@ import optax
 
 from dbojax import _check, _joined, _trees, nodes
 from dbojax._attached import attached
+from dbojax._staging import staged, stages
 from dbojax.base import Channel, Compressor, State, Tree
-from dbojax.channels._links import DENSE, Ends, Link, ServerState, over_server
+from dbojax.channels._codec import DENSE, Link, ServerState
+from dbojax.channels._links import Ends, linked, over_server
 from dbojax.channels.chunks import exchange_dense_chunks, exchange_in_chunks
+from dbojax.compressors._chunking import chunking_of
 
 __all__ = [
     "ErrorFeedback",
@@ -59,7 +62,8 @@ def server(
         downlink: compressor of the server; None sends everything.
         chunks: replace the server by the workers, each of which averages one of n
             chunks. On n devices, each device then sends about two messages instead of
-            n - 1. Each chunk is compressed separately.
+            n - 1. Each chunk is compressed separately. With ``blockwise`` and ``cast``,
+            a mesh does this by itself, and the results stay the same.
 
     Returns:
         A channel without state, for any number of workers.
@@ -88,6 +92,7 @@ def ef14(
     *,
     decay: float = 1.0,
     per_sender: bool = False,
+    chunks: bool = False,
 ) -> Channel:
     r"""Error feedback: add the compression error of a message to the next one.
 
@@ -104,6 +109,9 @@ def ef14(
         per_sender: divide each entry by the number of workers that sent it, not by n.
             This speeds up training if workers send the same entries, and diverges if
             they send different ones.
+        chunks: on a mesh, let each worker serve one chunk, with the same results. A
+            device then sends about two messages instead of n - 1, and the server's
+            state gets a node axis. The compressors must be ``blockwise`` or ``cast``.
 
     Examples:
         >>> channel = ef14(dbo.compressors.top_k(1))
@@ -121,12 +129,14 @@ def ef14(
     _check.positive(decay, "decay", 1)
     up = Link(_check.contraction(uplink, "ef14"), residual=True, decay=decay)
     if downlink is None:
-        return ErrorFeedback(*over_server(up, Link(DENSE), per_sender))
+        return ErrorFeedback(*_stateful(up, Link(DENSE), chunks, per_sender))
     down = Link(_check.contraction(downlink, "ef14"), residual=True, decay=decay)
-    return ErrorFeedback(*over_server(up, down, per_sender))
+    return ErrorFeedback(*_stateful(up, down, chunks, per_sender))
 
 
-def ef21(uplink: Compressor, downlink: Compressor | None = None) -> Channel:
+def ef21(
+    uplink: Compressor, downlink: Compressor | None = None, *, chunks: bool = False
+) -> Channel:
     r"""EF21: send compressed differences to a control variate that both ends hold.
 
     .. math::
@@ -140,6 +150,7 @@ def ef21(uplink: Compressor, downlink: Compressor | None = None) -> Channel:
     Args:
         uplink: compressor of the workers, a contraction (it declares ``delta``).
         downlink: compressor of the server, a contraction; None sends everything.
+        chunks: as in :func:`ef14`.
 
     Examples:
         >>> channel = ef21(dbo.compressors.top_k(2))
@@ -156,8 +167,8 @@ def ef21(uplink: Compressor, downlink: Compressor | None = None) -> Channel:
     """
     up = Link(_check.contraction(uplink, "ef21"), _full_rate)
     if downlink is None:
-        return over_server(up, Link(DENSE))
-    return over_server(up, Link(_check.contraction(downlink, "ef21"), _full_rate))
+        return _stateful(up, Link(DENSE), chunks)
+    return _stateful(up, Link(_check.contraction(downlink, "ef21"), _full_rate), chunks)
 
 
 def diana(
@@ -166,6 +177,7 @@ def diana(
     *,
     rate: float | None = None,
     gain: float | None = 1.0,
+    chunks: bool = False,
 ) -> Channel:
     r"""DIANA: unbiased differences to a control variate that both ends hold.
 
@@ -184,6 +196,7 @@ def diana(
         rate: delta; by default ``1 / (1 + omega)``.
         gain: factor of the mean message in the estimate; with None, the estimate is the
             updated m.
+        chunks: as in :func:`ef14`.
 
     Raises:
         ValueError: if ``rate`` is missing or not in (0, 1], or a compressor declares
@@ -214,14 +227,25 @@ def diana(
     damped = _damped_rate(uplink) if rate is None else lambda size: rate
     up = Link(uplink, damped, gain=gain)
     if downlink is None:
-        return over_server(up, Link(DENSE))
+        return _stateful(up, Link(DENSE), chunks)
     if not (downlink.delta or downlink.omega):
         raise ValueError(
             "`diana` needs a downlink that declares `omega` (unbiased) or `delta` (a "
             "contraction), e.g. `dbo.compressors.top_k(0.1)`."
         )
     down_rate = _full_rate if downlink.delta else _damped_rate(downlink)
-    return over_server(up, Link(downlink, down_rate))
+    return _stateful(up, Link(downlink, down_rate), chunks)
+
+
+def _stateful(up: Link, down: Link, chunks: bool, per_sender: bool = False) -> Channel:
+    _check.that(
+        not chunks or (chunking_of(up.compressor) and chunking_of(down.compressor)),
+        "`chunks=True` needs compressors whose messages can be cut: "
+        "`dbo.compressors.blockwise()` or `cast`. For others, omit it.",
+    )
+    channel = linked(up, down, per_sender, chunks=chunks)
+    vars(channel.exchange)["shares_state"] = chunks
+    return channel
 
 
 class SmoothedState(NamedTuple):
@@ -266,6 +290,7 @@ def smoothed(channel: Channel, weight: float | jax.Array) -> Channel:
         started = jnp.zeros(len(jax.tree.leaves(known)[0]), bool)
         return SmoothedState(_trees.wide(known), started, channel.init(known))
 
+    @staged
     def exchange(key, v, state, mask=None):
         smooth = jax.vmap(partial(_moving_average, weight))
         average = smooth(state.average, state.started, v)
@@ -276,9 +301,12 @@ def smoothed(channel: Channel, weight: float | jax.Array) -> Channel:
             present = finite(v) if by_nan else nodes.present(mask.mask, v)
         sent = optax.tree.cast_like(average, v)
         average = _trees.where(present, average, state.average)
-        mean, memory, traffic = channel.exchange(key, sent, state.channel, **options)
+        mean, memory, traffic = yield from stages(
+            channel.exchange, key, sent, state.channel, **options
+        )
         return mean, SmoothedState(average, state.started | present, memory), traffic
 
+    vars(exchange)["shares_state"] = getattr(channel.exchange, "shares_state", False)
     with contextlib.suppress(ValueError):  # a wrapped exchange has no ends
         if ends := attached("ends", "`channel`", channel.exchange):
             vars(exchange)["ends"] = _smoothed_ends(ends, weight)

@@ -25,6 +25,7 @@ from dbojax.checkpoint.manifest import (
     as_bytes,
     checksum,
 )
+from dbojax.nodes import _served
 
 
 class Workers(NamedTuple):
@@ -157,7 +158,9 @@ def _job(where: Any, save: plan.Save, like: Tree, workers: Workers | None) -> _J
         saved, rows = save.leaves[i], trees.rows_needed(leaf)
         dtype, shape = trees.describe(leaf)
         per_worker = moves and (*saved.shape[:1], *shape[:1]) == counts
-        if moves and per_worker and (shape != saved.shape or not present[i].all()):
+        if _served.differ_in_form(name, shape, saved.shape):
+            shape, rows = saved.shape, [range(len(present[i]))] * len(rows)
+        elif moves and per_worker and (shape != saved.shape or not present[i].all()):
             shape = saved.shape[:1] + shape[1:]
             rows = [moves.source[each] for each in rows]
         _check_leaf(where, name, save, i, dtype, shape)
@@ -244,6 +247,17 @@ def _receive(
             blocks[read] = as_block(own, leaf, read.box)
 
 
+def _in_form(value: Any, like: Any) -> Any:
+    """Return a leaf of a server's state as the template has it: whole, or in rows."""
+    shape = trees.describe(like)[1]
+    if np.ndim(value) == len(shape):
+        return value
+    if np.ndim(value) > len(shape):
+        value = _served.merged(value)
+    rows = trees.rows_needed(like)[jax.process_index()]
+    return np.broadcast_to(value, shape)[np.asarray(rows, int)] if shape else value
+
+
 def _assembled(
     save: plan.Save,
     job: _Job,
@@ -279,7 +293,7 @@ def _assembled(
         return array
 
     pairs = zip(job.positions, templates, strict=True)
-    contents = [template if i is None else content(i) for i, template in pairs]
+    contents = [like if i is None else _in_form(content(i), like) for i, like in pairs]
     if workers and job.copied is not None:
         renewed = workers.renew(structure.unflatten(contents), job.copied)
         contents = structure.flatten_up_to(renewed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import warnings
 from importlib import import_module
 from typing import Any
@@ -13,6 +14,7 @@ from dbojax import _trees
 from dbojax._legacy import plus_states
 from dbojax._tracing.fingerprint import digest, named
 from dbojax.base import State, Tree
+from dbojax.nodes._served import differ_in_form
 
 FROM_SCRATCH = "Use another directory, or `resume=False` to start from scratch."
 Identity = dict[str, Any]  # JSON; its keys are part of the checkpoint format
@@ -76,7 +78,12 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
         steps: of the whole run.
     """
     if plus_states.migrates(saved["leaves"], ours["leaves"]):
-        saved, ours = _shared(saved, ours), _shared(ours, saved)
+        both = saved["leaves"].keys() & ours["leaves"].keys()
+        saved, ours = _with_leaves(saved, both), _with_leaves(ours, both)
+    if served := _in_other_form(saved["leaves"], ours["leaves"]):
+        saved, ours = (
+            _with_leaves(a, a["leaves"].keys() - served) for a in (saved, ours)
+        )
     changed = [n for n in ("method", "data", "start") if not _agree(saved, ours, n)]
     if saved["last_batch"] != ours["last_batch"] and "data" not in changed:
         changed.append("data")
@@ -109,9 +116,19 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
         )
 
 
-def _shared(run: Identity, other: Identity) -> Identity:
-    """Return an identity with only the leaves that another state has as well."""
-    leaves = {n: kind for n, kind in run["leaves"].items() if n in other["leaves"]}
+def _in_other_form(saved: dict[str, str], ours: dict[str, str]) -> set[str]:
+    """Return the leaves of a server that have rows in only one of two states."""
+
+    def shape(kind: str) -> tuple[int, ...]:
+        return ast.literal_eval(kind[kind.rindex("(") :])
+
+    other = (name for name, kind in saved.items() if ours.get(name, kind) != kind)
+    return {n for n in other if differ_in_form(n, shape(saved[n]), shape(ours[n]))}
+
+
+def _with_leaves(run: Identity, names: set[str]) -> Identity:
+    """Return an identity with only some leaves of the state."""
+    leaves = {n: kind for n, kind in run["leaves"].items() if n in names}
     sums = dict(
         zip(run["leaves"], np.reshape(run["sums"]["start"], (-1, 2)), strict=False)
     )

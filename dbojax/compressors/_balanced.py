@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from typing import NamedTuple
+import math
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -11,6 +12,7 @@ import numpy as np
 
 from dbojax import _joined, _trees, _vectors
 from dbojax.base import Compressor, Payload, Tree
+from dbojax.compressors._chunking import Chunked, Cut, wrapping
 from dbojax.compressors.direct import for_joined, roundtrip, with_roundtrip
 from dbojax.compressors.sparse import cached
 
@@ -32,7 +34,10 @@ def balanced(compressor: Compressor) -> Compressor:
     Rows and columns are the two longest axes; a vector has one factor. The bounds of
     ``compressor`` hold for the scaled leaves only, so none is declared.
     """
-    compressor = for_joined(compressor)
+    return wrapping(compressor, _balanced(for_joined(compressor)), _chunked)
+
+
+def _balanced(compressor: Compressor) -> Compressor:
 
     def compress(key, v):
         leaves, exponents = _scaled(v)
@@ -49,6 +54,68 @@ def balanced(compressor: Compressor) -> Compressor:
         return _restored(roundtrip(compressor)(key, leaves, leaves), exponents, like)
 
     return _joined.marked(with_roundtrip(Compressor(compress, decompress), direct))
+
+
+def _chunked(inner: Chunked, cut: Cut) -> Chunked:
+    """Send each chunk with the exponents of the rows and columns that it touches."""
+    whole, (starts, axes, needed) = _balanced(inner.whole), _places(cut)
+    total = needed.max() + 1
+
+    def unpacked(exponents: jax.Array, places: Any) -> jax.Array:
+        return jnp.full(total + 1, 127, jnp.uint8).at[places].set(exponents)
+
+    def compress_all(key: jax.Array, v: Tree) -> _Balanced:
+        payload = whole.compress(key, v)
+        return payload._replace(exponents=payload.exponents[needed])
+
+    def decompress_all(payload: _Balanced, like: Tree) -> Tree:
+        exponents = unpacked(payload.exponents, needed)[:-1]
+        return whole.decompress(payload._replace(exponents=exponents), like)
+
+    def decompress(row: _Balanced, number: jax.Array) -> jax.Array:
+        exponents = unpacked(row.exponents, jnp.asarray(needed)[number])
+        entries = number * cut.length + jnp.arange(cut.length, dtype=jnp.int32)
+        leaf = jnp.searchsorted(starts, entries, "right", method="scan_unrolled") - 1
+        offsets = entries - jnp.asarray(starts)[leaf]
+        chunk = inner.decompress(row.inner, number)
+        for axis in axes.transpose(1, 2, 0)[::-1]:
+            first, stride, length = (jnp.asarray(column)[leaf] for column in axis)
+            place = first + jax.lax.rem(jax.lax.div(offsets, stride), length)
+            chunk *= _power(exponents[place], chunk)
+        return chunk
+
+    made = _joined.marked(Compressor(compress_all, decompress_all))
+    return Chunked(made, decompress, None)
+
+
+def _places(cut: Cut) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return where the entries of a cut find their exponents.
+
+    Returns:
+        The first entry of each leaf. The first exponent, the stride and the length of
+        its two axes, ``(leaves, 2, 3)``; a missing axis has the exponent -1. And the
+        exponents that each chunk needs, ``(n, most)``.
+    """
+    leaves, first = jax.tree.leaves(_joined.split(cut.like)), 0
+    spans, axes = _trees.spans(leaves), np.tile([-1, 1, 1], (len(leaves), 2, 1))
+    needed: list[list[int]] = [[] for _ in range(cut.n)]
+    for leaf, (start, stop), own in zip(leaves, spans, axes, strict=True):
+        for k, shape in enumerate(_factor_shapes(leaf)):
+            length, stride = math.prod(shape), 1
+            if length > 1:
+                stride = math.prod(leaf.shape[shape.index(length) + 1 :])
+            own[k] = first, stride, length
+            for j in range(start // cut.length, _trees.ceil_div(stop, cut.length)):
+                low, high = max(start, j * cut.length), min(stop, (j + 1) * cut.length)
+                touched = range(
+                    (low - start) // stride, (high - 1 - start) // stride + 1
+                )
+                needed[j] += [first + i % length for i in touched[:length]]
+            first += length
+    most = max(map(len, needed))
+    table = [[*row, *[first - 1] * (most + 1 - len(row))] for row in needed]
+    starts = [start for start, _ in spans]
+    return np.array(starts, "i4"), np.array(axes, "i4"), np.array(table, "i4")
 
 
 @jax.jit  # a step is traced several times

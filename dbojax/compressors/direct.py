@@ -6,9 +6,11 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 import jax
+import jax.numpy as jnp
 
 from dbojax import _check, _joined, _trees
 from dbojax.base import Compressor, Tree
+from dbojax.compressors._chunking import Chunked, Cut, wrapping
 
 __all__ = [
     "Roundtrip",
@@ -101,8 +103,24 @@ def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
     def direct(key: jax.Array, v: Tree, like: Tree) -> Tree:
         return multiplied(roundtrip(compressor)(key, divided(v, units), like), units)
 
+    def chunked(inner: Any, cut: Cut) -> Chunked:
+        def own(number: jax.Array) -> jax.Array:
+            ones = jax.tree.map(jnp.ones_like, cut.like)
+            chunk = cut.chunks(multiplied(ones, units))[number]
+            is_entry = jnp.arange(cut.length) < cut.size - number * cut.length
+            return jnp.where(is_entry, chunk, 1)
+
+        def compress(key: jax.Array, chunk: jax.Array, number: jax.Array) -> Tree:
+            return inner.compress(key, divided(chunk, own(number)), number)
+
+        return Chunked(
+            in_units(inner.whole, units),
+            lambda row, number: multiplied(inner.decompress(row, number), own(number)),
+            inner.compress and compress,
+        )
+
     made = Compressor(compress, decompress, compressor.delta, compressor.omega)
-    return derived(compressor, made, direct)
+    return wrapping(compressor, derived(compressor, made, direct), chunked)
 
 
 def for_joined(compressor: Compressor) -> Compressor:

@@ -11,6 +11,7 @@ import numpy as np
 from dbojax import _check, _joined, _trees
 from dbojax.base import Compressor
 from dbojax.compressors import _kernels
+from dbojax.compressors._chunking import entrywise
 from dbojax.compressors._codes import Packed, from_codes, pack, unpack
 from dbojax.compressors.sparse import cached, from_vectors, in_rows
 
@@ -42,7 +43,7 @@ def identity() -> Compressor:
         delta=lambda d: 1.0,
         omega=lambda d: 0.0,
     )
-    return _joined.marked(made)
+    return entrywise(_joined.marked(made))
 
 
 @cached
@@ -175,9 +176,8 @@ def cast(dtype: Any) -> Compressor:
     def decompress(payload, zeros):
         return jax.lax.bitcast_convert_type(payload, short).astype(zeros.dtype)
 
-    return from_vectors(
-        compress, decompress, delta=lambda d: 1 - float(limits.eps) ** 2
-    )
+    delta = 1 - float(limits.eps) ** 2
+    return entrywise(from_vectors(compress, decompress, delta=lambda d: delta))
 
 
 class _Powers(NamedTuple):

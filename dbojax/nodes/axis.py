@@ -22,6 +22,7 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _check, _trees
+from dbojax._staging import finish
 from dbojax.base import Participation, Tree
 from dbojax.nodes import routes
 from dbojax.nodes.flooding import Flooding
@@ -75,6 +76,22 @@ def forwarding(plan: Flooding):
         yield
     finally:
         _FLOODING.reset(token)
+
+
+def is_forwarding() -> bool:
+    """Return whether the caller is inside `forwarding`."""
+    return _FLOODING.get() is not None
+
+
+def is_mapped() -> bool:
+    """Return whether the caller sees only the nodes of one device."""
+    return _inside() is not None
+
+
+def devices(tree: Tree) -> int:
+    """Return the number of devices among which the nodes are divided."""
+    mesh = mesh_of(tree)
+    return 1 if mesh is None else mesh.shape[_SETTING.get()[0]]
 
 
 def _inside() -> str | None:
@@ -191,6 +208,18 @@ def once(f: Callable) -> Callable:
     return on_blocks(first_for_all)
 
 
+def first(tree: Tree) -> Tree:
+    """Return the value of rows that are equal; each device reads its own."""
+    return on_blocks(_trees.first, equal=True)(tree)
+
+
+@on_blocks
+def repeated(like: Tree, *, value: Tree) -> Tree:
+    """Return a row with ``value`` for each node of a stacked tree, on its device."""
+    rows = len(jax.tree.leaves(like)[0])
+    return jax.tree.map(lambda a: jnp.broadcast_to(a, (rows, *a.shape)), value)
+
+
 def count(tree: Tree) -> int:
     """Return the number of nodes on all devices, even inside `shard_map`."""
     rows, axis = len(jax.tree.leaves(tree)[0]), _inside()
@@ -289,34 +318,9 @@ def mean(
     Returns:
         The mean, without the node axis, equal on all devices.
     """
+    from dbojax.nodes._means import averaging  # which builds on this module
 
-    def plus(total, message, n):
-        return jax.tree.map(
-            lambda t, a: t + a.astype(t.dtype) / n, total, read(message)
-        )
-
-    def averaged(message):
-        # Devices exchange either all messages, or sums of decoded values. Sums cost
-        # about twice the bytes of the mean.
-        n, decoded = count(message), jax.eval_shape(read, one(message))
-        small = n * _trees.nbytes(one(message)) <= 2 * _trees.nbytes(decoded)
-        if not (_inside() and (small or _FLOODING.get())):
-            return node_mean(vmap(read)(message))
-
-        # Decoding all messages at once would take the memory of n models.
-        def next_one(total, message):
-            # A TPU would read the rows of the other messages, too.
-            message = jax.lax.optimization_barrier(message)
-            return (add or plus)(total, message, n), None
-
-        shares = jax.eval_shape(lambda v: jax.tree.map(lambda a: a / n, v), decoded)
-        wide = _trees.wide_shapes(shares)
-        # Otherwise the sum takes its memory before the messages are made.
-        messages, zero = jax.lax.optimization_barrier((gather(message), 0))
-        zeros = jax.tree.map(lambda a: jnp.full(a.shape, zero, a.dtype), wide)
-        return optax.tree.cast_like(jax.lax.scan(next_one, zeros, messages)[0], shares)
-
-    return on_blocks(averaged, equal=True)(message)
+    return finish(averaging(message, read, add))
 
 
 def node_mean(tree: Tree) -> Tree:

@@ -8,10 +8,12 @@ import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+from zlib import crc32
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.experimental import multihost_utils
 
 from dbojax import _check, _trees
 from dbojax.base import Algorithm, InnerBatches, Participation, State, Tree
@@ -231,11 +233,15 @@ def _put(leaf: Any, sharding: jax.NamedSharding) -> jax.Array:
     """Move an array to its devices; over several processes, send no rows."""
     # JAX may use the memory of a NumPy array, which its owner may change.
     leaf = leaf.copy() if isinstance(leaf, np.ndarray) else leaf
-    whole = sharding.is_fully_addressable or sharding.is_fully_replicated
-    if whole or not getattr(leaf, "is_fully_addressable", True):
+    if sharding.is_fully_addressable or not getattr(leaf, "is_fully_addressable", True):
         return jax.device_put(leaf, sharding)
     # Here, `device_put` would send all rows to all processes, to compare them.
     rows = np.asarray(leaf)
+    if sharding.is_fully_replicated:
+        if rows.size <= 1:  # `device_put` keeps the weak type of a number
+            return jax.device_put(leaf, sharding)
+        message = "An array without a node axis must be the same in all processes."
+        multihost_utils.assert_equal(np.uint32(crc32(rows.tobytes())), message)
     return jax.make_array_from_callback(rows.shape, sharding, rows.__getitem__)
 
 

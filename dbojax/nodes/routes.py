@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -133,7 +133,20 @@ def _plan(index, shape, dtype, block, devices):
 def gather_all(tree: Tree, axis: str) -> Tree:
     """Gather the rows of all devices, bit for bit, inside `shard_map` over ``axis``."""
     gather = functools.partial(jax.lax.all_gather, axis_name=axis, tiled=True)
-    return _linear(gather, tree)
+    if not spans_processes(jax.sharding.get_abstract_mesh()):
+        return _linear(gather, tree)
+
+    def directly(rows: jax.Array) -> jax.Array:
+        copies = jnp.concatenate([rows] * jax.lax.axis_size(axis))
+        return jax.lax.all_to_all(copies, axis, 0, 0, tiled=True)
+
+    # Between CPUs, `all_gather` goes around a ring, and waits for each of its links.
+    return _linear(directly if jax.default_backend() == "cpu" else gather, tree)
+
+
+def spans_processes(mesh: Any) -> bool:
+    """Return whether a mesh, which may be abstract, has devices of other processes."""
+    return jax.process_count() > 1 and mesh.size > jax.local_device_count()
 
 
 def distribute(tree: Tree, axis: str) -> Tree:

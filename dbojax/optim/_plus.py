@@ -8,13 +8,16 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees
-from dbojax.base import Channel, Compressor
-from dbojax.channels._links import Link, over_server
+from dbojax import _check, _joined, _trees, nodes
+from dbojax.base import Compressor
+from dbojax.channels._codec import Link
+from dbojax.channels._links import linked
+from dbojax.channels._serving import has_rows
 from dbojax.compressors import blockwise, identity
 from dbojax.compressors._balanced import balanced
+from dbojax.optim import _in_chunks
 from dbojax.optim._guards import guarded
-from dbojax.optim._places import entrywise
+from dbojax.optim._places import entrywise, find_mesh
 from dbojax.optim._sides import chain, server_params, sides_of, with_sides
 from dbojax.optim.communicate import Place, communicate
 
@@ -51,6 +54,11 @@ def cd_adam_plus(
     Parameters without a gradient move by the noise of the downlink. To freeze them, put
     this transform and :func:`frozen` into ``optax.partition``.
 
+    On a mesh, each worker serves one chunk of a large model, if the optimizer treats
+    each entry by itself, as Adam and SGD do. Its moments then have a row for each
+    worker, and the rows add up to the whole. With other optimizers, such as one that
+    clips by the global norm, each device receives the messages of all others.
+
     Args:
         optimizer: an optax transform with its learning rate, e.g. ``optax.adamw(...)``.
             It also gets the further keywords of ``update``. Its state, e.g. for
@@ -82,12 +90,13 @@ def cd_adam_plus(
     down = blockwise(2, unbiased=True) if downlink is None else downlink
     for given, name in ((up, "compressor"), (down, "downlink")):
         _check.kind(given, Compressor, name, "dbo.compressors.blockwise(unbiased=True)")
-    channel = over_server(
+    links = (
         Link(up if up is identity() else balanced(up), lambda size: _RATE, gain=1.0),
         Link(down, residual=True),
     )
     guard = entrywise(guarded(optax.identity()), place)
-    return chain(_at_server(optimizer, channel, place), guard)
+    optimizer = optax.with_extra_args_support(optimizer)
+    return chain(_at_server(optimizer, links, place), guard)
 
 
 class _ServedState(NamedTuple):
@@ -96,26 +105,50 @@ class _ServedState(NamedTuple):
 
 
 def _at_server(
-    optimizer: optax.GradientTransformation, channel: Channel, place: Place
+    optimizer: optax.GradientTransformation, links: tuple[Link, Link], place: Place
 ) -> optax.GradientTransformationExtraArgs:
-    """Return :func:`communicate`, with an optimizer between the channel's two links."""
-    exchange, optimizer = communicate(channel, **place), _tolerant(optimizer)
+    """Return :func:`communicate`, with an optimizer between the two links."""
+    exchange, name = (
+        communicate(linked(*links), **place),
+        place.get("axis_name", "nodes"),
+    )
+    chunked = communicate(linked(*links, chunks=True), **place)
 
     def init(params) -> Any:
-        return _ServedState(exchange.init(params), optimizer.init(params))
+        mesh = jax.tree.leaves(params) and find_mesh(name, place.get("mesh"), params)
+        if not (mesh and _in_chunks.fits(optimizer, params)):
+            return _ServedState(exchange.init(params), optimizer.init(params))
+        memory: Any = chunked.init(params)
+        inner = optimizer.init(params)
+        if has_rows(memory.channel.server, memory.channel.workers):
+            with nodes.along(name, mesh):
+                inner = _in_chunks.with_rows(inner, memory.skipped)
+        return _ServedState(memory, inner)
 
     def update(updates, state, params=None, *, mask=None, key=None, **extra) -> Any:
         inner = state.optimizer
 
-        @_joined.marked
-        def serve(mean):
-            nonlocal inner
-            exact = params
+        def move(inner, mean, channel, own=None):
+            tx, exact = optimizer, params
+            if own is not None:
+                tx = _in_chunks.confined(optimizer, _joined.split(own))
             if params is not None:
-                exact = server_params(
-                    _joined.like(mean, params), state.exchange.channel
-                )
-            steps, inner = optimizer.update(mean, inner, exact, **extra)
+                exact = server_params(_joined.like(mean, params), channel)
+            return _tolerant(tx).update(mean, inner, exact, **extra)
+
+        @_joined.marked
+        def serve(mean, own=None):
+            nonlocal inner
+            channel = state.exchange.channel
+            if own is None:
+                steps, inner = move(inner, mean, channel)
+                return steps
+            _check.that(
+                _in_chunks.fits(optimizer, _joined.split(nodes.one(mean)), **extra),
+                "The workers hold chunks of this state, but the optimizer now combines "
+                "different entries. Create the state on one device, and place it then.",
+            )
+            steps, inner = _in_chunks.at_workers(move, inner, mean, channel, own)
             return steps
 
         steps, memory = exchange.update(
@@ -123,15 +156,17 @@ def _at_server(
         )
         return steps, _ServedState(memory, inner)
 
-    tx = optax.GradientTransformationExtraArgs(init, update)
-    return with_sides(tx, lambda: sides_of(exchange)._replace(at_server=optimizer))
+    return with_sides(
+        optax.GradientTransformationExtraArgs(init, update),
+        lambda: sides_of(exchange)._replace(at_server=_tolerant(optimizer)),
+    )
 
 
 def _tolerant(
     optimizer: optax.GradientTransformation,
 ) -> optax.GradientTransformationExtraArgs:
     """Keep the state if no worker is present; return NaN if a moment overflows."""
-    optimizer = _joined.transform(optax.with_extra_args_support(optimizer))
+    optimizer = _joined.transform(optimizer)
 
     def update(updates, state, params=None, **extra) -> Any:
         steps, new = optimizer.update(updates, state, params, **extra)

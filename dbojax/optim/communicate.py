@@ -344,7 +344,7 @@ def specs(
         out_specs=jax.P(),
         check_vma=False,
     )
-    all_workers = jax.eval_shape(tx.init, shapes)
+    all_workers = jax.eval_shape(tx.init, params)  # which may depend on their mesh
     one_worker = jax.eval_shape(start_alone, shapes)
 
     def spec(a, b):

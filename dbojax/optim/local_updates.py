@@ -549,6 +549,11 @@ def _check_settings(channel, every, fragments, delay, keep, keep_unsent):
         "`local_updates` needs symmetric weights: over a directed graph the workers "
         "would not agree. Write `dbo.topology.metropolis(a | a.T)`.",
     )
+    _check.that(
+        not getattr(channel.exchange, "shares_state", False),
+        "`local_updates` can lose workers, so each needs the server's whole state. "
+        "Omit `chunks=True` from a channel with error feedback.",
+    )
     _check.count(every, "every", "steps")
     numbers = list(range(fragments)) if isinstance(fragments, int) else fragments
     used = set(jax.tree.leaves(numbers))

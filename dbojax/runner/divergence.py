@@ -58,19 +58,31 @@ def _faults(leaves: list[jax.Array]) -> jax.Array:
     return jnp.array([(jnp.isnan(a).sum(), jnp.isinf(a).sum()) for a in leaves])
 
 
-def magnitudes(state: State, metrics: Tree) -> dict[str, jax.Array]:
+def magnitudes(state: State, metrics: Tree, by_row: bool = False) -> dict[str, Tree]:
     """Return the largest finite magnitude in x, y and z of a bilevel method's state.
 
     Other steps, whose metrics are no `Metrics`, need not have the same step sizes.
+    ``by_row`` gives a vector for each leaf, which needs no exchange between devices.
     """
 
-    def largest(variable: Tree) -> jax.Array:
-        leaves = (jnp.abs(leaf) for leaf in floats(variable).values())
-        each = [jnp.where(a < jnp.inf, a, 0).max(initial=0) for a in leaves]
-        return jnp.array([0.0, *each]).max()
+    def of_leaf(leaf: jax.Array) -> jax.Array:
+        finite = jnp.where(jnp.abs(leaf) < jnp.inf, jnp.abs(leaf), 0)
+        return finite.max(tuple(range(by_row, leaf.ndim)), initial=0)
+
+    def largest(variable: Tree) -> Tree:
+        each = list(map(of_leaf, floats(variable).values()))
+        return [jnp.zeros(()), *each] if by_row else jnp.array([0.0, *each]).max()
 
     names = _STEP_SIZES if isinstance(metrics, Metrics) else ()
     return {n: largest(getattr(state, n)) for n in names if hasattr(state, n)}
+
+
+def over_rows(sizes: dict[str, Tree]) -> dict[str, jax.Array]:
+    """Return the `magnitudes` of several steps, given those by row."""
+    return {
+        name: jnp.stack([a.reshape(len(a), -1).max(1, initial=0) for a in each]).max(0)
+        for name, each in sizes.items()
+    }
 
 
 class Growth:

@@ -27,6 +27,7 @@ from dbojax.runner.divergence import (
     faults,
     is_stuck,
     magnitudes,
+    over_rows,
 )
 from dbojax.runner.history import History, columns_of
 from dbojax.runner.sweeps import SweepStep
@@ -90,9 +91,9 @@ def run(
             chunk; a later run resumes from it. A path, ``file://...`` or ``gs://...``.
             Several processes may share it, or have one each on their own disks.
         resume: False deletes the checkpoints of ``run`` and starts from scratch.
-        measure: record metrics every ``measure`` steps; other rows are NaN. To compute
-            metrics, several devices exchange uncompressed variables; ``Traffic`` does
-            not count these bytes.
+        measure: record metrics every ``measure`` steps; other rows are NaN. Within one
+            process they are exact. Between processes, norms of means and consensus
+            errors come from a few hundred numbers per node, and are off by about 6 %.
         seeds: number of runs from this state, in one program. Run s equals a single run
             with the key ``fold_in(dbo.nodes.threefry(key), s)``. ``evaluate`` gets the
             state of one run at a time. Callbacks get one state with the runs on axis 0,
@@ -325,10 +326,11 @@ def _chunk(
 
     These are the `magnitudes` before and after each step.
     """
+    by_row = bool(placement) and not placement[0].is_fully_addressable
 
     def measured(state, t):
         state, metrics = program(arrays, t, key, state, _batch(on_host, data, t))
-        return state, (metrics, magnitudes(state, metrics))
+        return state, (metrics, magnitudes(state, metrics, by_row))
 
     def bare(state, t):
         # The compiler then removes the computation of the metrics.
@@ -351,4 +353,5 @@ def _chunk(
     steps = first + jnp.arange(length, dtype=jnp.int32)
     before = jax.tree.unflatten(structure, leaves)
     state, (metrics, sizes) = jax.lax.scan(body, before, steps)
+    sizes = over_rows(sizes) if by_row else sizes
     return jax.tree.leaves(state), metrics, (magnitudes(before, metrics), sizes)

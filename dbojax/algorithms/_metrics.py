@@ -1,0 +1,74 @@
+"""The metrics of a step, from one small exchange between processes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from dbojax import _joined, _trees, nodes
+from dbojax.base import (
+    Calls,
+    InnerBatches,
+    Metrics,
+    Problem,
+    State,
+    Traffic,
+    Tree,
+    Variables,
+    by_level,
+)
+from dbojax.nodes._summaries import pooled, sketch
+from dbojax.oracles import Estimated
+
+
+def measured(
+    problem: Problem,
+    point: Variables,
+    batch: Tree,
+    direction: Tree,
+    traffic: Traffic,
+    calls: Calls,
+    *,
+    common: Collection[str],
+    solution: str = "y",
+    memory: State = (),
+) -> Metrics:
+    """Return the metrics after a step.
+
+    Args:
+        problem: objectives of one node.
+        point: the stacked x, y and z.
+        batch: of the step.
+        direction: stacked values whose mean has the norm of x's mean direction.
+        traffic: of the step.
+        calls: of the step.
+        common: the variables that are equal at all nodes by construction.
+        solution: the variable that estimates y*(x).
+        memory: of the oracle, which may hold the errors of an estimator.
+    """
+    samples, _ = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)
+    named, upper = point._asdict(), nodes.vmap(problem.upper)
+    losses = {
+        name: upper(*_joined.split((point.x, named[name])), samples)
+        for name in sorted({"y", solution})
+    }
+    values = [sketch(v, equal=name in common) for name, v in named.items()]
+    estimated = Estimated.within(memory)
+    trust = estimated and (estimated.error, estimated.distance, estimated.ok)
+    losses, direction, values, trust = pooled(
+        (losses, sketch(direction), values, trust)
+    )
+    losses = nodes.node_mean(losses)
+    metrics = Metrics(
+        losses["y"],
+        _trees.norm(nodes.node_mean(direction)),
+        Variables(*map(nodes.consensus_error, values)),
+        traffic,
+        calls,
+        hyperobjective=losses[solution],
+    )
+    if trust is None:
+        return metrics
+    error, distance, ok = trust
+    return metrics._replace(
+        error=error.max(), distance=distance.max(), ok=nodes.node_mean(ok)
+    )

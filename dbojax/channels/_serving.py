@@ -1,0 +1,161 @@
+"""A server on a mesh: each worker serves one chunk, with the results of one server.
+
+The workers send chunk j of their messages to worker j, which sends its answer to all.
+So a device sends about two messages, however many devices there are. Worker j computes
+as the server does, on trees of which only its own chunk counts; see `nodes._served`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from dbojax import _trees, nodes
+from dbojax._staging import Stages
+from dbojax.base import Participation, Tree
+from dbojax.channels import _codec
+from dbojax.channels._codec import Link, ServerState
+from dbojax.compressors._chunking import Chunked, Cut, chunking_of
+from dbojax.compressors.direct import message_bytes
+from dbojax.nodes import _parcels, axis
+
+_LEAST_GAIN = 32  # bytes for each pair of workers; less is not worth a second program
+
+
+class Plan(NamedTuple):
+    """The chunks of one variable, and both compressors for them."""
+
+    cut: Cut
+    up: Chunked
+    down: Any  # a `Chunked` that has `compress`
+
+
+def plan_for(up: Link, down: Link, v: Tree) -> Plan | None:
+    """Cut stacked values at the blocks of both compressors, if they have any."""
+    like, n = _trees.wide_shapes(nodes.one(v)), nodes.count(v)
+    of_up, of_down = chunking_of(up.compressor), chunking_of(down.compressor)
+    if not (of_up and of_down and 0 < (size := _trees.size(like)) <= 2**30):
+        return None
+    block = math.lcm(of_up.block(size), of_down.block(size))
+    cut = Cut(like, n, block * _trees.ceil_div(size, n * block))
+    plan = Plan(cut, of_up.at(cut), of_down.at(cut))
+    return plan if plan.down.compress else None
+
+
+def is_possible(v: Tree) -> bool:
+    """Return whether stacked values lie on a mesh where devices reach each other."""
+    on_mesh = nodes.mesh_of(v) is not None
+    return on_mesh and not (axis.has_other_axes(v) or axis.is_forwarding())
+
+
+def pays(up: Link, down: Link, v: Tree, devices: int | None = None) -> bool:
+    """Return whether chunks send less than all messages to all workers.
+
+    With ``devices``, they must also send less than sums of decoded values.
+    """
+    if (plan := plan_for(up, down, v)) is None:
+        return False
+    like, n, _ = plan.cut
+    out, back = (message_bytes(each.whole, like) for each in plan[1:])
+    other = n * message_bytes(up.compressor, like)
+    if devices:
+        other, out = min(other, 2 * _trees.nbytes(like)), out * n // devices
+    return n > 2 and out + back + n * _LEAST_GAIN < other
+
+
+def private(down: Link, state: ServerState) -> tuple[Tree, Tree]:
+    """Return what only the server knows: its control variate, and its residual."""
+    if not down.residual:
+        return state.server, ()
+    return state.server, state.down[1] if down.rate else state.down
+
+
+def has_rows(tree: Tree, stacked: Tree) -> bool:
+    """Return whether a part of the server's state has the node axis of the values."""
+    own, rows = jax.tree.leaves(tree), jax.tree.leaves(stacked)
+    return bool(own) and own[0].ndim == rows[0].ndim
+
+
+def with_rows(down: Link, state: ServerState, v: Tree) -> ServerState:
+    """Give each worker a copy of what only the server knows."""
+    server, residual = axis.repeated(v, value=private(down, state))
+    memory = _codec.memory_of(down, _codec.control(down, state.down), residual)
+    return ServerState(state.workers, server, memory)
+
+
+def within(own: Tree, tree: Tree) -> Tree:
+    """Return a tree that is zero outside a worker's chunk; () stays."""
+    if not jax.tree.leaves(tree):
+        return tree
+    return jax.tree.map(lambda mask, a: jnp.where(mask, a, 0), own, tree)
+
+
+def exchange(
+    up: Link,
+    down: Link,
+    keys: tuple[jax.Array, ...],
+    v: Tree,
+    state: ServerState,
+    mask: Participation | None,
+    serve: Callable | None,
+    per_sender: bool,
+    backward: bool,
+) -> Stages[tuple[Tree, ServerState, Any]]:
+    """Return the decoded answer, the state, and the fraction of finite messages."""
+    if (plan := plan_for(up, down, v)) is None:
+        raise ValueError("This state is of a channel with other compressors.")
+    cut, order = plan.cut, slice(None, None, -1 if backward else 1)
+    servers = range(cut.n)[order][: _trees.ceil_div(cut.size, cut.length)]
+    numbers = nodes.own(np.arange(cut.n, dtype=np.int32)[order], v)
+    control, (server, residual) = _codec.control(down, state.down), private(down, state)
+
+    def upload(key: jax.Array, v: Tree, before: Tree) -> tuple:
+        link = up._replace(compressor=plan.up.whole)
+        rows, sent, after = _codec.encode(link, key, v, before)
+        rows = jax.tree.map(lambda a: a[order], rows)
+        if mask is None:
+            return (rows, None), after
+        present = _trees.finite(sent)
+        return (rows, jnp.full(cut.n, present)), _trees.where(present, after, before)
+
+    def average(number: jax.Array, arrived: tuple, server: Tree) -> tuple:
+        rows, present = arrived
+        chunks = jax.vmap(plan.up.decompress, (0, None))(rows, number)
+        chunks = _trees.where(present, chunks, jnp.zeros_like(chunks))
+        mean, share = _trees.node_mean((chunks, present))
+        if per_sender:
+            senders = _trees.node_mean((chunks != 0).astype(mean.dtype))
+            mean = _codec.per_sender(mean, senders, cut.n)
+        divisor = 1.0 if per_sender or share is None else share
+        estimate, server = _codec.decode(up, cut.alone(mean, number), server, divisor)
+        own = cut.alone(jnp.ones_like(mean), number)
+        return optax.tree.cast_like(estimate, v), within(own, server), own, share
+
+    def answer(number: jax.Array, estimate: Tree, residual: Tree) -> tuple:
+        memory = _codec.memory_of(down, control, residual)
+        content = _codec.content(down, estimate, memory)
+        return plan.down.compress(keys[1], cut.chunks(content)[number], number), content
+
+    def error(received: Tree, own: Tree, content: Tree) -> Tree:
+        return within(own, jax.tree.map(jnp.subtract, received, content))
+
+    message, workers = nodes.vmap(upload)(nodes.keys(keys[0], v), v, state.workers)
+    arrived = yield _parcels.to_each(message, servers)
+    estimate, server, own, share = nodes.vmap(average)(numbers, arrived, server)
+    estimate = serve(estimate, own) if serve else estimate
+    rows, content = nodes.vmap(answer)(numbers, estimate, residual)
+    answers = yield _parcels.to_all((rows, share), servers)
+    rows, share = jax.tree.map(lambda a: a[order], answers)
+    received = plan.down.whole.decompress(rows, cut.like)
+    result, control = _codec.decode(down, received, control)
+    if down.residual:
+        residual = nodes.vmap(partial(error, received))(own, content)
+    memory = _codec.memory_of(down, control, residual)
+    return result, ServerState(workers, server, memory), _trees.first(share)

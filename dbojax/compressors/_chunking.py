@@ -1,0 +1,108 @@
+"""Compressors whose message falls into chunks that can be decoded separately."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import NamedTuple, TypeVar
+
+import jax
+import jax.numpy as jnp
+
+from dbojax import _joined, _trees, _vectors
+from dbojax._attached import attach, own
+from dbojax.base import Compressor, Payload, Tree
+
+C = TypeVar("C", bound=Compressor)
+
+
+class Cut(NamedTuple):
+    """The entries of a tree as n chunks of equal length; zeros fill the last ones."""
+
+    like: Tree  # shapes, with dtypes of at least float32
+    n: int
+    length: int
+
+    @property
+    def size(self) -> int:
+        """The number of entries of the tree."""
+        return _trees.size(self.like)
+
+    def chunks(self, tree: Tree) -> jax.Array:
+        """Return the entries of a tree, ``(n, length)``."""
+        dtype = _vectors.vector_like(tree).dtype
+        padding = jnp.zeros(self.n * self.length - self.size, dtype)
+        return _vectors.join([tree, padding]).reshape(self.n, self.length)
+
+    def tree(self, chunks: jax.Array) -> Tree:
+        """Undo :meth:`chunks`."""
+        return _vectors.split(chunks.ravel()[: self.size], self.like)
+
+    def alone(self, chunk: jax.Array, number: jax.Array) -> Tree:
+        """Return the tree that is zero outside one chunk."""
+        zeros = jnp.zeros((self.n, self.length), chunk.dtype)
+        return self.tree(jax.lax.dynamic_update_index_in_dim(zeros, chunk, number, 0))
+
+
+class Chunked(NamedTuple):
+    """A compressor for one `Cut`, with the decoded values of the original one."""
+
+    whole: Compressor  # its payloads have a row for each chunk
+    decompress: Callable[[Payload, jax.Array], jax.Array]  # (row, number) -> chunk
+    # (key, chunk, number) -> row; None if the sender needs the whole tree
+    compress: Callable[[jax.Array, jax.Array, jax.Array], Payload] | None
+
+
+class Chunking(NamedTuple):
+    """The cuts that a compressor allows."""
+
+    block: Callable[[int], int]  # number of entries -> divisor of a chunk's length
+    at: Callable[[Cut], Chunked]
+
+
+def with_chunking(compressor: C, chunking: Chunking) -> C:
+    """Declare how a compressor's messages can be cut."""
+    attach("chunking", chunking, compressor.compress, compressor.decompress)
+    return compressor
+
+
+def chunking_of(compressor: Compressor) -> Chunking | None:
+    """Return the declared chunking, unless a function was replaced since."""
+    first, second = (own("chunking", function) for function in compressor[:2])
+    return first if first is second else None
+
+
+def wrapping(inner: Compressor, made: C, wrap: Callable[[Chunked, Cut], Chunked]) -> C:
+    """Give a wrapper the chunks of ``inner``, if that has any."""
+    if (given := chunking_of(inner)) is None:
+        return made
+    return with_chunking(made, given._replace(at=lambda c: wrap(given.at(c), c)))
+
+
+def chunk_by_chunk(compress: Callable, decompress: Callable, cut: Cut) -> Chunked:
+    """Complete the two functions of single chunks."""
+
+    def compress_all(key: jax.Array, v: Tree) -> Payload:
+        return jax.vmap(compress, (None, 0, 0))(key, cut.chunks(v), jnp.arange(cut.n))
+
+    def decompress_all(payload: Payload, like: Tree) -> Tree:
+        chunks = jax.vmap(decompress)(payload, jnp.arange(cut.n))
+        return cut._replace(like=like).tree(chunks)
+
+    whole = _joined.marked(Compressor(compress_all, decompress_all))
+    return Chunked(whole, decompress, compress)
+
+
+def entrywise(compressor: C) -> C:
+    """Declare that a compressor treats each entry by itself, without randomness."""
+    at = functools.partial(_entrywise_at, compressor)
+    return with_chunking(compressor, Chunking(lambda size: 1, at))
+
+
+def _entrywise_at(compressor: Compressor, cut: Cut) -> Chunked:
+    like = _vectors.vector_like(cut.like).update(shape=(cut.length,))
+    return chunk_by_chunk(
+        lambda key, chunk, number: compressor.compress(key, chunk),
+        lambda row, number: compressor.decompress(row, like).astype(like.dtype),
+        cut,
+    )
