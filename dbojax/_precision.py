@@ -28,3 +28,14 @@ def highest(f: Callable[P, T]) -> Callable[P, T]:
             return f(*args, **kwargs)
 
     return precise
+
+
+def highest_unless_set(f: Callable[P, T]) -> Callable[P, T]:
+    """Like `highest`, but a user's ``jax_default_matmul_precision`` wins."""
+
+    @functools.wraps(f)
+    def precise(*args: P.args, **kwargs: P.kwargs) -> T:
+        chosen = jax.config.jax_default_matmul_precision  # type: ignore[attr-defined]
+        return (f if chosen else highest(f))(*args, **kwargs)
+
+    return precise

@@ -167,7 +167,7 @@ class Variables(NamedTuple):
 class Progress(NamedTuple):
     """What C²DFB+ and EF-SOBA+ measure about a run.
 
-    ``push``, ``slope``, ``held``, ``far`` and ``drift`` are always 0.
+    ``push``, ``slope``, ``held``, ``far``, ``drift`` and ``restarts`` are always 0.
     """
 
     pace: jax.Array  # step-size multiplier of x, from the residuals; 0 while x waits
@@ -184,8 +184,8 @@ class Progress(NamedTuple):
     residual_z: jax.Array | None = None
     # The nodes' distance from their mean x, relative to its distance from the start.
     disagreement: jax.Array | None = None
-    rise: jax.Array | None = None  # by how much f exceeds its start
-    restarts: jax.Array | None = None  # their number, after such rises
+    rise: jax.Array | None = None  # of f, since x began to move
+    restarts: jax.Array | None = None
     overrun: jax.Array | None = None  # number of steps beyond the method's `steps`
 
 

@@ -1,7 +1,8 @@
 """Run EF-SOBA+ and C²DFB+ on the collection with three keys, and remove their parts.
 
-    python -m benchmarks.problems.plus [--problems ...] [--save]    # 20 minutes
+    python -m benchmarks.problems.plus [--problems ...] [--without ...] [--save]
 
+A pass takes 15 CPU minutes, and each part of `--without` two more.
 The constants of the rule are arguments of one program for each problem and form.
 """
 
@@ -21,18 +22,24 @@ from dbojax.runner.loop import take_step
 
 PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 FORMS = {"EF-SOBA+": (plus.SERVER, 1000), "C²DFB+": (plus.GRAPH, 300)}
+GROUPS = {
+    "development": problems.DEVELOPMENT,
+    "held out": problems.HELD_OUT,
+    "later": problems.LATER,
+    "more": problems.MORE,
+}
 WHOLE = "nothing"
 REMOVED = {
     WHOLE: {},
-    "the preconditioner": {"equilibration": 0},
-    "momentum of y and z": {"momentum": 0},
-    "their shorter steps under noise": {"boost": 1e9, "trust": 1e9},
-    "growth of the units of x": {"growth": 0},
-    "waiting for y": {"lag_y": np.inf},
-    "waiting for z": {"lag_z": np.inf},
-    "the floor of Adam": {"floor": 1e-6},
-    "control variates": {"shift": 0},
-    "restarts": {"patience": np.inf},
+    "preconditioner": {"equilibration": 0},
+    "momentum": {"momentum": 0},  # of y and z
+    "damping": {"boost": 1e9},  # of that momentum under noise
+    "growth": {"growth": 0},  # of the units of x
+    "waiting_for_y": {"lag_y": np.inf},
+    "waiting_for_z": {"lag_z": np.inf},
+    "floor": {"floor": 1e-6},  # of Adam's denominator
+    "control_variates": {"shift": 0},
+    "dual": {"dual": 0},  # of the preconditioner on a graph
 }
 
 
@@ -59,7 +66,7 @@ def train(form, case, constants, key, start, data):
     return dbo.node_mean((state.x, state.y)), progress
 
 
-def runs_of(name):
+def runs_of(parts, name):
     """Return the fraction of the gap and `problems()` of three runs of each variant."""
     case, referee = problems.load(name), problems.Referee(problems.load(name))
     start = dbo.replicate(jax.tree.map(np.float32, (case.x0, case.y0)), case.nodes)
@@ -75,7 +82,7 @@ def runs_of(name):
     found = {}
     for form, (constants, _) in FORMS.items():
         run = jax.jit(functools.partial(train, form, case))
-        for part in REMOVED if name in problems.DEVELOPMENT else [WHOLE]:
+        for part in WHOLE, *parts:
             changed = jax.tree.map(np.float32, constants._replace(**REMOVED[part]))
             given = [(changed, jax.random.key(k), start) for k in range(3)]
             ends = jax.device_get([run(*a, dbo.Batch(*case.data)) for a in given])
@@ -90,14 +97,16 @@ def cell(results, names, form, part):
 
 
 def report(results):
-    lines = []
-    if seen := [name for name in results if name in problems.DEVELOPMENT]:
-        rows = [
-            {"without": part} | {f: cell(results, seen, f, part) for f in FORMS}
-            for part in REMOVED
-        ]
-        lines += [f"Solved of {len(seen)}, and runs above their start:", ""]
-        lines += [*table(rows), ""]
+    parts = dict.fromkeys(part for own in results.values() for _, part in own)
+    rows = [
+        {"problems": f"{group}, {len(seen)}", "without": part}
+        | {form: cell(results, seen, form, part) for form in FORMS}
+        for part in parts
+        for group, names in GROUPS.items()
+        if (seen := [name for name in names if name in results])
+    ]
+    lines = ["Solved problems, and runs above their start or not finite:", ""]
+    lines += [*table(rows), ""]
     percent = {
         name: {f: np.median([run[0] for run in own[f, WHOLE]]) for f in FORMS}
         for name, own in results.items()
@@ -105,7 +114,7 @@ def report(results):
     rows = [
         {"gap closed (%)": name} | {f: f"{100 * a:.0f}" for f, a in own.items()}
         for name, own in percent.items()
-        if name not in seen or min(own.values()) < 0.95
+        if name in problems.MORE or min(own.values()) < 0.95
     ]
     runs = [run for own in results.values() for f in FORMS for run in own[f, WHOLE]]
     good, bad = ([bool(s) for c, s in runs if (c >= 0.95) == a] for a in (True, False))
@@ -115,15 +124,15 @@ def report(results):
 
 
 def main(arguments=None):
-    names = problems.DEVELOPMENT + problems.LATER
+    names = sum(GROUPS.values(), ())
     parser = argparse.ArgumentParser(description=__doc__)
-    choices = names + problems.HELD_OUT
-    parser.add_argument("--problems", nargs="+", choices=choices, default=names)
+    parser.add_argument("--problems", nargs="+", choices=names, default=names)
+    parser.add_argument("--without", nargs="+", choices=[*REMOVED][1:], default=[])
     parser.add_argument("--save", action="store_true", help="write the page")
     flags, results = parser.parse_args(arguments), {}
     one_core = dict.fromkeys(("PJRT_NPROC", "OPENBLAS_NUM_THREADS"), "1")
     with loky.ProcessPoolExecutor(loky.cpu_count(), env=one_core) as pool:
-        found = pool.map(runs_of, flags.problems)
+        found = pool.map(functools.partial(runs_of, flags.without), flags.problems)
         for name, own in zip(flags.problems, found, strict=True):
             results[name] = own
             for (form, part), runs in own.items():

@@ -1,6 +1,9 @@
-"""Continue from the states that the "+" forms had in dbojax 0.4.
+"""Continue from the states that the "+" forms had in dbojax 0.4 and 0.5.
 
-C²DFB+ and EF-SOBA+ had another rule for step sizes. Every array that both states have
+In 0.5, C²DFB+ and EF-SOBA+ could restart. The counters and the saved point of restarts
+are dropped, and the dual variable of C²DFB+'s preconditioner starts at zero.
+
+In 0.4, they had another rule for step sizes. Every array that both states have
 keeps its meaning: x, y, z, the step, and the trackers and copies of gossip. The others
 start as in a new run, so x waits until the rule has measured the problem. RAFBO+ had
 no error-feedback buffers, which start at zero.
@@ -14,6 +17,7 @@ from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 import jax
+import optax
 
 from dbojax import _check
 from dbojax.base import Algorithm, State
@@ -23,6 +27,7 @@ _RETIRED = re.compile(
     r"\.shared$|\.memory\.(curvature|smoothness|first|along_z|oracle)"
     r"|\.strategies\['[xyz]'\]\.(optimizer|channel\.(workers|down))"
 )
+_OF_RESTARTS = re.compile(r"\.monitor\.(restarts|above)$|\.(rule|memory)\.settled\[")
 
 
 class Upper(NamedTuple):
@@ -45,6 +50,21 @@ class Lower(NamedTuple):
     recent: Any
 
 
+def _read_as(build: Callable) -> type:
+    """Return a class whose pickled named tuples load as ``build(fields)``."""
+    return type("Pickled", (), {"__new__": lambda _, *fields: build(fields)})
+
+
+def without_fields(new: type, *gone: int) -> type:
+    """Return the class of pickles that also had fields at these positions."""
+    return _read_as(lambda old: new(*(a for i, a in enumerate(old) if i not in gone)))
+
+
+def with_dual(new: type) -> type:
+    """Return the class of C²DFB+'s pickles, whose last field served restarts."""
+    return _read_as(lambda old: new(*old[:-1], optax.tree.zeros_like(old[3])))
+
+
 def migrates(saved: Collection[Any], wanted: Collection[str]) -> bool:
     """Return whether leaves of these names are an earlier form of the wanted ones."""
     gone = [str(name) for name in saved if name not in wanted]
@@ -52,6 +72,8 @@ def migrates(saved: Collection[Any], wanted: Collection[str]) -> bool:
     if any(name.endswith(".strategies['x'].optimizer.ease") for name in gone):
         is_ours = any(name.endswith(".monitor.ceiling") for name in new)
         return is_ours and all(map(_RETIRED.search, gone))
+    if gone and all(map(_OF_RESTARTS.search, gone)):
+        return all(".memory.dual" in name for name in new)
     return (
         bool(new)
         and not gone

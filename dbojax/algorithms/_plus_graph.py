@@ -10,16 +10,19 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees, channels, nodes, oracles
+from dbojax import _check, _joined, _precision, _trees, channels, nodes, oracles
 from dbojax._legacy import plus_states
-from dbojax._staging import finish, stages, together
+from dbojax._staging import finish, staged, stages, together
 from dbojax.algorithms import _measurements, _rule
 from dbojax.algorithms._measurements import Curvatures, Values
+from dbojax.algorithms._metrics import measured
 from dbojax.algorithms.c2dfb import EXACT_GAMMA
 from dbojax.algorithms.compose import (
     BilevelState,
     Phase,
+    _at_all_nodes,
     _check_batch,
+    _run,
     compose,
     one_number,
 )
@@ -34,6 +37,7 @@ from dbojax.base import (
     State,
     Strategy,
     Tree,
+    Variables,
 )
 from dbojax.compressors.direct import in_units
 from dbojax.mixing import Mix
@@ -50,14 +54,17 @@ class _Numbers(NamedTuple):
     slopes: Tree  # the magnitude of each leaf's direction
 
 
-class _Memory(NamedTuple):
-    monitor: _rule.Monitor
+class _RuleState(NamedTuple):
+    monitor: _rule.MonitorState
     numbers: jax.Array  # (1 + delay, entries), oldest first; the oldest are in use
     gammas: jax.Array  # (2,), the largest stable consensus steps of x, and of y and z
     log_norms: Tree  # (n, ...), of each node's preconditioner
     channel: State  # of `log_norms`
     power: Tree  # (n, ...), the vectors of the power iterations
-    settled: tuple[Tree, Tree]  # (n, ...), y and z when x started to move
+    dual: Tree  # (n, ...), what a node's probes add to `log_norms` beyond the mean
+
+
+_Memory = plus_states.with_dual(_RuleState)  # in pickles of 0.5.0
 
 
 def _differences(problem: Problem) -> Oracle:
@@ -81,6 +88,18 @@ def _gossip(
     choco = channels.choco if mix.is_fixed() else channels.choco_links
     made = choco(mix, compressor, gamma)
     return made._replace(exchange=functools.partial(made.exchange, units=units))
+
+
+def _only_where(moves: Tree, channel: Channel) -> Channel:
+    """Keep the noise of compression out of the leaves that no node has moved."""
+
+    @staged
+    def exchange(key, v, state):
+        change, state, sent = yield from stages(channel.exchange, key, v, state)
+        change = jax.tree.map(lambda m, a: jnp.where(m, a, 0), moves, change)
+        return change, state, sent
+
+    return channel._replace(exchange=exchange)
 
 
 def _consensus_step(mix: Mix, compressor: Compressor | None, like: Tree) -> jax.Array:
@@ -108,6 +127,20 @@ def _given(strategy: Strategy, **extra: Tree) -> Strategy:
     return Strategy(strategy.init, functools.partial(strategy.update, **extra))
 
 
+def _each(state: BilevelState, numbers: Tree) -> Tree:
+    """Repeat numbers for the nodes of a state."""
+    rows = len(jax.tree.leaves(state.y)[0])
+    return jax.tree.map(lambda a: jnp.broadcast_to(a, rows), numbers)
+
+
+def _arrived(queue: jax.Array, x: Tree) -> _Numbers:
+    """Return the numbers that all nodes know, given the shapes of one node's x."""
+    by_leaf = jax.tree.map(lambda a: jnp.zeros(jnp.shape(a)), _joined.sizes(x))
+    zeros = _rule.MonitorState.first()
+    like = _Numbers(zeros.curvatures, zeros.means, by_leaf, by_leaf)
+    return _joined.like(like, _trees.unravel(queue[0], _joined.in_order(like)))
+
+
 def on_graph(
     problem: Problem,
     plan: _rule.Plan,
@@ -124,27 +157,40 @@ def on_graph(
 
     project = _joined.marked(lambda x: plan.projected(x))
 
-    def rounds(x: Strategy, y: Strategy, z: Strategy) -> Algorithm:
-        x = x if plan.bounds is None else projected(x, project)
-        # x moves last, so that y and z meet the smoothness that was measured.
-        return compose(problem, oracle, Phase(y=y, z=z, times=inner_steps), Phase(x=x))
-
     plain = gossip(compressor)
-    at_rest = rounds(*(gradient_tracking(plain, tx) for tx in (upper, lower, lower)))
+    moves = (gradient_tracking(plain, tx) for tx in (upper, lower, lower))
+    at_rest = compose(problem, oracle, Phase(*moves))
+    of_x, of_y, of_z = oracle.calls
+    calls = (
+        of_x + (of_y + of_z) * inner_steps + _measurements.CALLS + Calls(gradients=1)
+    )
 
-    def tuned(old: _Memory, monitor: Any, units: Tree, largest: Any, done: Any):
-        """Return the rounds of one step; ``largest`` is each node's own L."""
+    def speed(old: _RuleState) -> jax.Array:
+        """Return the factor of the step sizes that slow gossip requires."""
+        # On a directed graph, disagreement circulates and resonates with the momentum.
+        damping = 1 if mix.is_symmetric() else 0.12
+        return jnp.minimum(old.gammas[1] / EXACT_GAMMA, 1) * damping
 
-        def each(tree: Tree) -> Tree:
-            return jax.tree.map(lambda a: jnp.broadcast_to(a, largest.shape), tree)
-
+    def upper_round(state: BilevelState) -> Phase:
+        old, like = state.memory, nodes.one(state.x)
+        units = _joined.spread(_arrived(old.numbers, like).units, like)
+        moves = jax.tree.map(lambda a: a > 0, units)
+        units = jax.tree.map(lambda m, a: jnp.where(m, a, 1), moves, units)
         # Not the measured slopes: one near zero would amplify the rotation's noise.
         slopes = jax.tree.map(jnp.reciprocal, units)
         value, tracker = (
             gossip(compressor and in_units(compressor, own), old.gammas[0])
             for own in (units, slopes)
         )
-        x = gradient_tracking(value, upper, tracker)
+        value = _only_where(moves, value) if plan.optimizer else value
+        slowed = old.monitor._replace(pace=old.monitor.pace * speed(old) ** 0.5)
+        extra = _each(state, {"monitor": slowed, "done": state.step})
+        x = _given(gradient_tracking(value, upper, tracker), **extra)
+        return Phase(x=x if plan.bounds is None else projected(x, project))
+
+    def lower_rounds(state: BilevelState, old: _RuleState, largest: jax.Array) -> Phase:
+        """Return the rounds of y and z; ``largest`` is each node's own L."""
+        monitor = old.monitor
         # Gradient tracking with momentum is unstable with full consensus steps.
         gamma = jnp.minimum(old.gammas[1], EXACT_GAMMA)
         value, tracker = (
@@ -153,14 +199,28 @@ def on_graph(
         move = gradient_tracking(value, lower, tracker)
         # The common L is a step old, and may have grown tenfold since.
         size = monitor.step_size(c, jnp.maximum(monitor.curvatures.largest, largest))
-        # On a directed graph, disagreement circulates and resonates with the momentum.
-        speed = gamma / EXACT_GAMMA * (1 if mix.is_symmetric() else 0.12)
-        size, slowed = speed * size, monitor._replace(pace=monitor.pace * speed**0.5)
-        extra = {"scales": _measurements.preconditioner(old.log_norms), "size": size}
-        return rounds(
-            _given(x, monitor=each(slowed), done=each(done)),
-            *(_given(move, curvature=each(a), **extra) for a in monitor.curvatures[1:]),
+        scales = _measurements.preconditioner(old.log_norms)
+        y, z = (
+            _given(move, curvature=a, scales=scales, size=speed(old) * size)
+            for a in _each(state, monitor.curvatures[1:])
         )
+        return Phase(y=y, z=z, times=inner_steps)
+
+    @staged
+    def shared(key: jax.Array, old: _RuleState):
+        """Gossip the preconditioners, with the dual variable of exact diffusion.
+
+        Without it, a node would keep far larger steps than its neighbors in entries in
+        which only they have curvature, and apply these steps to their gradients.
+        """
+        exchange = gossip(compressor, old.gammas[1]).exchange
+        change, channel, sent = yield from stages(
+            exchange, key, old.log_norms, old.channel
+        )
+        gain = c.dual * old.gammas[1] * mix.is_symmetric()
+        dual = optax.tree.sub(old.dual, _trees.scaled(gain, change))
+        log_norms = optax.tree.add(old.log_norms, change)
+        return old._replace(log_norms=log_norms, channel=channel, dual=dual), sent
 
     @jax.jit
     def begin(x: Tree, y: Tree) -> BilevelState:
@@ -169,46 +229,66 @@ def on_graph(
         entries = len(Curvatures._fields + Values._fields) + 2 * _joined.count(x)
         gammas = [_consensus_step(mix, compressor, nodes.one(v)) for v in (x, y)]
         common = (
-            _rule.Monitor.first(),
+            _rule.MonitorState.first(),
             jnp.zeros((1 + delay, entries)),
             jnp.stack(gammas),
         )
-        memory = _Memory(*common, zeros, plain.init(zeros), zeros, (state.y, state.z))
+        memory = _RuleState(*common, zeros, plain.init(zeros), zeros, zeros)
         return _trees.copied(state._replace(memory=memory))
 
     def init(x: Tree, y: Tree) -> BilevelState:
         return begin(*_trees.start(x, y))
 
     @nodes.on_blocks
-    def measure(*stacked: Tree, monitor: _rule.Monitor):
-        def at_node(key, x, y, z, batch, adam, trackers, log_norms, power, velocities):
+    def measure(*stacked: Tree, monitor: _rule.MonitorState):
+        def at_node(
+            key, x, y, z, batch, adam, trackers, log_norms, dual, power, velocities
+        ):
             weight = monitor.probe_weight(c)
             at = problem, key, x, y, batch, log_norms, power, velocities
             found, change, power = _measurements.curvatures(*at, weight, monitor.age)
             values = _measurements.values(problem, x, y, z, trackers, batch)
-            numbers = _Numbers(
-                found, values, adam.units(plan, x, monitor), adam.slopes(c)
-            )
+            numbers = _Numbers(found, values, adam.units(plan, x), adam.slopes(c))
+            change = optax.tree.sub(change, dual)
             return numbers, _measurements.equilibrated(log_norms, change), power
 
         return _trees.by_row(at_node, *stacked)
 
-    def agreed(old: _Memory, own: _Numbers) -> tuple[jax.Array, _Numbers]:
-        """Send the nodes' numbers; return the queue, and the numbers that arrive."""
+    def agreed(old: _RuleState, own: _Numbers) -> jax.Array:
+        """Send the nodes' numbers, and return the queue."""
         rows = nodes.gather(jax.vmap(_trees.ravel)(_joined.in_order(own)))
         newest = rows.mean(0).at[0].set(rows[:, 0].max())[None]
         queue = jnp.concatenate([old.numbers[1:], newest])
-        queue = jnp.where(old.monitor.age == 0, newest, queue)
-        shapes = nodes.one(own)
-        arrived = _trees.unravel(queue[0], _joined.in_order(shapes))
-        return queue, _joined.like(shapes, arrived)
+        return jnp.where(old.monitor.age == 0, newest, queue)
 
+    @_precision.highest_unless_set
     def step(key: jax.Array, state: BilevelState, batch: Tree):
         _check.key(key)
-        state = plus_states.upgraded(init, state, _Memory)
+        state = plus_states.upgraded(init, state, _RuleState)
         _check_batch(problem, [Phase(times=inner_steps)], state, batch)
-        key, key_probe, key_norms = (jax.random.fold_in(key, i) for i in range(3))
-        old, (x, y, z) = state.memory, (state.strategies[name] for name in "xyz")
+        key_x, key_probe, key_norms, key = (
+            jax.random.fold_in(key, i) for i in range(4)
+        )
+        # One trace serves both phases.
+        directions = jax.jit(
+            _at_all_nodes(_joined.oracle(oracle).directions, ()), inline=True
+        )
+
+        # x moves first: once y and z have fitted a batch, it gives a biased direction.
+        both: list[Any] = [
+            _run(
+                directions,
+                upper_round(state),
+                key_x,
+                state._replace(memory=()),
+                batch,
+                {},
+            ),
+            stages(shared, key_norms, state.memory),
+        ]
+        (state, traffic, direction), (old, sent) = finish(together(both))
+
+        x, y, z = (state.strategies[name] for name in "xyz")
         own, log_norms, power = measure(
             nodes.keys(key_probe, state.y),
             *state[:3],
@@ -216,27 +296,25 @@ def on_graph(
             x.optimizer,
             (y.tracker, z.tracker),
             old.log_norms,
+            old.dual,
             old.power,
             (y.optimizer.velocity, z.optimizer.velocity),
             monitor=old.monitor,
         )
-        queue, numbers = agreed(old, own)
-        effect = _rule.unit_effect(nodes.one(state.x), numbers.units, numbers.slopes)
-        monitor, restart = _rule.observe(plan, old.monitor, *numbers[:2], effect)
-        units = _joined.spread(numbers.units, nodes.one(state.x))
-        method = tuned(old, monitor, units, own.curvatures.largest, state.step)
-        sharing = gossip(compressor, old.gammas[1])
-        both: list[Any] = [
-            stages(method.step, key, state._replace(memory=()), batch),
-            stages(sharing.send, key_norms, log_norms, old.channel),
-        ]
-        (new, metrics), (log_norms, channel, sent) = finish(together(both))
+        queue, like = agreed(old, own), nodes.one(state.x)
+        numbers = _arrived(queue, like)
+        effect = _rule.unit_effect(like, numbers.units, numbers.slopes)
+        monitor = _rule.observe(plan, old.monitor, *numbers[:2], effect)
+        old = old._replace(monitor=monitor, numbers=queue, power=power)
 
-        waiting = (monitor.pace == 0) & ~restart
-        settled = optax.tree.where(waiting, state[1:3], old.settled)
-        memory = _Memory(monitor, queue, old.gammas, log_norms, channel, power, settled)
-        new = _restarted(restart, new._replace(memory=memory))
+        rounds = lower_rounds(state, old, own.curvatures.largest)
+        new, each, _ = finish(_run(directions, rounds, key, state, batch, {}))
+        new = new._replace(memory=old._replace(log_norms=log_norms), step=new.step + 1)
 
+        traffic += each * inner_steps
+        traffic |= sent | one_number(traffic, n) * queue.shape[1]
+        given = problem, Variables(*new[:3]), batch, direction, traffic, calls
+        metrics = measured(*given, common=())
         ends = sketch(new.strategies["x"].optimizer.origin), sketch(new.x)
         origin, x = nodes.node_mean(pooled(ends))
         size = max(1, _trees.size(nodes.one(new.x)))
@@ -244,23 +322,6 @@ def on_graph(
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
         spread = metrics.consensus.x / math.sqrt(n * size)
         at = monitor, origin, x, spread, new.step
-        sent |= one_number(metrics.traffic, n) * queue.shape[1]
-        return new, metrics._replace(
-            traffic=metrics.traffic | sent,
-            calls=metrics.calls + _measurements.CALLS + Calls(gradients=1),
-            progress=_rule.progress(plan, *at),
-        )
+        return new, metrics._replace(progress=_rule.progress(plan, *at))
 
-    return plus_states.upgrading(*_joined.algorithm(init, step, large=True), _Memory)
-
-
-def _restarted(restart: jax.Array, state: BilevelState) -> BilevelState:
-    """If ``restart``, return to the point at which x started to move."""
-    strategies = dict(state.strategies)
-    for name in "yz":
-        moving = strategies[name].optimizer
-        resting = jax.tree.map(lambda a: jnp.where(restart, 0, a), moving)
-        strategies[name] = strategies[name]._replace(optimizer=resting)
-    origin = optax.tree.cast_like(strategies["x"].optimizer.origin, state.x)
-    x, y, z = optax.tree.where(restart, (origin, *state.memory.settled), state[:3])
-    return state._replace(x=x, y=y, z=z, strategies=strategies)
+    return plus_states.upgrading(*_joined.algorithm(init, step, large=True), _RuleState)

@@ -9,7 +9,16 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees, _vectors, channels, nodes, oracles
+from dbojax import (
+    _check,
+    _joined,
+    _precision,
+    _trees,
+    _vectors,
+    channels,
+    nodes,
+    oracles,
+)
 from dbojax._legacy import plus_states
 from dbojax._staging import finish, stages, together
 from dbojax.algorithms import _measurements, _rule
@@ -29,32 +38,36 @@ from dbojax.base import (
 )
 from dbojax.channels._codec import DENSE, Link
 from dbojax.channels._links import linked
+from dbojax.channels._tree import over_tree
 from dbojax.compressors.direct import in_units
 from dbojax.nodes import axis
+from dbojax.nodes._spanning import SpanningTree
 
 _TURNS = 4  # each step sends the probe's result for one in so many entries of y
 _NAMES = "x", "y", "z", "probe", "curvatures", "values", "participants"
 
 
-class _Rule(NamedTuple):
+class _RuleState(NamedTuple):
     """State of the step sizes, equal at all workers."""
 
-    monitor: _rule.Monitor
+    monitor: _rule.MonitorState
     log_norms: Tree  # of the preconditioner
     upper: _rule.Upper
     lower: tuple[_rule.Lower, ...]  # of y and z
-    settled: tuple[Tree, ...]  # y and z when x started to move
     speed: jax.Array  # factor of all rates that error feedback delays
+
+
+_Rule = plus_states.without_fields(_RuleState, 4)  # in pickles of 0.5.0
 
 
 class _Replica(NamedTuple):
     variables: Variables
     step: jax.Array
-    rule: _Rule
+    rule: _RuleState
 
 
 class _Memory(NamedTuple):
-    rule: _Rule  # without a node axis
+    rule: _RuleState  # without a node axis
     power: Tree  # (n, ...), the vectors of the workers' power iterations
 
 
@@ -84,7 +97,7 @@ def server_step(
     c, oracle = plan.constants, oracles.soba(problem)
     lower: Any = _rule.lower_rule(c)
 
-    def floored(rule: _Rule) -> _rule.Constants:
+    def floored(rule: _RuleState) -> _rule.Constants:
         # Sparse messages fill small entries with noise, which Adam must not amplify.
         return c._replace(floor=c.floor / rule.speed)
 
@@ -123,12 +136,13 @@ def server_step(
         upper: Any = _rule.upper_rule(plan)
         moves = upper.init(x), (lower.init(y), lower.init(z))
         speed = jnp.minimum(1, _measurements.contraction(of_y, y) / 0.6)
-        rule = _Rule(_rule.Monitor.first(), zeros, *moves, (y, z), speed)
+        rule = _RuleState(_rule.MonitorState.first(), zeros, *moves, speed)
         return _Replica(Variables(x, y, z), jnp.zeros((), jnp.int32), rule), zeros
 
     def keys(key: jax.Array) -> Mapping[str, jax.Array]:
         return {name: jax.random.fold_in(key, i + 1) for i, name in enumerate(_NAMES)}
 
+    @_precision.highest_unless_set
     def work(key, worker, replica: _Replica, power: Tree, batch: Tree):
         (x, y, z), step, rule = replica
         key = jax.random.fold_in(_trees.threefry(jax.random.fold_in(key, 0)), worker)
@@ -143,7 +157,9 @@ def server_step(
         signals["values"] = jnp.stack(_measurements.values(problem, x, y, z, d, batch))
         return signals, power
 
-    def move_lower(rule: _Rule, monitor: _rule.Monitor, ws: Any, means: Signals):
+    def move_lower(
+        rule: _RuleState, monitor: _rule.MonitorState, ws: Any, means: Signals
+    ):
         size = monitor.step_size(c, monitor.curvatures.largest) * rule.speed**0.5
         extra = {"scales": _measurements.preconditioner(rule.log_norms), "size": size}
         given = zip("yz", ws, rule.lower, monitor.curvatures[1:], strict=True)
@@ -151,29 +167,24 @@ def server_step(
             move, state = lower.update(means[name], state, curvature=curvature, **extra)
             yield optax.apply_updates(w, move), state
 
+    @_precision.highest_unless_set
     def move(replica: _Replica, means: Signals) -> _Replica:
         (x, *ws), step, rule = replica
         own = floored(rule)
         upper: Any = _rule.upper_rule(plan._replace(constants=own))
-        sizes = rule.upper.units(plan, x, rule.monitor), rule.upper.slopes(own)
+        sizes = rule.upper.units(plan, x), rule.upper.slopes(own)
         seen = Curvatures(*means["curvatures"]), Values(*means["values"])
         effect = _rule.unit_effect(x, *sizes)
-        monitor, restart = _rule.observe(plan, rule.monitor, *seen, effect)
+        monitor = _rule.observe(plan, rule.monitor, *seen, effect)
         moved, states = zip(*move_lower(rule, monitor, ws, means), strict=True)
         move, adam = upper.update(means["x"], rule.upper, x, monitor=monitor, done=step)
-        new = Variables(plan.projected(optax.apply_updates(x, move)), *moved), states
-
-        waiting = (monitor.pace == 0) & ~restart
-        settled = optax.tree.where(waiting, tuple(ws), rule.settled)
-        origin = optax.tree.cast_like(adam.origin, x)
-        again = Variables(origin, *settled), optax.tree.zeros_like(states)
-        variables, states = optax.tree.where(restart, again, new)
+        variables = Variables(plan.projected(optax.apply_updates(x, move)), *moved)
 
         turn = jnp.arange(_TURNS)[None] == step % _TURNS
         change = jnp.where(turn, means["probe"][:, None], 0).ravel()
         change = _vectors.split(change, rule.log_norms)
         log_norms = _measurements.equilibrated(rule.log_norms, change)
-        rule = _Rule(monitor, log_norms, adam, states, settled, rule.speed)
+        rule = _RuleState(monitor, log_norms, adam, states, rule.speed)
         return _Replica(variables, step + 1, rule)
 
     given = channels_at(None), participants, init, keys, work, move
@@ -185,10 +196,18 @@ def server_step(
     )
 
 
-def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
-    """Return the method of a `server_step` whose workers are rows of arrays."""
+def simulated(
+    problem: Problem, plan: _rule.Plan, sides: Any, tree: SpanningTree | None = None
+) -> Algorithm:
+    """Return the method of a `server_step` whose workers are rows of arrays.
+
+    With a ``tree``, its root takes the place of the server.
+    """
     oracle = oracles.soba(problem)
     calls = sum(oracle.calls, _measurements.CALLS)
+
+    def routed(channel: Channel) -> Channel:
+        return over_tree(tree, channel) if tree else channel
 
     @nodes.on_blocks
     def work(power: Tree, batch: Tree, *, key: jax.Array, replica: _Replica):
@@ -203,12 +222,13 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
         (variables, step, rule), power = sides.init(*axis.first((x, y)))
         signals = _zero_signals(variables)
         (x, y, z), power, signals = axis.repeated(y, value=(variables, power, signals))
-        links = {name: own.init(signals[name]) for name, own in sides.channels.items()}
+        links = {n: routed(own).init(signals[n]) for n, own in sides.channels.items()}
         return _trees.copied(BilevelState(x, y, z, _Memory(rule, power), links, step))
 
     def init(x: Tree, y: Tree) -> BilevelState:
         return begin(*nodes.common(_trees.start(x, y)))
 
+    @_precision.highest_unless_set
     def step(key: jax.Array, state: BilevelState, batch: Tree, mask: Any = None):
         _check.key(key)
         state = plus_states.upgraded(init, state, _Memory)
@@ -224,14 +244,20 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
             power = _trees.where(nodes.own(mask.mask, power), power, before)
         means, links, traffic = {}, {}, Traffic()
         exchanges = {
-            n: stages(own.exchange, keys[n], signals[n], state.strategies[n], mask=mask)
+            n: stages(
+                routed(own).exchange,
+                keys[n],
+                signals[n],
+                state.strategies[n],
+                mask=mask,
+            )
             for n, own in sides.channels_at(replica).items()
         }
         results = finish(together(exchanges.values()))
         for name, result in zip(exchanges, results, strict=True):
             means[name], links[name], sent = result
             traffic |= sent
-        if mask is not None:  # the other workers need all means for their replicas
+        if mask is not None and not tree:  # absent workers need the means, too
             total = mask.count * traffic.message + n * traffic.down
             traffic = traffic._replace(total=total)
         variables, done, rule = sides.move(replica, axis.first(means))
@@ -243,4 +269,4 @@ def simulated(problem: Problem, plan: _rule.Plan, sides: Any) -> Algorithm:
         return state, metrics._replace(progress=_rule.progress(plan, *at))
 
     method = plus_states.upgrading(*_joined.algorithm(init, step, large=True), _Memory)
-    return with_server_step(method, sides)
+    return method if tree else with_server_step(method, sides)

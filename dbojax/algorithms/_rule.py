@@ -13,8 +13,9 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _joined, _trees
+from dbojax._legacy import plus_states
 from dbojax.algorithms._measurements import Curvatures, Values, direction_of
-from dbojax.base import Progress, Tree
+from dbojax.base import Progress, State, Tree
 from dbojax.hypergradients._bounds import Bounds, box
 
 
@@ -33,13 +34,13 @@ class Constants(NamedTuple):
     average: Any  # weight of the newest value in the moving averages of a step
     lag_y: Any  # x has half its speed if y lags behind by this many units of x
     wait: Any  # x starts when its step-size multipliers add up to this
-    patience: Any  # number of steps with f above its start that cause a restart
     forget: Any  # Adam's squares remember the last 1 / this of the run so far
     lag_z: Any = 2.0  # the relative residual of z that halves the speed of x
     friction: Any = 0.01  # the least one of the velocity
     growth: Any = 0.7  # weight of the distance from the start in the units of x
     floor: Any = 0.2  # of Adam's denominator, relative to that of the leaf
     shift: Any = 0.1  # rate of the control variates of a server's links
+    dual: Any = 0.1  # gain of the dual variable that keeps nodes' preconditioners equal
 
 
 class Plan(NamedTuple):
@@ -49,6 +50,7 @@ class Plan(NamedTuple):
     steps: Any
     reach: Any
     bounds: Bounds | None
+    optimizer: optax.GradientTransformation | None = None  # replaces the rule of x
 
     def projected(self, x: Tree) -> Tree:
         """Clip x to the bounds."""
@@ -72,24 +74,22 @@ def _ratio(a: jax.Array, b: jax.Array) -> jax.Array:
     return jnp.minimum(a / jnp.where(b > 0, b, jnp.inf), 1e6)
 
 
-class Monitor(NamedTuple):
+class MonitorState(NamedTuple):
     """What the nodes conclude from their common measurements; equal at all nodes."""
 
-    age: jax.Array  # steps since the start or the last restart
-    restarts: jax.Array
+    age: jax.Array  # steps since the start
     pace: jax.Array  # step-size multiplier of x; 0 before x starts
     clock: jax.Array  # sum of the multipliers that the residuals allowed
-    ceiling: jax.Array  # upper estimate of F at the start
-    above: jax.Array  # number of successive steps with f above it
+    ceiling: jax.Array  # f plus its error from y, when x began to move
     curvatures: Curvatures  # the latest ones; L falls slowly
     means: Values  # moving averages
     magnitudes: Values  # those of the absolute values
 
     @staticmethod
-    def first() -> Monitor:
+    def first() -> MonitorState:
         """Return the state before the first step."""
         zeros = Values(*[jnp.zeros(())] * 4)
-        return Monitor(*zeros, *zeros[:2], Curvatures(*zeros[:3]), zeros, zeros)
+        return MonitorState(*zeros, Curvatures(*zeros[:3]), zeros, zeros)
 
     def warm_up(self, c: Constants) -> jax.Array:
         """Return a factor of all steps that grows to 1 while L is still uncertain."""
@@ -114,14 +114,20 @@ class Monitor(NamedTuple):
         return y, _ratio(z, jnp.minimum(abs(means.z + means.slope), magnitudes.slope))
 
 
+Monitor = plus_states.without_fields(MonitorState, 1, 5)  # in pickles of 0.5.0
+
+
 def observe(
-    plan: Plan, old: Monitor, curvatures: Curvatures, values: Values, effect: jax.Array
-) -> tuple[Monitor, jax.Array]:
-    """Return the monitor after a step's measurements, and whether to restart.
+    plan: Plan,
+    old: MonitorState,
+    curvatures: Curvatures,
+    values: Values,
+    effect: jax.Array,
+) -> MonitorState:
+    """Return the monitor after a step's measurements.
 
     x waits until y and z have small residuals, for at most a fifth of the run.
-    Meanwhile f gives an estimate of F at the start. If f later stays above it, the run
-    restarts with smaller units of x. ``effect`` is that of :func:`unit_effect`.
+    ``effect`` is that of :func:`unit_effect`.
     """
     c, absolute = plan.constants, Values(*map(jnp.abs, values))
     (largest, *along), (before, *known) = curvatures, old.curvatures
@@ -143,16 +149,13 @@ def observe(
         clock=old.clock + pace,
         ceiling=jnp.where(waiting, bound, old.ceiling),
     )
-    new = new._replace(above=jnp.where(~waiting & (_rise(new) > 0), old.above + 1, 0))
-    # The whole state depends on this decision, which should be compiled once.
-    restart, _ = _trees.opaque([new.above > c.patience, waiting])
-    again = Monitor.first()._replace(
-        restarts=old.restarts + 1, curvatures=new.curvatures
-    )
-    return optax.tree.cast_like(optax.tree.where(restart, again, new), old), restart
+    if plan.optimizer:  # which neither waits nor slows down
+        first = jnp.where(old.age == 0, bound, old.ceiling)
+        new = new._replace(pace=jnp.ones(()), clock=new.age, ceiling=first)
+    return optax.tree.cast_like(new, old)
 
 
-def _rise(monitor: Monitor) -> jax.Array:
+def _rise(monitor: MonitorState) -> jax.Array:
     """Return by how much f exceeds its start, beyond rounding and the error of y."""
     least = monitor.means.upper - monitor.magnitudes.y
     return least - monitor.ceiling - 1e-5 * jnp.abs(monitor.ceiling)
@@ -206,6 +209,7 @@ class Upper(NamedTuple):
     mean: Tree  # moving average of the directions
     square: Tree  # that of the squares of `mean`
     origin: Tree  # x before it started to move
+    given: State = ()  # of `Plan.optimizer`
 
     def denominator(self, c: Constants) -> Tree:
         """Return the typical magnitude of each entry's direction; 1 before any."""
@@ -223,15 +227,19 @@ class Upper(NamedTuple):
             lambda a, square: _rms(a) * square.any(), self.denominator(c), self.square
         )
 
-    def units(self, plan: Plan, x: Tree, monitor: Monitor) -> Tree:
-        """Return each leaf's first size, plus the distance that it has gone."""
+    def units(self, plan: Plan, x: Tree) -> Tree:
+        """Return each leaf's first size, plus the distance that it has gone.
+
+        It is 0 for a leaf that a user's transform has not moved.
+        """
         size = _rms(self.origin)  # a leaf of zeros borrows it, up to 1
         borrowed = jnp.where(size > 0, jnp.minimum(size, 1), 1)
-        factor = jnp.maximum(plan.reach, 1) * 0.1**monitor.restarts
+        factor = jnp.maximum(plan.reach, 1)
 
         def unit(origin: jax.Array, change: jax.Array) -> jax.Array:
             first = jnp.where(_rms(origin) > 0, _rms(origin), borrowed)
-            return factor * first + plan.constants.growth * _rms(change)
+            size = factor * first + plan.constants.growth * _rms(change)
+            return size * change.any() if plan.optimizer else size
 
         return _joined.map_leaves(unit, self.origin, _trees.difference(x, self.origin))
 
@@ -245,14 +253,15 @@ def unit_effect(x: Tree, units: Tree, slopes: Tree) -> jax.Array:
 def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
     """Return Adam, whose learning rate is scaled by the units of each leaf.
 
-    The extra arguments are the monitor, and the number of steps so far.
+    The extra arguments are the monitor, and the number of steps so far. If the plan has
+    an optimizer, that one takes the steps, and Adam's moments only scale the messages.
     """
-    c = plan.constants
+    c, given = plan.constants, plan.optimizer and _joined.transform(plan.optimizer)
 
     def init(params: Tree) -> Any:
         origin = _trees.wide(params)
         zeros = optax.tree.zeros_like(origin)
-        return Upper(zeros, zeros, origin)
+        return Upper(zeros, zeros, origin, given.init(origin) if given else ())
 
     def update(updates, state, params=None, **extra) -> Any:
         monitor, done = extra["monitor"], extra["done"]
@@ -261,7 +270,10 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
         # Early directions are soon forgotten, since z was still wrong.
         weight = jnp.maximum(0.01, c.forget / (monitor.clock + c.forget))
         square = _trees.averaged(weight, state.square, jax.tree.map(jnp.square, mean))
-        at_start = (monitor.pace == 0) & (monitor.age > 0) & (monitor.restarts == 0)
+        if given:
+            steps, own = given.update(_trees.widened(updates), state.given, x)
+            return steps, Upper(mean, square, state.origin, own)
+        at_start = (monitor.pace == 0) & (monitor.age > 0)
         state = Upper(mean, square, optax.tree.where(at_start, x, state.origin))
         rate = c.rate * (300 / jnp.maximum(plan.steps, c.short)) ** 0.75
         rate *= jnp.clip(2 * (1 - jnp.asarray(done, float) / plan.steps), 0, 1) ** 2
@@ -270,19 +282,25 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
         def move(unit, mean, denominator):
             return _trees.times(-rate * unit, jnp.clip(mean / denominator, -1, 1))
 
-        units = _joined.spread(state.units(plan, x, monitor), x)
+        units = _joined.spread(state.units(plan, x), x)
         return jax.tree.map(move, units, mean, state.denominator(c)), state
 
     return _joined.marked(optax.GradientTransformationExtraArgs(init, update))
 
 
 def progress(
-    plan: Plan, monitor: Monitor, origin: Tree, x: Tree, spread: Any, done: jax.Array
+    plan: Plan,
+    monitor: MonitorState,
+    origin: Tree,
+    x: Tree,
+    spread: Any,
+    done: jax.Array,
 ) -> Progress:
     """Return what a history keeps; ``spread`` is the nodes' distance from x."""
     (y, z), zero = monitor.residuals(), jnp.zeros(())
     moved, start = _rms(_trees.difference(x, origin)), _rms(origin)
     scale = jnp.abs(monitor.ceiling - monitor.means.upper)
+    is_ours = plan.optimizer is None
     return Progress(*[zero] * 8)._replace(
         pace=monitor.pace,
         travel=moved / jnp.where(start > 0, start, 1),
@@ -291,7 +309,7 @@ def progress(
         # Where ∇f vanishes, so does z, and a relative residual means nothing.
         residual_z=z * (jnp.abs(monitor.means.z) > 1e-3 * scale),
         disagreement=_ratio(spread, moved + 1e-3 * start),
-        rise=jax.nn.relu(_rise(monitor)) * (monitor.pace > 0),
-        restarts=monitor.restarts,
-        overrun=jax.nn.relu(done - plan.steps).astype(float),
+        rise=jax.nn.relu(_rise(monitor)) * (monitor.pace > 0) * is_ours,
+        restarts=zero,
+        overrun=jax.nn.relu(done - plan.steps).astype(float) * is_ours,
     )

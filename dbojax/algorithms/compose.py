@@ -6,7 +6,7 @@ import inspect
 import math
 import numbers
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -54,10 +54,16 @@ __all__ = [
 _VARIABLES = ("x", "y", "z")
 
 
+def is_transform(step: Any) -> bool:
+    """Return whether a step is an optax transform, and no number or schedule."""
+    return hasattr(step, "init")
+
+
 def as_optimizer(step: Step) -> optax.GradientTransformation:
     """Turn a step size or schedule into ``optax.sgd``; return a transform unchanged."""
-    if isinstance(step, optax.GradientTransformation) or hasattr(step, "init"):
+    if is_transform(step):
         return _check.optimizer(step)
+    step = cast(StepSize, step)
     first = step(np.int32(0)) if callable(step) else step
     if not isinstance(first, numbers.Real | np.ndarray | jax.Array):
         raise TypeError(

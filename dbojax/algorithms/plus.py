@@ -11,9 +11,13 @@ from dbojax.algorithms._plus_graph import on_graph
 from dbojax.algorithms._plus_server import server_step, simulated
 from dbojax.algorithms._rule import Constants, Plan
 from dbojax.algorithms.c2dfb import mix_of
+from dbojax.algorithms.compose import as_optimizer
+from dbojax.algorithms.settings import Step
 from dbojax.base import Algorithm, Compressor, Problem
+from dbojax.channels.relay import flooding
 from dbojax.hypergradients._bounds import Bounds
 from dbojax.mixing import Mix
+from dbojax.nodes._spanning import SpanningTree
 
 __all__ = ["c2dfb_plus", "ef_soba_plus"]
 
@@ -32,7 +36,6 @@ SERVER = Constants(
     average=0.17,
     lag_y=0.05,
     wait=15,
-    patience=10,
     forget=1.0,
 )
 # A step has ten updates of y and z, whose momentum must not amplify disagreement.
@@ -49,7 +52,6 @@ GRAPH = Constants(
     average=0.3,
     lag_y=0.04,
     wait=4,
-    patience=8,
     forget=3.0,
 )
 
@@ -62,6 +64,8 @@ def ef_soba_plus(
     reach: float = 1.0,
     bounds: Bounds | None = None,
     participants: int | None = None,
+    upper_step: Step | None = None,
+    graph: np.ndarray | Mix | None = None,
 ) -> Algorithm:
     r"""EF-SOBA+: SOBA with a server, without step sizes, compressed in both directions.
 
@@ -73,12 +77,12 @@ def ef_soba_plus(
       probes of the lower Hessian equilibrate. A power iteration gives the step size.
     - x moves by Adam. The learning rate of each leaf is scaled by its first size plus
       the distance that it has gone, and decays to zero in the second half of the run.
-    - x slows down while y or z has a large residual. If the upper loss stays above its
-      start, x restarts with a tenth of the learning rate.
+    - x slows down while y or z has a large residual.
 
     Multiplying an objective by a positive constant does not change the iterates.
     ``history.problems()`` reports large residuals, and :func:`dbojax.minimize` checks
-    whether the result is a solution.
+    whether the result is a solution. Matrix products have the highest precision, unless
+    you set ``jax_default_matmul_precision`` or a product's own ``precision``.
 
     Args:
         problem: objectives of one worker; the lower one is strongly convex in y.
@@ -94,6 +98,11 @@ def ef_soba_plus(
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The start is clipped to them.
         participants: number of workers in each step, drawn at random; by default all.
+        upper_step: step size of x, a schedule, or an optax transform, which gets the
+            mean hypergradient. It replaces the rule of x, so x neither waits for y and
+            z nor stops after ``steps``. Begin a schedule with a warm-up.
+        graph: a fixed, undirected graph of the workers, in place of the server. The
+            messages then follow a :func:`~dbojax.channels.spanning_tree`.
 
     Returns:
         An algorithm whose metrics have ``progress``. A step takes three Hessian-vector
@@ -109,11 +118,12 @@ def ef_soba_plus(
         >>> bool(loss < 1.01), history.problems()
         (True, [])
     """
-    plan = _plan(SERVER, problem, steps, reach, bounds)
+    plan = _plan(SERVER, problem, steps, reach, bounds, upper_step)
     if participants is not None:
         _check.count(participants, "participants", "workers")
     sides = server_step(problem, plan, *_compressors(compressor), participants)
-    return simulated(problem, plan, sides)
+    tree = None if graph is None else SpanningTree(flooding(graph))
+    return simulated(problem, plan, sides, tree)
 
 
 def c2dfb_plus(
@@ -125,18 +135,19 @@ def c2dfb_plus(
     reach: float = 1.0,
     inner_steps: int = 10,
     bounds: Bounds | None = None,
+    upper_step: Step | None = None,
 ) -> Algorithm:
     """C²DFB+: C²DFB without step sizes, and with all messages compressed.
 
-    This form is ours, not the paper's. As in :func:`c2dfb`, a step moves y and z in
-    inner rounds and x once, all by gradient tracking over
+    This form is ours, not the paper's. As in :func:`c2dfb`, a step moves x once, and
+    then y and z in inner rounds, all by gradient tracking over
     :func:`~dbojax.channels.choco`. The directions are the finite differences of
     :func:`~dbojax.oracles.finite_difference`, because the weight of a penalty has a
     unit. So y estimates the lower solution, and z solves the linear system.
 
     The step sizes follow the rule of :func:`ef_soba_plus`. Each node has its own
-    preconditioner, which gossip keeps close to the others. The nodes agree on a few
-    numbers, with a delay of one step for every ``inner_steps + 1`` nodes; the
+    preconditioner, which exact diffusion keeps close to the others. The nodes agree on
+    a few numbers, with a delay of one step for every ``inner_steps + 1`` nodes; the
     simulation never loses these. The smoothness is the largest of any node, so a node
     with very few examples slows y and z everywhere.
 
@@ -153,6 +164,9 @@ def c2dfb_plus(
         reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`.
         inner_steps: number of rounds of y and z per step.
         bounds: ``(low, high)`` of x, as in :func:`ef_soba_plus`.
+        upper_step: replaces the rule of x, as in :func:`ef_soba_plus`. Each node
+            applies it to its tracker of the hypergradient. Gossip does not change a
+            leaf that the transform freezes.
 
     Returns:
         An algorithm whose metrics have ``progress``. Beside gradients it takes three
@@ -171,7 +185,7 @@ def c2dfb_plus(
         >>> bool(loss < 1.01), history.problems()
         (True, [])
     """
-    plan = _plan(GRAPH, problem, steps, reach, bounds)
+    plan = _plan(GRAPH, problem, steps, reach, bounds, upper_step)
     _check.count(inner_steps, "inner_steps", "rounds")
     mix = mix_of(graph, "c2dfb_plus")
     _check.that(
@@ -182,14 +196,24 @@ def c2dfb_plus(
 
 
 def _plan(
-    c: Constants, problem: Problem, steps: int, reach: float, bounds: Bounds | None
+    c: Constants,
+    problem: Problem,
+    steps: int,
+    reach: float,
+    bounds: Bounds | None,
+    upper_step: Step | None,
 ) -> Plan:
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check.count(steps, "steps", "steps")
     _check.positive(reach, "reach")
     pair = bounds is None or (isinstance(bounds, tuple) and len(bounds) == 2)
     _check.that(pair, f"`bounds` must be a tuple (low, high), got {bounds!r}.")
-    return Plan(c, steps, reach, bounds)
+    if upper_step is None:
+        return Plan(c, steps, reach, bounds)
+    _check.that(
+        reach == 1, "`upper_step` replaces the rule that `reach` scales. Pass one."
+    )
+    return Plan(c, steps, reach, bounds, as_optimizer(upper_step))
 
 
 def _compressors(given: Messages) -> tuple[Compressor | None, Compressor | None]:

@@ -2,10 +2,11 @@
 
 Between neighbors: :func:`exact`, :func:`choco`, :func:`choco_links`. With a server:
 :func:`server`, :func:`ef14`, :func:`ef21`, :func:`diana`, and :func:`smoothed` around
-one of them. The same over a graph: :func:`relay`.
+one of them. The same over a graph: :func:`relay`, :func:`spanning_tree`.
 Without communication: :func:`local`.
 """
 
+from dbojax.channels._tree import spanning_tree
 from dbojax.channels.gossip import _LinkCopies as _LinkCopies  # of saved states
 from dbojax.channels.gossip import choco, choco_links, exact, local
 from dbojax.channels.relay import relay
@@ -36,4 +37,5 @@ __all__ = [
     "relay",
     "server",
     "smoothed",
+    "spanning_tree",
 ]

@@ -251,6 +251,7 @@ def linked(
         return rows, new, _traffic(down, size, back, n, mask)
 
     vars(exchange)["ends"] = _ends(up, down, per_sender)
+    vars(exchange)["links"] = None if per_sender else (up, down)  # for a spanning tree
     return _joined.marked(Channel(init, exchange, "server"))
 
 

@@ -36,6 +36,7 @@ class LocalSettings(NamedTuple):
     scales: tuple[float, ...]  # factors of `LocalResult.moves`, for each level
     inner_steps: int  # number of steps of y alone, which come first
     project: Callable[[Tree], Tree]  # applied to z after each step
+    holds_x: bool = False  # add up the moves of x, but do not take them
 
     def at(self, number: jax.Array | int) -> LocalSettings:
         """Return the options of one round, in which all step sizes are numbers."""
@@ -83,13 +84,15 @@ def take_local_steps(
     def move(name, v, step_size, direction):
         return moved(v, step_size, client.restrict(name, direction))
 
+    def point_of(now):
+        now = now._replace(x=first.x) if settings.holds_x else now
+        return optax.tree.cast_like(now, first)
+
     def take_step(carry, step):
         now, memory = carry
         batch = batch_of(settings.inner_steps + step)
         key = jax.random.fold_in(key_oracle, step)
-        directions, memory = oracle.directions(
-            key, *optax.tree.cast_like(now, first), memory, batch
-        )
+        directions, memory = oracle.directions(key, *point_of(now), memory, batch)
         now = Variables(
             *map(move, Variables._fields, now, settings.step_sizes, directions)
         )
@@ -98,12 +101,14 @@ def take_local_steps(
 
     # Steps add up in at least float32; in half precision small ones would vanish.
     wide = _trees.widened(first)
+    if settings.holds_x:  # a small direction would vanish beside x
+        wide = wide._replace(x=optax.tree.zeros_like(wide.x))
     y = jax.lax.fori_loop(0, settings.inner_steps, descend, wide.y)
     count = settings.local_steps[client.level]
     _, memory = oracle.init(first.x, optax.tree.cast_like(y, first.y))
     start = wide._replace(y=y), memory
     (end, _), quality = jax.lax.scan(take_step, start, jnp.arange(count))
-    last = optax.tree.cast_like(end, first)
+    last = point_of(end)
     samples, _ = by_level(batch_of(settings.inner_steps + count - 1))
     point = _joined.split(last)
     upper = hyperobjective = client.problem.upper(point.x, point.y, samples)

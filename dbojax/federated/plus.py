@@ -10,7 +10,7 @@ import jax
 import numpy as np
 
 from dbojax import _check
-from dbojax.algorithms.settings import StepSize
+from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Algorithm, Compressor, Problem, Tree
 from dbojax.federated import rules
 from dbojax.federated.labels import parse
@@ -27,7 +27,7 @@ def rafbo_plus(
     *,
     capacities: Sequence[float] | np.ndarray,
     labels: tuple[Tree, Tree] | None = None,
-    upper_step: StepSize,
+    upper_step: Step,
     lower_step: StepSize,
     **settings: Unpack[RafboPlus],
 ) -> Algorithm:
@@ -48,8 +48,9 @@ def rafbo_plus(
         capacities: for each client, the fraction in (0, 1] of each layer's units that
             it holds. At least one client needs capacity 1.
         labels: the groups of units in x and in y, as for :func:`rafbo`.
-        upper_step: local step size of x, or a schedule of the round number.
-        lower_step: the same for y.
+        upper_step: local step size of x, or a schedule of the round number; or an
+            optax transform, which the server applies to the mean hypergradient.
+        lower_step: local step size of y, or a schedule.
         settings: further arguments of :func:`rafbo`. ``linear_step``, ``rule`` and
             ``error_feedback`` replace the defaults. ``participants={1.0: k}`` leaves
             out all but k clients of full capacity.

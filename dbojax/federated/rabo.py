@@ -18,7 +18,7 @@ import numpy as np
 from dbojax import _check, _joined, _trees, nodes
 from dbojax._attached import attach
 from dbojax.algorithms.compose import solution_of
-from dbojax.algorithms.settings import StepSize
+from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
     Algorithm,
     Calls,
@@ -48,7 +48,7 @@ def rafbo(
     participants: int | Mapping[float, int] | None = None,
     compressor: Compressor | None = None,
     rule: Rule | None = None,
-    upper_step: StepSize,
+    upper_step: Step,
     lower_step: StepSize,
     channel: FederatedChannel | None = None,
     oracle: Callable[[Problem], Oracle] | None = None,
@@ -92,8 +92,9 @@ def rafbo(
         compressor: of the clients' messages; by default nothing is compressed. A biased
             one, e.g. ``top_k``, leaves an error in x unless ``error_feedback=True``.
         rule: selects the units of a client; by default ``dbo.federated.staggered()``.
-        upper_step: local step size of x, or a schedule of the round number.
-        lower_step: the same for y.
+        upper_step: local step size of x, or a schedule of the round number; or an
+            optax transform, which the server applies to the mean hypergradient.
+        lower_step: local step size of y, or a schedule.
         channel: instead of the first five keyword arguments, any fleet of clients:
             ``dbo.federated.channel(dbo.federated.fleet(layout, capacities, rule))``.
         oracle: function that makes local directions from the objectives, instead of
@@ -179,7 +180,7 @@ def rabo(
     *,
     capacities: Sequence[float] | np.ndarray | None = None,
     labels: tuple[Tree, Tree] | None = None,
-    upper_step: StepSize,
+    upper_step: Step,
     lower_step: StepSize,
     inner_steps: int = 1,
     personal: bool = True,
@@ -201,8 +202,9 @@ def rabo(
         capacities: for each client, the fraction in (0, 1] of each layer's units that
             it holds. At least one client needs capacity 1.
         labels: the groups of units in x and in y, as for :func:`rafbo`.
-        upper_step: local step size of x, or a schedule of the round number.
-        lower_step: the same for y.
+        upper_step: local step size of x, or a schedule of the round number; or an
+            optax transform, which the server applies to the mean hypergradient.
+        lower_step: local step size of y, or a schedule.
         inner_steps: number of steps of y alone, which each client takes first.
         personal: give every client its own y and z. False shares them, as in
             :func:`rafbo`.

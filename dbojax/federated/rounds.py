@@ -15,7 +15,7 @@ import optax
 
 from dbojax import _check, _joined, _trees, nodes
 from dbojax._attached import attach
-from dbojax.algorithms.compose import as_optimizer, size_at, solution_of
+from dbojax.algorithms.compose import as_optimizer, is_transform, size_at, solution_of
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
     Algorithm,
@@ -245,6 +245,11 @@ def step_sizes(upper_step, lower_step, linear_step) -> Variables:
     """Return the step sizes of x, y and z; by default z has that of y."""
     linear_step = lower_step if linear_step is None else linear_step
     for size in (upper_step, lower_step, linear_step):
+        if is_transform(size):
+            raise TypeError(
+                "A client's step size must be a number or a schedule. RABO and RAFBO "
+                "take optax transforms as `upper_step` and in `server_steps`."
+            )
         _check.positive(size, "step size")
         as_optimizer(size)  # checks that a schedule returns numbers
     return Variables(upper_step, lower_step, linear_step)
@@ -267,7 +272,7 @@ def federated(
     problem: Problem,
     *,
     channel: FederatedChannel,
-    upper_step: StepSize,
+    upper_step: Step,
     lower_step: StepSize,
     linear_step: StepSize | None = None,
     oracle: Callable[[Problem], Oracle] = soba,
@@ -305,8 +310,9 @@ def federated(
         problem: objectives of one client.
         channel: clients, sub-models and uplink, from ``dbo.federated.channel``.
         upper_step: local step size of x, or a schedule of the round number. In a round
-            where it is 0, the metric ``hypergrad_norm`` is 0.
-        lower_step: the same for y.
+            where it is 0, the metric ``hypergrad_norm`` is 0. An optax transform acts
+            at the server instead: clients keep x fixed, and send their mean direction.
+        lower_step: local step size of y, or a schedule.
         linear_step: the same for z; by default ``lower_step``.
         oracle: function that makes local directions from the objectives. The state of
             the oracle restarts in each round.
@@ -355,6 +361,12 @@ def federated(
     taken = [k * v.participants for k, v in zip(steps, fleet.levels, strict=True)]
     mean_steps = sum(taken) / fleet.participants
     project = _trees.clip(clip)
+    if holds_x := is_transform(upper_step):
+        _check.that(
+            isinstance(server_steps[0], int | float) and server_steps[0] == 1,
+            "A transform as `upper_step` replaces `server_steps[0]`. Leave that at 1.",
+        )
+        upper_step, server_steps = 1 / mean_steps, (upper_step, *server_steps[1:])
     settings = LocalSettings(
         oracle,
         step_sizes(upper_step, lower_step, linear_step),
@@ -362,6 +374,7 @@ def federated(
         scales=tuple(mean_steps / k if normalise else 1.0 for k in steps),
         inner_steps=inner_steps,
         project=project if personal else lambda z: z,
+        holds_x=holds_x,
     )
     sent = ("x",) if personal else Variables._fields
     optimizers = {
@@ -393,7 +406,7 @@ def federated(
         upper = collect(round_, [answer.upper for answer in answers]).mean()
         hyperobjective = collect(round_, [a.hyperobjective for a in answers]).mean()
         # A move is the sum of the directions in all local steps, times the step size.
-        length = size_at(upper_step, round_.number) * mean_steps
+        length = size_at(settings.step_sizes.x, round_.number) * mean_steps
         hypergrad_norm = _trees.norm(move_x) / jnp.where(length == 0, 1, length)
         down = np.sum([part_bytes(round_, name, dense=True) for name in sent], axis=0)
         metrics = report(counted, upper, hypergrad_norm, up, down, 2, calls)

@@ -16,7 +16,12 @@ _LIMITS = (
         "x did not move in the last {:.0f} steps, beyond the method's `steps`. "
         "Create the method with the number of steps of the whole run.",
     ),
-    ("rise", 0, "The upper loss is {:.3g} above its value at the start."),
+    (
+        "rise",
+        0,
+        "The upper loss is {:.3g} above its value at the start. That value may be too "
+        "low, if y had not converged when x began to move.",
+    ),
     (
         "residual_y",
         0.1,
@@ -109,7 +114,4 @@ def _of_rule(history: Columns) -> Iterator[str]:
         if (last(name) > limit).any():
             yield message.format(np.nanmax(last(name)))
     if len(last("overrun")) and (last("pace") == 0).any():
-        yield (
-            "x is at its start, since it was still waiting for y and z after "
-            f"{np.nanmax(last('restarts')):.0f} restarts."
-        )
+        yield "x is at its start, since it was still waiting for y and z."

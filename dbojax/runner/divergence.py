@@ -18,6 +18,11 @@ _STEP_SIZES = {
     "y": "`lower_step`",
     "z": "`linear_step` (by default `lower_step`)",
 }
+_UNDER_RULE = (
+    "Choose `bounds` within which, ends included, both objectives have finite "
+    "derivatives and the lower one is strongly convex in y. If you passed "
+    "`upper_step`, lower it."
+)
 # Small, since a term such as exp(x) soon makes all variables overflow in the same step.
 _GROWN = 100
 
@@ -102,7 +107,7 @@ class Growth:
         for name, sizes in each.items():
             self.sizes[name].append(np.asarray(sizes)[measured])
 
-    def advice(self, failed: int) -> str | None:
+    def advice(self, failed: int, has_steps: bool = True) -> str | None:
         """Name the variables that grew first, unless the run singles out none."""
         steps = np.concatenate(self.steps)
         onsets = {
@@ -117,7 +122,8 @@ class Growth:
         if len(first) in (0, len(self.sizes)):
             return None
         names, sizes = " and ".join(first), " and ".join(_STEP_SIZES[n] for n in first)
-        return f"{names} grew first, {_GROWN}-fold by step {steps[row]}. Lower {sizes}."
+        grew = f"{names} grew first, {_GROWN}-fold by step {steps[row]}."
+        return f"{grew} Lower {sizes}." if has_steps else grew
 
 
 def _onset(sizes: np.ndarray) -> tuple[int, float] | None:
@@ -166,8 +172,11 @@ def diverged(
         ]
     step, quantity = min(faults, key=lambda pair: pair[0])
     kept = f" The last checkpoint is in {folder.path}." if folder else ""
-    advice = growth.advice(step)
-    advice = advice or "Lower the step sizes. A schedule below 0 gives NaN."
+    if "progress_pace" in rows:  # of C²DFB+ and EF-SOBA+
+        advice = f"{growth.advice(step, has_steps=False) or ''} {_UNDER_RULE}".strip()
+    else:
+        advice = growth.advice(step)
+        advice = advice or "Lower the step sizes. A schedule below 0 gives NaN."
     if step == 1:
         advice = (
             "Check the start and the batches: a derivative of an objective may not be "

@@ -1,5 +1,8 @@
 """The forms without step sizes, and what their runs say about themselves."""
 
+import functools
+import re
+
 import chex
 import jax
 import jax.numpy as jnp
@@ -7,6 +10,9 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
+from benchmarks import problems
+from benchmarks.performance.accelerator_rounding import rounding_of
+from benchmarks.problems import plus as collection
 from dbojax.algorithms import _measurements
 from dbojax.algorithms._moves import floored_adam
 from dbojax.bench.papers.plus.settings import conditioned
@@ -104,16 +110,14 @@ def test_steps_beyond_the_plan_are_reported_and_a_longer_plan_helps():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
-def test_a_rise_of_the_loss_is_reported_and_restarts_x(form):
+def test_a_rise_of_the_loss_is_reported_and_x_goes_on(form):
     def targets(key, step):
         return jnp.full(N, jnp.where(step < 200, 0.0, 30.0))
 
     method = FORMS[form](valley(1), compressor=None)
     _, _, history = reported(method, 220, targets, n=N)
-    restart = int(np.argmax(history["progress_restarts"]))
-    assert 200 < restart < 215
-    assert history["progress_travel"][restart] < 1e-6
-    assert history["progress_travel"][restart - 1] > 0.5
+    assert not history["progress_restarts"].any()
+    assert history["progress_travel"][199:].min() > 0.5
 
     def said(steps):
         return " ".join(
@@ -121,8 +125,86 @@ def test_a_rise_of_the_loss_is_reported_and_restarts_x(form):
         )
 
     assert not said(200)
-    assert "above its value at the start" in said(restart)
-    assert "still waiting for y and z after 1 restarts" in said(restart + 1)
+    assert "above its value at the start" in said(205)
+    assert "still waiting for y and z" in said(2)
+
+
+@pytest.mark.slow
+@jax.enable_x64(False)
+@pytest.mark.parametrize(
+    ("name", "form"),
+    [
+        ("truss_sizing", "EF-SOBA+"),  # f starts far below F
+        ("tariff_caps", "C²DFB+"),  # each node has curvature in its own entries alone
+    ],
+)
+def test_a_problem_of_the_collection(name, form):
+    case = problems.load(name)
+    start = dbo.replicate(jax.tree.map(np.float32, (case.x0, case.y0)), case.nodes)
+    train = functools.partial(collection.train, form, case, collection.FORMS[form][0])
+    point, _ = jax.jit(train)(KEY, start, dbo.Batch(*case.data))
+    assert problems.Referee(problems.load(name)).score(*point)["closed"] > 0.95
+
+
+@pytest.mark.slow
+def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted():
+    # F is constant. On a single batch b, y = b x and f = b y have the slope b² = 1.
+    problem = dbo.Problem(lambda x, y, b: b * y, lambda x, y, b: (y - b * x) ** 2)
+    options = {"graph": dbo.topology.ring(2), "compressor": None, "upper_step": 0.01}
+    method = A.c2dfb_plus(problem, 100, **options)
+    signs = jnp.array([1.0, 1.0, -1.0, -1.0])  # successive ones are uncorrelated
+    x, *_ = reported(method, 100, lambda key, t: jnp.full(2, signs[t % 4]), 0.0, 1.0)
+    assert np.abs(x).max() < 0.2
+
+
+@pytest.mark.slow
+def test_advice_after_a_nan_names_only_arguments_of_the_method():
+    problem = dbo.Problem(
+        lambda x, y, b: jnp.sum(x * jnp.log(x) + 3 * y),
+        lambda x, y, b: jnp.sum((y - x - b) ** 2),
+    )
+    method = A.ef_soba_plus(problem, 300, bounds=(0, 10), compressor=None)
+    with pytest.raises(dbo.DivergedError, match="Choose `bounds`") as raised:
+        reported(method, 300, jnp.array([-1.0, 1.0]), (1.0, 1.0), (0.0, 0.0))
+    assert not re.search("step sizes|lower_step|linear_step", str(raised.value))
+
+
+@pytest.mark.parametrize(
+    ("form", "chosen"), [("server", None), ("server", "bfloat16"), ("ring", None)]
+)
+def test_a_step_has_the_highest_precision_unless_the_user_chose_one(form, chosen):
+    seen, ones = set(), jnp.ones((N, 3))
+
+    def loss(x, y, rows):
+        seen.add(jax.config.jax_default_matmul_precision)
+        return jnp.sum((rows @ y - x) ** 2)
+
+    method = FORMS[form](dbo.Problem(loss, loss), compressor=None)
+    state = jax.eval_shape(method.init, ones, ones)
+    with jax.default_matmul_precision(chosen):
+        jax.eval_shape(method.step, KEY, state, ones)
+    assert seen == {chosen or "highest"}
+
+
+@pytest.mark.slow
+@jax.enable_x64(False)
+def test_the_rounding_of_a_tpu_changes_no_iterate():
+    rows = np.random.default_rng(0).normal(10, size=(2, 2, 15, 3)).astype("float32")
+
+    def error(x, y, rows):
+        return jnp.mean((rows[:, 1:] @ y - rows[:, 0]) ** 2)
+
+    def run():
+        problem = dbo.Problem(error, lambda x, y, b: error(x, y, b) + jnp.exp(x) @ y**2)
+        method = A.ef_soba_plus(problem, 50, compressor=None)
+        state, step = method.init(*jnp.zeros((2, 2, 2))), jax.jit(method.step)
+        for key in jax.random.split(KEY, 50):
+            state, _ = step(key, state, dbo.Batch(*rows))
+        return state[:3]
+
+    with rounding_of("tpu"):
+        rounded = run()
+    chex.assert_trees_all_equal(rounded, run())
 
 
 @pytest.mark.slow

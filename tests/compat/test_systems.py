@@ -1,9 +1,13 @@
 """Half-finished runs of 6792300e (v0_5), on variables of several leaves, resume."""
 
+import json
 import pickle
+import re
 import shutil
+import zipfile
 from pathlib import Path
 
+import chex
 import numpy as np
 import pytest
 from etils import epath
@@ -24,8 +28,26 @@ def recorded(tmp_path_factory):
     return lambda place: (top / place, whole[place])
 
 
+def without_restarts(arrays):
+    """Drop the leaves that only served the restarts of C²DFB+ and EF-SOBA+."""
+    retired = re.compile(r"\.monitor\.(restarts|above)$|\.settled\[")
+    return {path: leaf for path, leaf in arrays.items() if not retired.search(path)}
+
+
+def renumbered(arrays, directory):
+    """Do the same for two clients, whose leaves were recorded by position."""
+    manifest = json.loads(min(directory.glob("clients/*/*/manifest.json")).read_text())
+    names = [name for name, *_ in manifest["leaves"] if name.startswith(".states[0]")]
+    names = [f"{client}{name}" for client in range(2) for name in names]
+    model = {path: a for path, a in arrays.items() if path.startswith("[0]")}
+    own = dict(zip(names, list(arrays.values())[len(model) :], strict=True))
+    return model | {
+        f"[1][{i}]": a for i, a in enumerate(without_restarts(own).values())
+    }
+
+
 def assert_opens_whole(new, old):
-    for path, leaf in old.items():
+    for path, leaf in without_restarts(old).items():
         np.testing.assert_array_equal(new[path], leaf, path, strict=True)
 
 
@@ -42,10 +64,23 @@ def test_a_system_resumes(name, recorded):
     # Times show which steps were not repeated.
     assert history["seconds"][:step].tolist() == table["seconds"][:step].tolist()
     assert history["step"].tolist() == columns["step"].tolist()
-    # These two normalize small directions, which amplifies rounding errors.
-    tolerances = (1e-7, 1e-8) if name in ("c2dfb_plus", "ef_soba_plus") else ()
-    assert_agrees(systems.arrays(end), whole, *tolerances)
+    if name == "c2dfb_plus":  # its step has changed, so the ends are only close
+        assert history["upper"][-1] <= 1.001 * columns["upper"][-1]
+        assert history["total_bytes"].tolist() == columns["total_bytes"].tolist()
+        return
+    # It normalizes small directions, which amplifies rounding errors.
+    tolerances = (1e-7, 1e-8) if name == "ef_soba_plus" else ()
+    assert_agrees(systems.arrays(end), without_restarts(whole), *tolerances)
     assert_agrees(dict(history), columns | {"seconds": None}, *tolerances)
+
+
+@pytest.mark.parametrize("name", ["c2dfb_plus", "ef_soba_plus"])
+def test_a_pickled_state_with_restarts_opens(name, recorded):
+    # The release pickled these after loading its checkpoints of `systems.zip`.
+    with zipfile.ZipFile(Path(__file__).parent / "v0_5/plus_states.zip") as archive:
+        state = pickle.loads(archive.read(name))
+    assert_opens_whole(systems.arrays(state), recorded(f"run/{name}")[1][0])
+    chex.assert_trees_all_equal_shapes_and_dtypes(state, systems.start(name)[1])
 
 
 @pytest.mark.filterwarnings("ignore:`minimize` ended with 'budget spent'")
@@ -62,6 +97,8 @@ def test_minimize_resumes(name, recorded):
 def test_a_server_and_its_clients_resume(name, recorded):
     directory, (half, whole) = recorded(f"rounds/{name}")
     protocol = systems.PROTOCOLS[name]()
+    if name == "ef_soba_plus":
+        half, whole = (renumbered(each, directory) for each in (half, whole))
     assert_opens_whole(systems.served(protocol, directory, 0), half)
     reports, end = resumed.serve(protocol, directory, resumed.ROUNDS)
     assert [(r.round, r.counted) for r in reports] == [(2, (0, 1)), (3, (0, 1))]

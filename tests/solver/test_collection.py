@@ -37,7 +37,7 @@ def test_a_plateau_is_no_success():
 def test_the_report_of_the_plus_forms_counts_medians_and_runs_above_their_start():
     runs = [(0.99, []), (0.96, ["a problem"]), (-0.1, [])]
     own = {(form, part): runs for form in plus.FORMS for part in plus.REMOVED}
-    lines = plus.report({"duopoly": own, "truss": own})
-    assert "| restarts | 1 (1) | 1 (1) |" in lines
-    assert "| truss | 96 | 96 |" in lines
+    lines = plus.report({"duopoly": own, "truss_sizing": own})
+    assert "| development, 1 | floor | 1 (1) | 1 (1) |" in lines
+    assert "| truss_sizing | 96 | 96 |" in lines
     assert "4 of 8 solved runs, and 0 of 4" in lines[-2]

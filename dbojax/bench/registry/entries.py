@@ -98,7 +98,9 @@ def keywords_of(method: Method) -> dict[str, Any]:
     parameters = inspect.signature(method.build).parameters.values()
     if method.factory and any(each.kind is each.VAR_KEYWORD for each in parameters):
         passed_on = components.keywords_of(method.factory, 1)
-        found = {k: v for k, v in passed_on.items() if k not in _OPTIONS} | found
+        # A method without tuned step sizes would not get its optional `upper_step`.
+        hidden = *_OPTIONS, "upper_step"
+        found = {k: v for k, v in passed_on.items() if k not in hidden} | found
     steps = [name for name in method.tuned if method.bilevel or name != "upper_step"]
     return dict.fromkeys(steps) | found
 
