@@ -71,8 +71,8 @@ class Outcome:
     maximize: Mapping[str, bool] = dataclasses.field(default_factory=dict)
     notes: tuple[str, ...] = ()  # for its row, e.g. that the tuning ended at an edge
     title: str = ""  # in tables and figures; by default the label
-    # By seed, the last x and y. Their leaves are NumPy arrays with a row for each node,
-    # or one row for a variable that only a server holds.
+    # By seed, the last x and y, or the best with `hold_out`. Their leaves are NumPy
+    # arrays with a row for each node, or one row for a variable of the server alone.
     solutions: list[tuple[Any, Any]] = dataclasses.field(
         default_factory=list, repr=False, compare=False
     )

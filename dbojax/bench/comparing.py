@@ -261,6 +261,13 @@ class Job:
             yield "The graph is a ring."
         if self._ignores_gamma:
             yield "No method here uses `gamma`."
+        if e.center == "mean":
+            yield "The inputs are centered."
+        if e.hold_out:
+            yield (
+                f"Scores are of the best iterate so far on {100 * e.hold_out:g} % "
+                "of the upper data, which are held out."
+            )
         if self._sampled:
             yield f"Validation uses {self._sampled} examples of each node."
         if problems.family.entries == "weights" and problems.report:

@@ -86,6 +86,9 @@ class Experiment:
     samples: int | None = _option(None, int, "use at most this many training examples")
     features: int | None = _option(None, int, "keep the most often nonzero features")
     decoys: int | None = _option(None, int, "add shuffled copies of the features")
+    center: str | None = _option(
+        None, ("mean", "none"), "subtract the mean training example from all inputs"
+    )
     # In Python also a flax module.
     model: Any = _option(None, str, "the task's network (default: mlp)", object)
     methods: Sequence[str | Method | Callable[..., Algorithm]] = _option(
@@ -114,6 +117,9 @@ class Experiment:
     steps: int = _option(200, int, "steps of each run")
     schedule: str | None = _option(None, tuple(SCHEDULES), "step sizes decay to zero")
     evaluations: int = _option(20, int, "evaluations of each run")
+    hold_out: float | None = _option(
+        None, float, "early stopping: this share of the upper data selects the iterate"
+    )
     seeds: int = _option(3, int, "runs of each method")
     controls: str | None = _option(
         None, ("first", "each", "none"), "methods that also run with x frozen"

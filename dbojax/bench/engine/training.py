@@ -24,6 +24,7 @@ from dbojax.bench.engine import checkpoints, programs, scoring, stacking
 from dbojax.bench.engine.instances import Instance, Run
 from dbojax.bench.engine.parcels import Shared
 from dbojax.bench.engine.programs import Program, Traced
+from dbojax.data import _holdout
 from dbojax.runner import batches as batching
 from dbojax.runner.loop import take_step
 
@@ -68,7 +69,7 @@ class Trained(NamedTuple):
 
     curve: Curve
     untrained: dict[str, Any]  # the scores before the first step
-    solution: tuple[Tree, Tree] | None  # last x and y; the tuning's runs keep none
+    solution: tuple[Tree, Tree] | None  # the scored x and y; tuning runs keep none
 
 
 @dataclasses.dataclass(eq=False)
@@ -86,6 +87,7 @@ class Trainer(Shared):
     evaluations: int
     batch_size: int | None
     blind: bool = False  # whether the objectives hide x, to freeze it
+    stops_early: bool = False  # whether the held-out loss selects the reported iterate
 
     def __post_init__(self) -> None:
         super().__init__()
@@ -230,7 +232,15 @@ class Trainer(Shared):
         state, length = jax.block_until_ready(start()), self.setting.steps
         saves, size = checkpoints.Checkpoints(directory), checkpoints.FIRST_SLICE
         notes = [[] for _ in runs], 0.0, np.zeros((len(runs), 2))
-        first, state, (rows, seconds, extra) = saves.restore(state, notes)
+        best = []  # with early stopping, the x and y of each run's last row
+        if self.stops_early:
+            like = self.parts(runs[0]).solution.results
+            best = [jax.tree.map(lambda a: np.zeros(a.shape, a.dtype), like)] * len(
+                runs
+            )
+        first, (state, best), (rows, seconds, extra) = saves.restore(
+            (state, best), notes
+        )
         while True:
             scored_at = min(first - first % self._every + self._every, length)
             last, begin = min(first + size, scored_at), time.perf_counter()
@@ -241,6 +251,14 @@ class Trainer(Shared):
             seconds += took / len(runs)
             if last == scored_at:
                 scored = stack.rows(score(stack.beside(solution)))
+                if best:
+                    extra = extra + self._bytes_of_a_mean()
+                    ends = stack.rows(solution)
+                    for i, own in enumerate(rows):
+                        if _supersedes(scored[i], own):
+                            best[i] = jax.tree.map(np.copy, ends[i])
+                        else:
+                            scored[i] = {name: own[-1][name] for name in scored[i]}
                 for own, sent, row in zip(rows, extra, scored, strict=True):
                     if not _has_diverged(own):
                         spent = self._spent(costs, last, sent)
@@ -248,7 +266,7 @@ class Trainer(Shared):
             # The last state is not saved, since only a step returns x and y.
             is_over = last == length or all(map(_has_diverged, rows))
             if not is_over:
-                saves.save_if_due(last, state, (rows, seconds, extra))
+                saves.save_if_due(last, (state, best), (rows, seconds, extra))
             advance(len(runs) * (last - first))
             first, size = last, checkpoints.next_slice(last - first, took)
             if is_over:
@@ -260,8 +278,14 @@ class Trainer(Shared):
                 self._untrained(run),
                 end if run.instance.tested else None,
             )
-            for run, own, end in zip(runs, rows, stack.rows(solution), strict=True)
+            for run, own, end in zip(
+                runs, rows, best or stack.rows(solution), strict=True
+            )
         ]
+
+    def _bytes_of_a_mean(self) -> np.ndarray:
+        """Return the bytes of one number from a node, and of all numbers both ways."""
+        return jnp.result_type(float).itemsize * np.array([[1, 2 * self.setting.nodes]])
 
     def _spent(
         self, costs: Mapping[str, Any], steps: int, extra: np.ndarray
@@ -326,6 +350,13 @@ def lacks_memory(error: BaseException) -> bool:
     """Return whether an allocation failed; JAX reports that with several types."""
     words = "RESOURCE_EXHAUSTED", "Out of memory"
     return isinstance(error, MemoryError) or any(each in str(error) for each in words)
+
+
+def _supersedes(new: Mapping[str, Any], earlier: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether early stopping reports these scores; it hides no divergence."""
+    if not earlier or _has_diverged([new]):
+        return True
+    return new[_holdout.LOSS] < earlier[-1][_holdout.LOSS]
 
 
 def _has_diverged(scores: Sequence[Mapping[str, Any]]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import math
 import weakref
@@ -9,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _check, data, models, nodes
@@ -17,10 +19,11 @@ from dbojax.bench import tuning
 from dbojax.bench._outcomes import Clients
 from dbojax.bench.engine import layout, scoring
 from dbojax.bench.engine.instances import Instance, Objectives
+from dbojax.bench.engine.stacking import on_one_device
 from dbojax.bench.experiment import NODES, Experiment
 from dbojax.bench.registry import clients, components, datasets, reference
 from dbojax.bench.registry.tasks import MODELS, TASKS, Family
-from dbojax.data import Dataset, Shards
+from dbojax.data import Dataset, Shards, _holdout
 from dbojax.data.datasets import split_rows
 from dbojax.tasks import Task, representation
 
@@ -101,7 +104,7 @@ def recipe_of(experiment: Experiment) -> Recipe:
 def _data_options(experiment: Experiment) -> list[str]:
     """Return the options for data that do not have their defaults."""
     given, defaults = experiment.as_dict(), Experiment().as_dict()
-    names = *datasets.OPTIONS, "partition"
+    names = *datasets.OPTIONS, "center", "partition"
     return [name for name in names if given.get(name) != defaults.get(name)]
 
 
@@ -109,6 +112,8 @@ def source_of(experiment: Experiment) -> tuple[Any, ...]:
     """Return what determines the tasks of an experiment; equal ones are shared."""
     names = (
         *datasets.OPTIONS,
+        "center",
+        "hold_out",
         "task",
         "model",
         "nodes",
@@ -123,6 +128,46 @@ def source_of(experiment: Experiment) -> tuple[Any, ...]:
         *sum(recipe_of(experiment).keywords.items(), ()),
     ]
     return tuple(v if isinstance(v, int | float | str) else id(v) for v in values)
+
+
+def _held_out(task: Task, fraction: float | None) -> Task:
+    """Return a task without some of its upper samples, which it only scores."""
+    if fraction is None:
+        return task
+    _check.that(
+        getattr(task.sampler, "func", None) is data.samplers.minibatches,
+        "`hold_out` needs a task whose batches are rows of its data.",
+    )
+    batch, held = _holdout.split(task.batch, fraction)
+    sampler = functools.partial(data.samplers.minibatches, batch)
+    others: Any = task.score
+    upper, held = task.problem.upper, on_one_device(held)
+
+    def score(x: Tree, y: Tree, batch: Tree, test: Tree) -> dict[str, jax.Array]:
+        loss = _holdout.loss(upper, x, y, held)
+        return others(x, y, batch, test) | {_holdout.LOSS: loss}
+
+    return task._replace(
+        batch=batch, sampler=sampler, score=score, tuning_score=_holdout.LOSS
+    )
+
+
+def _centered(shards: Shards) -> Shards:
+    """Subtract the mean of all training samples; padding stays zero."""
+    _check.that(
+        isinstance(shards.train.inputs, jax.Array | np.ndarray),
+        "`center` would fill sparse features. Leave it out.",
+    )
+    rows = np.asarray(shards.train.inputs)[np.asarray(shards.train.mask, bool)]
+    mean = rows.mean(0, float).astype(rows.dtype)
+
+    def shifted(part: data.Samples) -> data.Samples:
+        real = np.asarray(part.mask, bool)[..., None]
+        inputs = np.where(real, np.asarray(part.inputs) - mean, 0)
+        return part._replace(inputs=jnp.asarray(inputs))
+
+    train, validation, test = map(shifted, shards[:3])
+    return shards._replace(train=train, validation=validation, test=test)
 
 
 class Problems:
@@ -198,6 +243,7 @@ class Problems:
             problem = Problem(*map(jax.jit, task.problem)) if shared else task.problem
             objectives = self._objectives[key] = Objectives(problem)
         task = scoring.completed(task._replace(problem=objectives.problem))
+        task = _held_out(task, self._experiment.hold_out)
         sizes = (leaf.shape[1:2] for leaf in jax.tree.leaves(task.batch))
         may_sample = (
             self.recipe.is_ours and self._experiment.batch_size and not task.exact
@@ -300,6 +346,10 @@ class Problems:
         return task, labels
 
     def _classes(self, seed: int) -> data.episodes.Classes:
+        _check.that(
+            self._experiment.center != "mean",
+            f"The task {self.recipe.name} deals out classes, and takes no `center`.",
+        )
         classes = data.episodes.distribute(
             self.train, self.nodes, self.partition, seed=seed
         )
@@ -335,6 +385,12 @@ class Problems:
             centered=self.fits_table and self.family.scaled,
             clients=self._source.clients,
         )
+        if self._experiment.center == "mean":
+            _check.that(
+                not self.fits_table,
+                "A model of your table has an intercept. Leave out `center`.",
+            )
+            shards = _centered(shards)
         if self.mesh is None:
             return shards
         train, validation = nodes.place(shards[:2], self.mesh, self.nodes)

@@ -58,7 +58,13 @@ class Trainers:
             )
             gamma = functools.partial(entry.consensus_step, e.gamma)
             self._trainers[kind] = Trainer(
-                entry.method, setting, gamma, e.evaluations, e.batch_size, blind
+                entry.method,
+                setting,
+                gamma,
+                e.evaluations,
+                e.batch_size,
+                blind,
+                bool(e.hold_out),
             )
         return self._trainers[kind]
 

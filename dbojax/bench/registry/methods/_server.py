@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+import optax
 
 from dbojax import (
     algorithms,
@@ -37,6 +38,15 @@ def _averaging(label: str, factory: Callable[..., Algorithm]) -> Method:
     return Method(label, build, "server", None, factory=factory)
 
 
+def _soba_with_adam(s: Setting, **keywords: Any) -> Algorithm:
+    """Return SOBA with Adam on x; its rate decays by a cosine unless scheduled."""
+    sizes = s.step_sizes
+    cosine = optax.cosine_decay_schedule(s.upper_step, s.steps)  # type: ignore[arg-type]
+    sizes["upper_step"] = optax.adam(sizes["upper_step"] if s.schedule else cosine)
+    channel = channels.server(s.compressor)
+    return algorithms.soba(s.problem, channel=channel, **sizes, **keywords)
+
+
 def _saba(s: Setting, **keywords: Any) -> Algorithm:
     sizes = (
         jax.tree.leaves(getattr(level, "mask", level))[0].shape[1]
@@ -56,6 +66,14 @@ METHODS: dict[str, Method] = {
     "cm_soba_msc": _uploading("CM-SOBA-MSC", algorithms.cm_soba, rounds=2),
     "ef_soba_msc": _uploading("EF-SOBA-MSC", algorithms.ef_soba, rounds=2),
     "soba": _averaging("SOBA", algorithms.soba),
+    "soba_adam": Method(
+        "SOBA with Adam",
+        _soba_with_adam,
+        "server",
+        None,
+        adam=True,
+        factory=algorithms.soba,
+    ),
     "ma_soba": _averaging("MA-SOBA", algorithms.ma_soba),
     "saba": Method(
         "SABA", _saba, "server", None, indexed=True, factory=algorithms.saba
