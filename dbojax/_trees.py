@@ -361,6 +361,21 @@ def opaque(numbers: list) -> list[jax.Array]:
     return jax.lax.platform_dependent(numbers, cpu=reversed_twice, default=list)
 
 
+def apart(f: Callable[[Tree], Tree], v: Tree, key: jax.Array | None = None) -> Tree:
+    """Return ``f(v)``, which a CPU does not fuse with its neighbors; any key serves.
+
+    A fusion of rows with leaves of other shapes is not vectorized, and takes ten times
+    as long as a copy. The compiler keeps a branch apart, even if it is always taken.
+    """
+
+    def branch(v):
+        words = opaque([0, 1]) if key is None else jax.random.key_data(key)
+        always = (words[0] | 1) > 0
+        return jax.lax.cond(always, f, lambda v: jax.tree.map(jnp.zeros_like, f(v)), v)
+
+    return jax.lax.platform_dependent(v, cpu=branch, default=f)
+
+
 def stack_present(rows: Mapping[int, Tree], numbers: Iterable[int], like: Tree) -> Tree:
     """Stack the trees of these numbers on the host, with zeros for missing ones."""
     zeros = jax.tree.map(lambda a: np.zeros(a.shape, a.dtype), like)

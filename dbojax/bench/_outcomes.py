@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dbojax.bench import _names, statistics
+from dbojax.bench._link import Link
 from dbojax.bench._predictor import Fitted
 from dbojax.bench.experiment import Experiment
 
@@ -29,6 +30,7 @@ COSTS = {
     "tangents": "Jacobian-vector products per node",
     "seconds": "time (s)",
 }
+ESTIMATE = "estimated_seconds"  # a further cost, if a link is given
 SCORES = "node_scores"  # in a curve: the main score of each node, on its own test rows
 ROWS = "node_test_rows"  # the number of these rows
 
@@ -146,6 +148,7 @@ class Comparison:
         default=None, repr=False, compare=False
     )
     _fitted: Fitted | None = dataclasses.field(default=None, repr=False, compare=False)
+    _link: Link | None = dataclasses.field(default=None, repr=False)
 
     def outcome(self, name: str) -> Outcome:
         """Return a method's outcome; the control's name is ``frozen <method>``."""
@@ -176,7 +179,8 @@ class Comparison:
     def scores(self) -> list[str]:
         """The names of the task's scores that are numbers."""
         curve = self.outcomes[0].curves[0]
-        return [n for n in curve if n not in COSTS and not np.ndim(curve[n][0])]
+        costs = costs_of(self)
+        return [n for n in curve if n not in costs and not np.ndim(curve[n][0])]
 
     @property
     def score(self) -> str:
@@ -189,6 +193,29 @@ class Comparison:
         if self.goal is not None:
             return self.goal
         return statistics.near_best(self.outcomes, self.score)
+
+
+def costs_of(comparison: Comparison) -> dict[str, str]:
+    """Return the columns of a comparison that are no scores, with their titles."""
+    link = comparison._link
+    return ({ESTIMATE: f"estimated seconds ({link})"} if link else {}) | COSTS
+
+
+def on_link(comparison: Comparison, link: Link | None) -> Comparison:
+    """Add the estimated seconds to all curves."""
+    if link is None:
+        return comparison
+
+    def estimated(curve: Curve) -> Curve:
+        costs = [np.array(curve[n]) for n in ("seconds", "total_megabytes", "rounds")]
+        seconds = link.seconds(*costs, nodes=comparison.experiment.nodes)
+        return curve | {ESTIMATE: seconds.tolist()}
+
+    outcomes = [
+        dataclasses.replace(each, curves=list(map(estimated, each.curves)))
+        for each in comparison.outcomes
+    ]
+    return dataclasses.replace(comparison, outcomes=outcomes, _link=link)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -44,6 +44,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--fresh", action="store_true", help="compute finished runs again")
     add("--executor", choices=["ray"], help="run on the Ray cluster of RAY_ADDRESS")
+    add(
+        "--link",
+        metavar="BANDWIDTH,LATENCY[,each]",
+        help="estimate the seconds on a link that all nodes share, e.g. 10mbit,20ms; "
+        "with `each`, every node has such a link and a computer of its own",
+    )
     for field in options():
         kind, default = field.metadata["kind"], field.default
         shown = ",".join(map(str, default)) if isinstance(default, tuple) else default
@@ -110,6 +116,7 @@ def main(flags: argparse.Namespace) -> int:
     cache_compilations()
     gc.set_threshold(100_000)  # tracing makes many objects; this saves a tenth of it
     if sources_command.is_requested(flags):
+        _check.that(flags.link is None, "`--link` does not apply to this task.")
         return sources_command.main(flags)
     if flags.executor == "ray":
         spare_accelerators(for_good=True)
@@ -120,6 +127,7 @@ def main(flags: argparse.Namespace) -> int:
         resume=not flags.fresh,
         progress=True,
         executor=flags.executor,
+        link=flags.link,
     )
     print(results)
     files = ", ".join(n for n in report.FILES if (flags.out.expanduser() / n).exists())

@@ -14,7 +14,8 @@ from typing import Any, Literal
 import jax
 
 from dbojax import _check, _progress
-from dbojax.bench import directory, report, statistics, sweeps
+from dbojax.bench import _link, directory, report, statistics, sweeps
+from dbojax.bench._outcomes import on_link
 from dbojax.bench.comparing import Job, groups_of, precision
 from dbojax.bench.engine import executors
 from dbojax.bench.engine.dispatch import Dispatcher
@@ -37,6 +38,7 @@ def run(
     resume: bool = True,
     progress: bool = False,
     executor: Executor | Literal["ray"] | None = None,
+    link: str | None = None,
 ) -> Results:
     """Compare the methods of each experiment, on the devices of this JAX.
 
@@ -51,6 +53,9 @@ def run(
         executor: computes the runs, e.g. Dask's ``client.get_executor()``. ``"ray"`` is
             the cluster that this process has joined, or that of ``RAY_ADDRESS``. By
             default each CPU core of this host gets a worker process.
+        link: a bandwidth and a one-way latency, e.g. ``"10mbit,20ms"``, for which the
+            seconds are estimated. The nodes share that link and this machine. With a
+            third part, ``each``, every node has its own.
 
     Raises:
         ValueError: before any run, if the parts of an experiment do not fit together,
@@ -65,7 +70,9 @@ def run(
         >>> len(frame), bool(frame.test_accuracy.iloc[-1] > 0.5)
         (20, True)
     """
-    return compare(experiments, out, resume, progress, executor, with_reference=True)
+    return compare(
+        experiments, out, resume, progress, executor, with_reference=True, link=link
+    )
 
 
 def compare(
@@ -75,11 +82,13 @@ def compare(
     progress: bool = False,
     executor: Executor | Literal["ray"] | None = None,
     with_reference: bool = False,
+    link: str | None = None,
 ) -> Results:
     """Do what `run` does; the papers need no reference with a single strength."""
     _check.that(experiments, "`run` needs an experiment, e.g. `run(*SYSTEMS)`.")
     for experiment in experiments:
         _check.kind(experiment, Experiment, "experiments", "dbojax.bench.Experiment()")
+    network = None if link is None else _link.parsed(link)
     path = None if out is None else Path(out).expanduser()
     if path is not None:
         report.require()
@@ -113,7 +122,7 @@ def compare(
             engine.execute(bar)
         groups = [[job.comparison(with_reference) for job in table] for table in tables]
         results = Results(
-            list(_titled(experiments, groups)),
+            [on_link(each, network) for each in _titled(experiments, groups)],
             merged(each for job in jobs for each in job.environments),
             engine.computed,
             engine.reused,

@@ -32,7 +32,7 @@ class Cut(NamedTuple):
         """Return the entries of a tree, ``(n, length)``."""
         dtype = _vectors.vector_like(tree).dtype
         padding = jnp.zeros(self.n * self.length - self.size, dtype)
-        return _vectors.join([tree, padding]).reshape(self.n, self.length)
+        return _trees.apart(_vectors.join, [tree, padding]).reshape(self.n, -1)
 
     def tree(self, chunks: jax.Array) -> Tree:
         """Undo :meth:`chunks`."""

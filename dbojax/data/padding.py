@@ -100,7 +100,7 @@ def check_padding(problem: Problem, x: Tree, y: Tree, data: Tree) -> None:
     y = jax.tree.map(lambda a: a + np.linspace(0, 1, a.size).reshape(a.shape), y)
     for name, part in zip(Problem._fields, by_level(data), strict=True):
         objective = getattr(problem, name)
-        one = jax.tree.map(lambda a: a[0], part)
+        one = jax.eval_shape(_trees.first, part)
         try:
             shape = jax.eval_shape(objective, x, y, one).shape
         except AttributeError as error:
@@ -116,15 +116,42 @@ def check_padding(problem: Problem, x: Tree, y: Tree, data: Tree) -> None:
         )
         if isinstance(part, Shard):
             loss = functools.partial(jit(objective), x, y)
-            _check_samples(name, loss, part)
+            part, numbers = _of_this_process(part)
+            _check_samples(name, loss, part, numbers)
             _check_mean(name, loss, part)
 
 
-def _check_samples(name: str, loss: Callable[[Shard], jax.Array], data: Shard) -> None:
+def _of_this_process(data: Tree) -> tuple[Tree, Sequence[int] | None]:
+    """Return the rows that this process can read, and their nodes unless it is all."""
+
+    def blocks(leaf: Any) -> dict[int, Any]:
+        if getattr(leaf, "is_fully_addressable", True) or leaf.is_fully_replicated:
+            return {}
+        return {
+            shard.index[0].start or 0: shard.data for shard in leaf.addressable_shards
+        }
+
+    def rows(leaf: Any) -> np.ndarray:
+        own = [block for _, block in sorted(blocks(leaf).items())]
+        return np.concatenate(own) if own else np.asarray(leaf)[numbers]
+
+    first = next(filter(None, map(blocks, jax.tree.leaves(data))), None)
+    if first is None:
+        return data, None
+    numbers = [start + i for start in sorted(first) for i in range(len(first[start]))]
+    return jax.tree.map(rows, data), numbers
+
+
+def _check_samples(
+    name: str,
+    loss: Callable[[Shard], jax.Array],
+    data: Shard,
+    numbers: Sequence[int] | None,
+) -> None:
     """Check that missing values and labels do not make the loss NaN."""
     mask, structure = np.asarray(data.mask, bool), jax.tree.structure(data.data)
     nodes, rows = np.nonzero(mask)
-    size = mask.shape[1]
+    nodes, size = nodes if numbers is None else np.take(numbers, nodes), mask.shape[1]
 
     def loss_of(index, arrays):
         del index

@@ -17,7 +17,7 @@ import jax
 import optax
 
 from dbojax import _check, _trees
-from dbojax._tracing import cache, fingerprint
+from dbojax._tracing import cache, fingerprint, kept
 from dbojax.base import RoundProtocol
 
 _RTOL = 1e-5  # of constants
@@ -38,6 +38,10 @@ def version() -> dict[str, str]:
 @functools.lru_cache(8)
 def of(protocol: RoundProtocol) -> dict[str, str]:
     """Return the entries of a header that tell one method from another."""
+    return kept.value("identity", lambda: _traced(protocol))
+
+
+def _traced(protocol: RoundProtocol) -> dict[str, str]:
     answer = protocol.shapes(0, True)[1]
     dtypes = ", ".join(sorted({str(a.dtype) for a in jax.tree.leaves(answer)}))
     own = version() | {"method": "a round protocol"}

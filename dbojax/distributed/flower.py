@@ -16,6 +16,7 @@ from typing import Any
 import jax
 
 from dbojax import _check
+from dbojax._tracing import kept
 from dbojax.base import RoundProtocol, Tree
 from dbojax.checkpoint import listing, lock, paths
 from dbojax.distributed import _means
@@ -189,7 +190,9 @@ def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
     def train(message: Any, context: Any) -> Any:
         config = context.node_config
         request, checkpoint = _packet(message), config.get("checkpoint")
-        packet = _private_reply(protocol, load, *identity(config), request, checkpoint)
+        given = protocol, load, *identity(config), request, checkpoint
+        with kept.keeping(_traces(context, request)):
+            packet = _private_reply(*given)
         if packet.header.get("lost"):
             _LOG.warning(
                 "The state of this client is missing, damaged or out of reach."
@@ -197,6 +200,17 @@ def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
         return _message(packet, reply_to=message)
 
     return app
+
+
+def _traces(context: Any, request: Packet) -> Any:
+    """Return the store of this run and job, in the memory of the SuperNode.
+
+    Its context outlives a run, and the next one may have other code.
+    """
+    run = f"{context.run_id} {request.header.get('job')} {jax.__version__}".encode()
+    if context.state.get("dbojax", {}).get("run") != run:
+        context.state["dbojax"] = _flwr("app").ConfigRecord({"run": run})
+    return context.state["dbojax"]
 
 
 def _private_reply(

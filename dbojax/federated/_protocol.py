@@ -13,6 +13,7 @@ import optax
 
 from dbojax import _check, _trees
 from dbojax._attached import attached
+from dbojax._tracing import kept as traces
 from dbojax.base import (
     Algorithm,
     Channel,
@@ -158,15 +159,19 @@ def _with_submodels(stages: _stages.Method, x: Tree, y: Tree) -> RoundProtocol:
             kept = fleet.kept(fleet.levels[level], t, client, {})
         return round_, as_client(round_, level, client, kept, data)
 
-    @functools.partial(jax.jit, static_argnums=0)
     def answer_at(level: int, key, t, client, own, received: _Message, data: Tree):
         round_, client = at_client(level, key, t, client, received.kept, data)
         result = _stages.answer(stages, round_, client, received.submodels, own)
         return result.payloads, result.own
 
+    answers = [
+        traces.jit(f"level {level}", functools.partial(answer_at, level))
+        for level in range(len(fleet.levels))
+    ]
+
     def answer(key, t, client: int, own: Tree, received: _Message, data: Tree):
         numbers = np.int32(t), np.int32(client)
-        return answer_at(level_of(client), key, *numbers, own, received, data)
+        return answers[level_of(client)](key, *numbers, own, received, data)
 
     @functools.cache
     def shapes_at(level: int) -> tuple[_Message, Payload]:

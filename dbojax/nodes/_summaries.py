@@ -40,9 +40,10 @@ def sketch(tree: Tree, equal: bool = False) -> Tree:
     def of_leaf(number: int, leaf: jax.Array) -> jax.Array:
         flat = _trees.widened(jnp.where(jnp.isinf(leaf), 0, leaf)).ravel()
         signed = jnp.where(_words(number, flat.size) >> 31, flat, -flat)
-        rows = jnp.pad(signed, (0, -flat.size % length)).reshape(-1, length)
+        rows, rest = jnp.split(signed, [flat.size - flat.size % length])
+        rows, rest = rows.reshape(-1, length), jnp.pad(rest, (0, length - rest.size))
         sums = jnp.dot(jnp.ones(len(rows), rows.dtype), rows, precision="highest")
-        return jnp.roll(sums, number)  # small leaves would share the first numbers
+        return jnp.roll(sums + rest, number)  # or small leaves would share numbers
 
     def of_node(v: Tree) -> Tree:
         return sum(of_leaf(*pair) for pair in enumerate(jax.tree.leaves(v)))

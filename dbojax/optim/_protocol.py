@@ -13,6 +13,7 @@ import optax
 
 from dbojax import _check, _trees
 from dbojax._attached import attached
+from dbojax._tracing import kept
 from dbojax.base import Channel, Payload, RoundProtocol, State, Tree
 from dbojax.channels._links import Ends, ServerState
 from dbojax.optim._sides import chain, server_params, sides_of
@@ -152,7 +153,8 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
     Otherwise they hold replicas, and also need the broadcast if they do not take part.
     """
     ends, at_server = method.ends(None), method.at_server or optax.identity()
-    params_like, _, _, like = jax.eval_shape(method.init, start)
+    init = jax.jit(lambda start: method.init(start))  # one trace for both uses
+    params_like, _, _, like = init.eval_shape(start)
     key_like = jax.eval_shape(lambda: method.key(jax.random.key(0), 0))
     uplink_like, channel_like, _ = jax.eval_shape(ends.init, like)
     answer_like, _ = jax.eval_shape(ends.upload, key_like, 0, like, uplink_like)
@@ -163,7 +165,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
 
     @jax.jit
     def begin(start) -> tuple[_Server, _Client]:
-        params, optimizer, local, zeros = method.init(start)
+        params, optimizer, local, zeros = init(start)
         uplink, channel, downlink = ends.init(zeros)
         replica = _Replica(params, optimizer, downlink)
         broadcast, first = optax.tree.zeros_like(sent_like), jnp.zeros((), jnp.int32)
@@ -206,10 +208,9 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         )
         return payload, optax.tree.cast_like(_Client(new.replica, local, uplink), state)
 
-    working, listening = (
-        jax.jit(functools.partial(compute, method.work)),
-        jax.jit(listen),
-    )
+    working = kept.jit("work", functools.partial(compute, method.work))
+    listening = kept.jit("listen", listen)
+    at_client = kept.jit("start", lambda start: begin(start)[1])
     listeners = left_out if method.drawn and not needs else None
 
     def answer(key, t, client, state: _Client, received, data: Tree):
@@ -259,7 +260,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
     return RoundProtocol(
         n,
         init_server=lambda: begin(start)[0],
-        init_client=lambda: begin(start)[1],
+        init_client=lambda: at_client(start),
         send=send,
         answer=answer,
         aggregate=aggregate,

@@ -147,7 +147,7 @@ def test_cd_adam_plus_continues_between_a_mesh_and_one_device(shapes, key, tmp_p
 @pytest.mark.slow
 def test_the_specs_of_a_shard_map_follow_the_chunks():
     tx, mesh = dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=N), dbo.mesh(N)
-    params, gradients = drawn()["b"], drawn(N, seed=1)["b"]
+    params, gradients = (drawn(*n, shapes={0: (64, 64)})[0] for n in ((), (N,)))
     placed = dbo.place(params, mesh, N)
     specs = dbo.optim.specs(tx, placed)
     update = jax.shard_map(

@@ -1,53 +1,78 @@
-"""Processes of one host, if need be in a network of their own with a slow link."""
+"""Processes of one host in a network namespace, whose only link they share.
+
+This needs Linux, the right to make namespaces, and `tc` (Debian's iproute2). A delay
+also needs `wirefilter` (Debian's vde2).
+"""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 from benchmarks.common.cases import printed
 
 HERE = Path(__file__).resolve().parent
-MTU = 1500
-BURST = 64 * 1024  # bytes: as much as a loopback hands over at a time
-# Queues that never drop: a drop would measure how TCP recovers.
-SHAPE = "tc qdisc add dev lo root tbf rate {rate}mbit burst {burst} limit 100000000"
+LINK = "DBOJAX_BENCHMARK_LINK"  # names the interface, and is set only in a namespace
+# Each packet has its own headers, as on Ethernet.
+LOOPBACK = f"ip link set lo up mtu 1500 gso_max_segs 1; export {LINK}=lo"
+# Packets leave through one tap, wait in `wirefilter`, and come back through another.
+DETOUR = f"""
+for tap in out back; do
+    ip tuntap add $tap mode tap
+    ip link set $tap up address 02:00:00:00:00:01 arp off txqueuelen 10000
+    for option in accept_local route_localnet; do
+        echo 1 > /proc/sys/net/ipv4/conf/$tap/$option
+    done
+done
+dpipe vde_plug tap://out = wirefilter -d {{delay}} = vde_plug tap://back >&2 &
+ip route add 127.0.0.0/8 dev out src 127.0.0.1 table 100
+ip rule add pref 1 iif lo lookup 100
+ip rule add pref 2 lookup local
+ip rule del pref 0
+export {LINK}=out
+"""
 
 
-def can_isolate():
-    """Whether this user may have a network namespace."""
-    return subprocess.call(["unshare", "-n", "true"], stderr=subprocess.DEVNULL) == 0
+def can_isolate() -> bool:
+    """Return whether this user may have a network namespace."""
+    has_tools = all(map(shutil.which, ("unshare", "ip", "tc")))
+    return has_tools and not subprocess.call(
+        isolated(["true"]), stderr=subprocess.DEVNULL
+    )
 
 
-def can_shape():
-    return can_isolate() and shutil.which("tc") is not None
+def loopback() -> int:
+    """Return the bytes that the kernel has sent over the link of this namespace."""
+    lines = Path("/proc/net/dev").read_text("ascii").splitlines()[2:]
+    counters = dict(line.strip().split(":") for line in lines)
+    return int(counters[os.environ[LINK]].split()[8])
 
 
-def loopback():
-    """Bytes that the kernel has sent over the loopback of this namespace."""
-    for line in Path("/proc/net/dev").read_text("ascii").splitlines():
-        name, _, numbers = line.partition(":")
-        if name.strip() == "lo":
-            return int(numbers.split()[8])
-    raise OSError("No loopback in /proc/net/dev.")
+def shape(rate: int) -> None:
+    """Limit the link of this namespace to Mbit/s."""
+    # A large bucket would fill during the computation, and hide it. The queue never
+    # drops a packet, since that would measure how TCP recovers.
+    bucket = f"tbf rate {rate}mbit burst {max(3200, 30 * rate)} limit 100000000"
+    command = f"tc qdisc replace dev {os.environ[LINK]} root {bucket}"
+    subprocess.run(command.split(), check=True)
 
 
-def isolated(command, rate=None):
-    """The command in a namespace whose only link is a loopback, shaped to Mbit/s."""
-    lines = [f"ip link set lo up mtu {MTU}"]
-    if rate is not None:
-        lines.append(SHAPE.format(rate=rate, burst=BURST))
-    lines.append('exec "$@"')
-    return ["unshare", "-n", "sh", "-ec", "; ".join(lines), "sh", *command]
+def isolated(command: list[str], delay: int = 0) -> list[str]:
+    """Return the command in a namespace, whose packets wait for ``delay`` ms."""
+    script = "\n".join(
+        [LOOPBACK, DETOUR.format(delay=delay) * bool(delay), 'exec "$@"']
+    )
+    # All processes of the namespace end with the command.
+    spaces = "--net", "--pid", "--kill-child", "--mount-proc"
+    return ["unshare", *spaces, "sh", "-ec", script, "sh", *command]
 
 
-def launched(
-    case, processes, devices=1, *, worker="exchange.py", namespace=False, rate=None
-):
-    """What process 0 of a case prints, as JSON."""
-    command = [sys.executable, "-m", "dbojax", "launch", "-n", str(processes)]
-    command += ["--devices", str(devices), str(HERE / worker), json.dumps(case)]
-    if namespace:
-        command = isolated(command, rate)
-    return printed(command, case)
+def launched(case: dict, worker: str = "worker.py", delay: int = 0) -> Any:
+    """Return what the first of four processes prints, as JSON."""
+    command = [sys.executable, "-m", "dbojax", "launch", "-n", "4", "--devices", "1"]
+    return printed(
+        isolated([*command, str(HERE / worker), json.dumps(case)], delay), case
+    )

@@ -1,41 +1,89 @@
-"""Steps of methods with a server over a mesh, for the model of the floors.
+"""The five systems and their baselines, on the network of `examples/slow_link`."""
 
-Each device gets the messages of all other workers, and computes the server's answer
-itself. So the answer does not cross a link here; on Flower it does.
-"""
+from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 
 import dbojax as dbo
-from benchmarks.performance.floors import work as w
+from examples.slow_link import train as example
 
-
-def _cd_adam_plus(nodes, mesh):
-    tx = dbo.optim.cd_adam_plus(optax.adam(w.RATE), nodes=nodes, mesh=mesh)
-    return dbo.algorithms.single_level(w.PROBLEM, tx)
-
-
-METHODS = {
-    "CD-Adam+": _cd_adam_plus,
-    "EF-SOBA+": lambda nodes, mesh: dbo.algorithms.ef_soba_plus(w.PROBLEM, steps=1000),
+A, C, K = dbo.algorithms, dbo.channels, dbo.compressors
+HALF = K.cast(jnp.bfloat16)
+SIZES = {"upper_step": 0.02, "lower_step": 0.05}
+SUBMODELS = SIZES | {
+    "capacities": [1, 0.5, 0.5, 0.5],
+    "labels": ([("_ first", "first"), ("first second", "second")], ("second _", "_")),
 }
+# Each racer has its baseline.
+PAIRS = {"EF-SOBA+": "SOBA", "C²DFB+": "C²DFB, dense", "CD-Adam+": "Adam"}
 
 
-def program(method, nodes, trips):
-    """A compiled loop of steps, its arguments, a step's traffic and its crossings."""
-    mesh, work = dbo.mesh(nodes), w.work(128, nodes)
-    algorithm = METHODS[method](nodes, mesh)
-    start, batch = dbo.place((dbo.replicate((work.x, work.y), nodes), work.batch), mesh)
+def built(
+    name: str,
+    n: int = example.SITES,
+    *,
+    steps: int = 300,
+    rate: Any = 0.003,
+    reach: Any = 1.0,
+    lower_step: Any = 0.05,
+    penalty: Any = 10.0,
+) -> dbo.Algorithm:
+    """Return a method; all settings but ``steps`` may be traced."""
+    problem, ring = example.problem, dbo.topology.ring(n)
+    adam = optax.adam(lambda t: rate * jnp.clip(1 - t / steps, 0, 1))
+    tuned = {"upper_step": adam, "lower_step": lower_step}
+    server = C.server(HALF, HALF, chunks=True)
+    mix = dbo.mixing.mixer(dbo.topology.metropolis(ring))
+    gossip = {
+        "channel": C.choco(mix, HALF, 1.0),
+        "lower_channel": C.choco(mix, HALF, 0.6),
+    }
 
-    def run(state, batch, key):
-        def body(state, key):
-            state, metrics = algorithm.step(key, state, batch)
-            named = isinstance(metrics, dict)
-            return state, metrics["traffic"] if named else metrics.traffic
+    def whole(*transforms: Any) -> dbo.Algorithm:
+        def loss(_: Any, network: Any, batch: Any) -> jax.Array:
+            return example.upper(*network, batch)
 
-        return jax.lax.scan(body, state, jax.random.split(key, trips))
+        return A.single_level(dbo.Problem(loss, loss), optax.chain(*transforms))
 
-    arguments = jax.jit(algorithm.init)(*start), batch, jax.random.key(0)
-    compiled = jax.jit(run).lower(*arguments).compile()
-    return compiled, arguments, jax.eval_shape(run, *arguments)[1], nodes * (nodes - 1)
+    return {
+        "SOBA": lambda: A.soba(problem, channel=server, **tuned),
+        "EF-SOBA": lambda: A.ef_soba(problem, compressor=K.random_k(0.1), **SIZES),
+        "EF-SOBA+": lambda: A.ef_soba_plus(problem, steps, reach=reach),
+        "C²DFB, dense": lambda: A.c2dfb(problem, penalty=penalty, **gossip, **tuned),
+        "C²DFB": lambda: A.c2dfb(problem, graph=ring, compressor=K.top_k(0.3), **SIZES),
+        "C²DFB+": lambda: A.c2dfb_plus(problem, steps, graph=ring, reach=reach),
+        "Adam": lambda: whole(dbo.communicate(server, nodes=n), adam),
+        "CD-Adam": lambda: whole(dbo.optim.cd_adam(rate, K.sign(), nodes=n)),
+        "CD-Adam+": lambda: whole(dbo.optim.cd_adam_plus(adam, nodes=n)),
+        "RAFBO": lambda: dbo.federated.rafbo(problem, **SUBMODELS),
+        "RAFBO+": lambda: dbo.federated.rafbo_plus(problem, **SUBMODELS),
+        "(FG)²U": lambda: A.fg2u(
+            problem, inner_steps=2, upper_step=1e-3, lower_step=0.05
+        ),
+        "(FG)²U+": lambda: A.fg2u_plus(
+            problem, inner_steps=2, windows=2, depth=2, **SIZES
+        ),
+    }[name]()
+
+
+def start(name: str, seed: int) -> tuple:
+    """Return x and y; an optimizer trains the whole network as y."""
+    return ((), example.initial(seed)) if "Adam" in name else example.initial(seed)
+
+
+def traffic(metrics: Any) -> dbo.Traffic:
+    return metrics["traffic"] if isinstance(metrics, dict) else metrics.traffic
+
+
+def batches(train: Any) -> Any:
+    return dbo.data.samplers.minibatches(dbo.Batch(train, train), example.BATCH)
+
+
+@jax.jit
+def accuracy(solution: tuple, data: Any) -> jax.Array:
+    x, y = solution
+    if not x:
+        x, y = jax.tree.map(lambda a: a.repeat(example.SITES, 0), y)
+    return example.accuracy(x, y, data)

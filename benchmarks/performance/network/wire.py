@@ -1,99 +1,83 @@
-"""Bytes of an exchange: the meter, the compiled program, the operating system.
+"""Bytes that methods report, beside those of the compiled program and of the kernel.
 
-    python -m benchmarks.performance.network.wire    # six minutes on one core
-    python -m benchmarks.performance.network.wire --steps    # of whole methods
+    python -m benchmarks.performance.network.wire results/link
 
-The meter counts a message per directed link. Of those, the compiled program sends what
-crosses between devices: each message once to each device that asks for it. Both are
-compared on 8 virtual devices for every compressor, graph and number of nodes per
-device. The operating system's counters are those of the loopback in a network namespace
-of its own, with 4 processes of one device and an MTU of 1500; they hold headers and
-acknowledgements as well. Linux, as a user who may make namespaces.
+It takes ten minutes on two cores, and needs what `hosts` needs.
 """
 
-import argparse
-import itertools
+import re
+from pathlib import Path
 
 import jax
-
-jax.config.update("jax_num_cpu_devices", 8)
-
 import numpy as np
 
-from benchmarks.common.report import TIMINGS, header, insert, table
-from benchmarks.performance.network.exchanges import COMPRESSORS, GRAPHS, program
-from benchmarks.performance.network.hosts import can_isolate, launched
-from benchmarks.performance.network.methods import METHODS
-from dbojax.testing import wire
+import dbojax as dbo
+from benchmarks.performance.network import methods, record
+from benchmarks.performance.network.hosts import launched
 
-ENTRIES, TRIPS = 4000, 3
-NODES = (8, 16, 32)
-
-
-def in_program(compressor, graph, n):
-    """Return how many of the messages on all links cross between devices."""
-    compiled, _, traffic, crossings = program(compressor, graph, n, ENTRIES, TRIPS)
-    sent, expected = wire(compiled), traffic.message * crossings * TRIPS
-    if sum(sent.values()) != expected:
-        raise SystemExit(f"{compressor}, {graph}, {n}: {sent}, not {expected}.")
-    return f"{crossings} of {traffic.total // traffic.message}"
+SYSTEMS = "EF-SOBA", "C²DFB", "CD-Adam", "RAFBO", "(FG)²U"
+CALLS = {
+    "run": "`run`",
+    "checkpoints": "with progress and checkpoints",
+    "minimize": "`minimize`",
+}
+FURTHER = {"EF-SOBA+": 2, "C²DFB+": 2, "CD-Adam+": 1}  # calls after the first
 
 
-def in_kernel(compressor):
-    case = {"compressor": compressor, "graph": "ring", "nodes": 4, "entries": 100_000}
-    found = launched(case | {"trips": 20, "repeats": 5}, 4, namespace=True)
-    sent = float(np.median(found["sent"]))
+def in_kernel(name: str, out: Path) -> dict[str, str]:
+    calls = list(CALLS)[: 1 + FURTHER.get(name, 0)]
+    case = {"method": name, "directory": str(out), "steps": 300, "calls": calls}
+    found = record.once(out, f"bytes {name}", launched, case)
+    row = {"method": name, "reported, MB": f"{found['run'][0] / 1e6:.1f}"}
+    ratios = {call: f"{sent / said:.2f}" for call, (said, sent) in found.items()}
+    return row | {title: ratios.get(call, "") for call, title in CALLS.items()}
+
+
+def in_program(name: str, n: int) -> dict[str, str]:
+    """Compile a step without its metrics, and compare three with those of one device."""
+    mesh, rng = dbo.mesh(n, devices=jax.devices()[:n]), np.random.default_rng(0)
+    method, start = methods.built(name, n, steps=5), methods.start(name, 0)
+    batch = rng.standard_normal((n, 8, 784), "f4"), rng.integers(10, size=(n, 8))
+    key, ends = jax.random.key(0), []
+
+    @jax.jit
+    def step(state: tuple, batch: tuple) -> tuple:
+        state, metrics = method.step(key, state, batch)
+        return state, methods.traffic(metrics)
+
+    alone = method.init(*dbo.replicate(start, n)), batch
+    spread = dbo.start(method, *start, mesh, n=n), dbo.place(batch, mesh)
+    for state, data in alone, spread:
+        compiled = step.lower(state, data).compile()
+        for _ in range(3):
+            state, traffic = compiled(
+                jax.device_put(state, compiled.input_shardings[0][0]), data
+            )
+        ends.append(flat(jax.tree.map(lambda a: a[0], jax.device_get(state[:2]))))
+    kinds = " (all-gather|all-reduce|all-to-all|collective-permute)[(]"
+    gap = np.linalg.norm(ends[1] - ends[0]) / np.linalg.norm(ends[0] - flat(start))
     return {
-        "message": compressor,
-        "bytes, program": found["compiled"],
-        "bytes, system": f"{sent:.0f}",
-        "more, %": f"{100 * (sent / found['compiled'] - 1):.1f}",
+        "method": name,
+        "devices": str(n),
+        "`Traffic`, MB": f"{traffic.total / 1e6:.3f}",
+        "program / `Traffic`": f"{sum(dbo.testing.wire(compiled).values()) / traffic.total:.2f}",
+        "collectives": str(len(re.findall(kinds, compiled.as_text()))),
+        "distance from one device / from the start": f"{gap:.0e}",
     }
 
 
-def of_method(method):
-    case = {"method": method, "nodes": 4, "trips": 10, "repeats": 2}
-    found = launched(case, 4, namespace=True)
-    metered, sent = found["message"] * found["crossings"], np.median(found["sent"])
-    # A number that is summed around a ring crosses 6 links instead of 12.
-    if found["compiled"] + found["reduced"] != metered:
-        raise SystemExit(f"{method}: {found['compiled']} bytes, not {metered}.")
-    return {
-        "step": method,
-        "12 × `Traffic.message`": metered,
-        "bytes, program": found["compiled"],
-        "bytes, system": f"{sent:.0f}",
-        "more, %": f"{100 * (sent / metered - 1):.1f}",
-    }
+def flat(tree: tuple) -> np.ndarray:
+    return np.concatenate([leaf.ravel() for leaf in jax.tree.leaves(tree)])
 
 
-def steps():
-    if not can_isolate():
-        raise SystemExit("No network namespace for this user.")
-    lines = [f"{header()}.", "", *table([of_method(name) for name in METHODS])]
-    print(*lines, sep="\n")
-    insert(TIMINGS, "Timings", lines, part="bytes of steps")
-
-
-def exchanges():
-    rows = []
-    for graph in GRAPHS:
-        crossing = {f"{n} nodes": in_program("dense", graph, n) for n in NODES}
-        rows.append({"graph": graph, **crossing})
-    others = [name for name in COMPRESSORS if name != "dense"]
-    for case in itertools.product(others, GRAPHS, NODES):
-        in_program(*case)
-    cases = len(COMPRESSORS) * len(GRAPHS) * len(NODES)
-    print(f"{header()}. Equal in all {cases} cases.", "", *table(rows), sep="\n")
-    if not can_isolate():
-        print("\nNo network namespace for this user, so no counters of the system.")
-        return
-    names = ("dense", "top-k 1 %", "sign", "QSGD, 4 bits", "bfloat16")
-    print("\nCounters of the system, for 100 000 entries on a ring of 4 processes:\n")
-    print(*table([in_kernel(name) for name in names]), sep="\n")
+def main(out: Path) -> None:
+    cases = [(name, n) for name in ("EF-SOBA+", "CD-Adam+") for n in (4, 32)]
+    rows = [record.once(out, f"program {a} {n}", in_program, a, n) for a, n in cases]
+    record.write("programs", rows)
+    names = [system + form for system in SYSTEMS for form in ("+", "")]
+    record.write("kernel", [in_kernel(name, out) for name in names])
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--steps", action="store_true", help='of the "+" forms instead')
-    steps() if parser.parse_args().steps else exchanges()
+    jax.config.update("jax_num_cpu_devices", 32)
+    main(record.directory(__doc__))

@@ -14,7 +14,7 @@ import numpy as np
 from dbojax import _check, _trees, plots
 from dbojax._text import for_figure
 from dbojax.bench import _names, statistics
-from dbojax.bench._outcomes import COSTS, Comparison, Outcome, Tables
+from dbojax.bench._outcomes import ESTIMATE, Comparison, Outcome, Tables, costs_of
 from dbojax.bench.report import tables
 
 Panel = Callable[[Any], object]  # draws on matplotlib axes
@@ -42,7 +42,10 @@ def draw(comparison: Comparison, ax: Any, cost: str = "total_megabytes") -> None
             costs = np.nanmedian(outcome.column(cost), 1)
             marker = "o" if len(costs) == 1 else None
             _band(ax, costs, scores, outcome.title, style | {"marker": marker})
-    ax.set(xlabel=COSTS[cost], title=_title(comparison.title))
+    ax.set(
+        xlabel=costs_of(comparison)[cost].replace("seconds (", "seconds\n("),
+        title=_title(comparison.title),
+    )
     _score_axis(ax, comparison)
     if cost != "step" and ax.lines:
         _logarithmic(ax, "x")
@@ -118,6 +121,8 @@ def panels(results: Tables, name: str) -> list[Panel]:
     comparisons = results.comparisons
     if name == "curves":
         costs = ["total_megabytes", "step"][: 1 + (len(comparisons) == 1)]
+        if any(each._link for each in comparisons):
+            costs = ["total_megabytes", ESTIMATE]
         return [functools.partial(draw, c, cost=k) for c in comparisons for k in costs]
     if name == "tuning":
         tuned = (c for c in comparisons if any(o.trials for o in c.outcomes))

@@ -12,13 +12,14 @@ from typing import Any
 import numpy as np
 
 from dbojax.bench import statistics
-from dbojax.bench._outcomes import COSTS, Comparison, Outcome, Tables
+from dbojax.bench._outcomes import Comparison, Outcome, Tables, costs_of
 from dbojax.bench.report import clients, formats, learned, tables
 
 
 def render(results: Tables, footer: str) -> str:
     """Return the page. Its script draws the curves from the embedded numbers."""
-    data = {"costs": COSTS, "comparisons": list(map(_numbers, results.comparisons))}
+    costs = {k: v for each in results.comparisons for k, v in costs_of(each).items()}
+    data = {"costs": costs, "comparisons": list(map(_numbers, results.comparisons))}
     parts = {
         "sections": "\n".join(section(group, True) for group in results.groups()),
         "footer": html.escape(footer),
@@ -55,13 +56,13 @@ def details(group: Sequence[Comparison]) -> list[tuple[str, tables.Cells]]:
 
 def _numbers(comparison: Comparison) -> dict[str, Any]:
     def listed(outcome: Outcome, name: str) -> list[list[float]]:
-        is_cost = name in COSTS
+        is_cost = name in costs_of(comparison)
         column = (
             outcome.column(name) if is_cost else statistics.over_time(outcome, name)
         )
         return [row[np.isfinite(row)].tolist() for row in column]
 
-    names = [*COSTS, *comparison.scores]
+    names = [*costs_of(comparison), *comparison.scores]
     methods = [
         {"label": each.title, "columns": {n: listed(each, n) for n in names}}
         for each in comparison.outcomes

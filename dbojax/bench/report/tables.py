@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 
 from dbojax.bench import _names, statistics
-from dbojax.bench._outcomes import Comparison, Outcome
+from dbojax.bench._outcomes import ESTIMATE, Comparison, Outcome
 
 Cells = list[list[str]]  # the header, then one row for each method
 
@@ -107,6 +107,9 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
         "MB to a score: until the median seed reaches it.": any(
             each.target is not None for each in comparisons
         ),
+        f"Estimated s: not measured on a link ({comparisons[0]._link}), but added up "
+        "from the simulation's seconds, its bytes, and a round trip for each round; an "
+        "exchange with a server has two rounds.": bool(comparisons[0]._link),
         "MB per link: what one node sends.": "MB per link" in header,
         "Seconds exclude compilation.": "seconds" in header,
         "They are not those of a run alone, which `--jobs 1 --fresh` measures.": (
@@ -191,9 +194,11 @@ def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
         "MB": number(statistics.spent(outcome)),
     }
     if target is not None:
-        cost = statistics.median(statistics.cost_to(outcome, score, target))
-        reached = number(cost) if math.isfinite(cost) else "never"
-        row[f"MB to {statistics.shown(target, score)}"] = reached
+        costs = [("MB", "total_megabytes"), ("estimated s", ESTIMATE)]
+        for unit, column in costs[: 1 + bool(comparison._link)]:
+            cost = outcome.cost_to(score, target, column)
+            reached = number(cost) if math.isfinite(cost) else "never"
+            row[f"{unit} to {statistics.shown(target, score)}"] = reached
     sizes = [number(size) for size in outcome.step_sizes if size]
     sizes += [f"{name} {value}" for name, value in outcome.keywords.items()]
     rising = "still improves at the end" * statistics.still_improves(outcome, score)

@@ -1,0 +1,40 @@
+"""The sites' files and the finished cases of a measurement, and its page."""
+
+import argparse
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.performance.network.hosts import can_isolate
+from examples.slow_link.split import split
+
+PAGE = ROOT / "benchmarks" / "results" / "link.md"
+
+
+def directory(description: str) -> Path:
+    """Read the command line, and write the sites' files."""
+    parser = argparse.ArgumentParser(description=description.splitlines()[0])
+    advice = "keeps the finished cases; take a new one after changing the code"
+    parser.add_argument("out", type=Path, help=advice)
+    out = parser.parse_args().out.resolve()
+    if not can_isolate():
+        raise SystemExit("This needs `ip`, `tc`, and the right to make namespaces.")
+    if not (out / "site3.npz").exists():
+        split(out)
+    return out
+
+
+def once(out: Path, name: str, measure: Callable, *args: Any) -> Any:
+    """Measure a case, unless the directory has it."""
+    if not (file := out / f"{name}.json").exists():
+        print(f"Measuring {name}.", flush=True)
+        file.write_text(json.dumps(measure(*args)))
+    return json.loads(file.read_text())
+
+
+def write(part: str, *tables: list[dict]) -> None:
+    lines = [line for rows in tables for line in (*table(rows), "")]
+    print(*lines, sep="\n")
+    insert(PAGE, "Seconds on a real link", [*lines, f"{header()}."], part)

@@ -1,0 +1,56 @@
+"""The estimated seconds of a run on a link with a bandwidth and a latency."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Any, NamedTuple
+
+from dbojax import _check
+
+_NUMBER = r"(\d+\.?\d*(?:e-?\d+)?|\.\d+)\s*"
+_BANDWIDTH = re.compile(_NUMBER + r"([kKmMgG]?)((?i:bit)(?:/s)?|bps|b/s|B/s)")
+_LATENCY = re.compile(_NUMBER + r"(s|ms|us|µs)")
+_FACTORS = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9}
+_SECONDS = {"s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6}
+
+
+class Link(NamedTuple):
+    """A link that all nodes share, or one that each of them has."""
+
+    bandwidth: float  # bits per second
+    latency: float  # seconds in one direction
+    each: bool = False  # each node has such a link, and a computer of its own
+
+    def seconds(self, computing: Any, megabytes: Any, rounds: Any, nodes: int) -> Any:
+        """Add up the computation and the bytes of all nodes, and their waiting.
+
+        A round takes a round trip, since a sender waits until its receiver is ready.
+        """
+        busy = computing + 8e6 * megabytes / self.bandwidth
+        return busy / (nodes if self.each else 1) + 2 * self.latency * rounds
+
+    def __str__(self) -> str:
+        whose = "for each node" if self.each else "shared"
+        return f"{self.bandwidth / 1e6:g} Mbit/s {whose}, {1e3 * self.latency:g} ms"
+
+
+def parsed(text: str) -> Link:
+    """Read ``BANDWIDTH[,LATENCY][,each]``."""
+    first, *rest = (part.strip() for part in str(text).split(","))
+    each = rest[-1:] == ["each"]
+    latency, *rest = rest[: len(rest) - each] or ["0s"]
+    rate, delay = _BANDWIDTH.fullmatch(first), _LATENCY.fullmatch(latency)
+    if rest or not (rate and delay):
+        raise ValueError(
+            "`link` needs a bandwidth and a latency with their units, e.g. "
+            "`10mbit,20ms`, or `1gbit,0.5ms,each` if each node has its own link; got "
+            f"{text!r}."
+        )
+    bits = float(rate[1]) * _FACTORS[rate[2].lower()] * (8 if rate[3] == "B/s" else 1)
+    seconds = float(delay[1]) * _SECONDS[delay[2]]
+    _check.that(
+        0 < bits < math.inf and seconds < math.inf,
+        f"`link` needs a positive bandwidth and finite numbers, got {text!r}.",
+    )
+    return Link(bits, seconds, each)
