@@ -46,7 +46,8 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.commands --save
 	$(RUN) benchmarks.performance.first_call --save
 	$(RUN) benchmarks.demo --save
-	$(RUN) benchmarks.performance.network.wire --steps
+	$(RUN) benchmarks.performance.network.wire results/link
+	$(RUN) benchmarks.performance.network.race results/link
 	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save

@@ -161,7 +161,8 @@ def _check_samples(
     def where(row):
         return f"row {rows[row]} of node {nodes[row]}"
 
-    faults.check_values(_parts(name, data), size, loss_of, where)
+    if len(rows):  # all nodes of a process may be empty
+        faults.check_values(_parts(name, data), size, loss_of, where)
 
 
 def _parts(name: str, data: Shard) -> list[tables.Part]:

@@ -87,8 +87,8 @@ def test_chunks_are_refused_where_they_cannot_work():
         C.ef21(K.top_k(0.1), chunks=True)
     with pytest.raises(ValueError, match="can be cut"):
         C.ef14(K.blockwise()._replace(decompress=lambda p, like: like), chunks=True)
+    channel = C.smoothed(CHANNELS["ef21"](), 0.5)
     with pytest.raises(ValueError, match="whole state"):
-        channel = C.smoothed(CHANNELS["ef21"](), 0.5)
         dbo.optim.local_updates(optax.sgd(1.0), optax.sgd(1.0), channel, every=2)
 
 

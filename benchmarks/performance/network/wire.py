@@ -34,7 +34,7 @@ def in_kernel(name: str, out: Path) -> dict[str, str]:
 
 
 def in_program(name: str, n: int) -> dict[str, str]:
-    """Compile a step without its metrics, and compare three with those of one device."""
+    """Compile a step without its metrics, and compare it with one device."""
     mesh, rng = dbo.mesh(n, devices=jax.devices()[:n]), np.random.default_rng(0)
     method, start = methods.built(name, n, steps=5), methods.start(name, 0)
     batch = rng.standard_normal((n, 8, 784), "f4"), rng.integers(10, size=(n, 8))
@@ -54,13 +54,14 @@ def in_program(name: str, n: int) -> dict[str, str]:
                 jax.device_put(state, compiled.input_shardings[0][0]), data
             )
         ends.append(flat(jax.tree.map(lambda a: a[0], jax.device_get(state[:2]))))
+    sent = sum(dbo.testing.wire(compiled).values())
     kinds = " (all-gather|all-reduce|all-to-all|collective-permute)[(]"
     gap = np.linalg.norm(ends[1] - ends[0]) / np.linalg.norm(ends[0] - flat(start))
     return {
         "method": name,
         "devices": str(n),
         "`Traffic`, MB": f"{traffic.total / 1e6:.3f}",
-        "program / `Traffic`": f"{sum(dbo.testing.wire(compiled).values()) / traffic.total:.2f}",
+        "program / `Traffic`": f"{sent / traffic.total:.2f}",
         "collectives": str(len(re.findall(kinds, compiled.as_text()))),
         "distance from one device / from the start": f"{gap:.0e}",
     }

@@ -1,4 +1,4 @@
-"""One process of the race, or of the count of bytes: whole calls, as users write them."""
+"""One process of the race or of the count of bytes, with the calls of a user."""
 
 import functools
 import json
