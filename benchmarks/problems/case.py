@@ -17,6 +17,7 @@ class Case(NamedTuple):
     batch_size: int | None = None  # None: full batches
     bounds: tuple | None = None  # of each entry of x
     convex: bool = True  # else F(x) uses the local minimum next to the returned y
+    personal: bool = False  # whether each node has its own y, which starts at y0
     name: str = ""
     source: str = ""
     reference: tuple | None = None  # F(x0) and F*, by `Referee.reference`
@@ -24,6 +25,13 @@ class Case(NamedTuple):
     @property
     def nodes(self):
         return len(jax.tree.leaves(self.data)[0])
+
+    @property
+    def whole_y0(self):
+        """y0; for a personal y, with a row for each node."""
+        if not self.personal:
+            return self.y0
+        return jax.tree.map(lambda a: np.stack([a] * self.nodes), self.y0)
 
 
 def split(rng, inputs, targets, n, by=None):

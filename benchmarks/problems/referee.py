@@ -26,22 +26,31 @@ class Referee:
 
     @in_float64
     def __init__(self, case):
-        to_x, to_y = ravel_pytree(case.x0)[1], ravel_pytree(case.y0)[1]
+        to_x, to_y = ravel_pytree(case.x0)[1], ravel_pytree(case.whole_y0)[1]
 
         def pooled(loss, data):
-            each = jax.vmap(loss, (None, None, 0))
+            each = jax.vmap(loss, (None, 0 if case.personal else None, 0))
             return lambda x, y: each(to_x(x), to_y(y), data).mean()
 
         f, g = map(pooled, (case.upper, case.lower), case.data)
         slope = jax.grad(g, 1)
-        self.case, self.x0, self.y0 = case, flat(case.x0), flat(case.y0)
+        self.case, self.x0, self.y0 = case, flat(case.x0), flat(case.whole_y0)
         self.f = jax.jit(jax.value_and_grad(f, (0, 1)))
         self.g = jax.jit(jax.value_and_grad(g, 1))
         self.hessian = jax.jit(jax.jacfwd(slope, 1))
         self.mixed = jax.jit(jax.grad(lambda x, y, z: slope(x, y) @ z))
 
+        @jax.jit
+        def iterative(x, y, v):
+            product = jax.linearize(functools.partial(slope, x), y)[1]
+            return jax.scipy.sparse.linalg.cg(product, v, tol=1e-6, maxiter=2000)[0]
+
+        self.iterative = iterative
+
     def _inverse(self, x, y, v):
         """Solve with the equilibrated Hessian, whose eigenvalues are made positive."""
+        if y.size >= 1000:  # conjugate gradients, for which g must be convex near y
+            return np.asarray(self.iterative(x, y, v))
         h = np.asarray(self.hessian(x, y))
         scale = 1 / np.sqrt(np.abs(np.diag(h)) + 1e-300)
         h, v = scale * h * scale[:, None], scale * np.asarray(v)
