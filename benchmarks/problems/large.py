@@ -56,9 +56,9 @@ def copies_of_y(size=10**6):
     """Return the most memory that arrays hold between two rounds, in copies of y."""
     most, ask = 0, Nodes.ask
 
-    def measured(nodes, question):
+    def measured(nodes, *questions):
         nonlocal most
-        answer = ask(nodes, question)
+        answer = ask(nodes, *questions)
         most = max(most, sum(array.nbytes for array in jax.live_arrays()))
         return answer
 

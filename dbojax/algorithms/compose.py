@@ -15,6 +15,7 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _check, _joined, _trees, channels, nodes
+from dbojax.algorithms._lower_level import moved_by, solving
 from dbojax.algorithms._server_step import ServerStep, with_server_step
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
@@ -269,6 +270,7 @@ def compose(
     joins = shared is None and _joined.accepted(*moves)
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     method = method.with_solution(solution_of(oracle))
+    method = solving(method, moved_by(next(p.y for p in phases if p.y)))
     sides = {
         name: sides_of(strategy) for p in phases for name, strategy in p.moves.items()
     }

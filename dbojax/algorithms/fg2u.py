@@ -15,6 +15,7 @@ import numpy as np
 import optax
 
 from dbojax import _check, _joined, _trees, channels, mixing, nodes, oracles, strategies
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import (
     Phase,
     as_optimizer,
@@ -183,7 +184,9 @@ def fg2u(
         return ScalarState(x, y, memory, opt_state), metrics
 
     joins = _joined.accepted(hyper.combine)
-    return _joined.algorithm(init, step) if joins else Algorithm(init, step)
+    method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
+    level = LowerLevel(lambda _: True, lambda *args: hyper.coefficients(*args)[1])
+    return solving(method, level)
 
 
 def _check_means(channel, shared):
@@ -353,4 +356,9 @@ def personal(
     )
     x = upper_rule(channel, as_optimizer(upper_step))
     phase = Phase(x=x, y=local_update(), z=local_update())
-    return compose(problem, oracles.from_hypergradient(hyper), phase)
+    method = compose(problem, oracles.from_hypergradient(hyper), phase)
+
+    def inner(key, x, y, batch):
+        return hyper.estimate(key, x, y, hyper.init(x, y), batch)[1]
+
+    return solving(method, LowerLevel(lambda _: True, inner))

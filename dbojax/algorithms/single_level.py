@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _check, _trees, channels, nodes
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer
 from dbojax.algorithms.settings import Step
 from dbojax.base import (
@@ -102,7 +103,7 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         metrics = {"lower": loss, "calls": Calls(gradients=1), **sent}
         return SingleLevelState(state.x, y, memory), metrics
 
-    return Algorithm(init, step)
+    return solving(Algorithm(init, step), LowerLevel(other="does not move x"))
 
 
 def _update(

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _check, _graphs, _trees, compressors, nodes
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer, by_node
 from dbojax.algorithms.settings import Step
 from dbojax.base import (
@@ -218,7 +219,7 @@ def source_weighting(
         )
         return state, metrics
 
-    return Algorithm(init, step)
+    return solving(Algorithm(init, step), LowerLevel(other="weights the nodes by x"))
 
 
 def _local_steps(

@@ -14,7 +14,7 @@ import jax
 import numpy as np
 
 from dbojax import _check, _trees
-from dbojax._legacy import plus_states
+from dbojax._legacy import newton_states, plus_states
 from dbojax.base import Tree
 from dbojax.checkpoint.manifest import (
     PYTHON,
@@ -132,8 +132,8 @@ def match(like: Tree, saved: Sequence[Leaf], where: Any) -> list[int | None]:
         return [i if kept else None for i, kept in enumerate(numeric)]
     positions = {leaf.name: i for i, leaf in enumerate(saved)}
     wanted = {name for name, leaf in leaves if isinstance(leaf, _ARRAY | _VALUE)}
-    if plus_states.migrates(positions, wanted):  # the template's other leaves stay
-        return [positions.get(name) for name, _ in leaves]
+    if any(old.migrates(positions, wanted) for old in (plus_states, newton_states)):
+        return [positions.get(name) for name, _ in leaves]  # the other leaves stay
     for names, fault in (
         (wanted - positions.keys(), "lacks `{}`"),
         (positions.keys() - wanted, "holds `{}`, which this run lacks"),

@@ -25,10 +25,10 @@ from dbojax.distributed._packets import (
     reply_to,
     unpacked,
 )
+from dbojax.solver._node import Node
 from dbojax.solver._questions import (
     QUESTIONS,
     Absent,
-    Node,
     Nodes,
     Question,
     Remote,
@@ -122,6 +122,8 @@ def clients(
 class _Clients(Nodes):
     """Nodes whose answers arrive in packets."""
 
+    keep_state = False
+
     def __init__(
         self, node: Node, count: int, exchange: Exchange, timeout: float, callback: Any
     ):
@@ -133,8 +135,8 @@ class _Clients(Nodes):
 
     def mean(self, name: str, message: list) -> Tree:
         """Return the mean answer, once every client has given a usable one."""
-        if name not in self.shapes:
-            self.shapes[name] = _shapes(self.node, name, message)
+        if (name, len(message)) not in self.shapes:
+            self.shapes[name, len(message)] = _shapes(self.node, name, message)
         answers, doubted, deadline = {}, set(), time.monotonic() + self.timeout
         while True:
             known = len(doubted)
@@ -147,7 +149,9 @@ class _Clients(Nodes):
         self.round += 1
         if found := [client for client in doubted if not _finite(answers[client])]:
             self.last_fault = f"the answer of client {min(found)} is not finite."
-        rows = _trees.stack_present(answers, range(self.count), self.shapes[name])
+        rows = _trees.stack_present(
+            answers, range(self.count), self.shapes[name, len(message)]
+        )
         return _trees.node_mean(rows)
 
     def _attempt(self, name: str, message: list, answers: dict, doubted: set) -> dict:
@@ -164,7 +168,7 @@ class _Clients(Nodes):
                 _identity.check(self.identity, packet.header)
                 fault = packet.header.get("fault")
                 _check.that(fault is None, str(fault))
-                answer = unpacked(packet, self.shapes[name])
+                answer = unpacked(packet, self.shapes[name, len(message)])
                 if not (_finite(answer) or packet.header.get("confirmed")):
                     doubted.add(client)
                     raise ValueError("the answer is not finite")

@@ -17,6 +17,7 @@ import numpy as np
 
 from dbojax import _check, _joined, _trees, nodes
 from dbojax._attached import attach
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import (
@@ -157,6 +158,7 @@ def rafbo(
     attach(
         "stages", lambda x, y: vars(for_shapes(x, y).step)["stages"](x, y), *any_shapes
     )
+    solving(any_shapes, LowerLevel(lambda _: settings.get("personal", False)))
     return any_shapes.with_solution(solution_of(oracle(problem)))
 
 

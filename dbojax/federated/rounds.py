@@ -15,6 +15,7 @@ import optax
 
 from dbojax import _check, _joined, _trees, nodes
 from dbojax._attached import attach
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer, size_at, solution_of
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
@@ -405,4 +406,5 @@ def federated(
     if not isinstance(channel.uplink, Channel) or _joined.accepted(channel.uplink):
         made = _joined.algorithm(init, step, functools.partial(_checked, channel))
     attach("stages", stages, *made)
+    made = solving(made, LowerLevel(lambda _: personal))
     return made.with_solution(solution_of(whole_model))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import Any
 
 import jax
@@ -9,10 +10,37 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from dbojax import _check
+from dbojax import _check, _trees
 from dbojax.base import Tree
 
 Bounds = tuple[Any, Any]  # (low, high), each None, a number, or a tree or prefix like x
+
+
+def as_pair(bounds: Any, x: Tree) -> Bounds | None:
+    """Convert a ``scipy.optimize.Bounds``; warn of what may be SciPy's list of pairs."""
+    if hasattr(bounds, "lb") and hasattr(bounds, "ub"):
+        size, sides = _trees.size(x), [np.ravel(bounds.lb), np.ravel(bounds.ub)]
+        message = f"`bounds` must have 1 or {size} entries, got {sides[0].size}."
+        _check.that({side.size for side in sides} <= {1, size}, message)
+        low, high = (_trees.unravel(np.broadcast_to(side, size), x) for side in sides)
+        return low, high
+    if _is_ambiguous(bounds, x):
+        (a, b), (c, d) = bounds
+        warnings.warn(
+            f"`bounds` is read as (low, high), so `x[0]` lies in {a, c} and `x[1]` in "
+            f"{b, d}. Pass a `scipy.optimize.Bounds(low, high)` to be explicit.",
+            stacklevel=3,
+        )
+    return bounds
+
+
+def _is_ambiguous(bounds: Any, x: Tree) -> bool:
+    """Return whether an interval for each of two variables is another valid reading."""
+    match x, bounds:
+        case (_, _), tuple(((a, b), (c, d))):
+            if all(n is None or np.isscalar(n) for n in (a, b, c, d)):
+                return b != c and all(None in p or p[0] < p[1] for p in bounds)
+    return False
 
 
 def box(bounds: Bounds | None, x: Tree) -> tuple[Tree, Tree]:

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from dbojax.solver._questions import Vector
+from dbojax.solver._node import Vector
 
 Pair = tuple[Vector, Vector]  # a step s, and the change t of the gradient
 
 
-def dot(a: Vector, b: Vector) -> float:
+def inner(a: Vector, b: Vector) -> Any:
     """Return the inner product; elementwise, since a TPU would round a ``matmul``."""
-    return float((a * b).sum())
+    return (a * b).sum()
+
+
+def dot(a: Vector, b: Vector) -> float:
+    """Return the inner product on the host, which waits for the device."""
+    return float(inner(a, b))
 
 
 def norm(a: Vector) -> float:
@@ -38,7 +43,7 @@ class Pairs(NamedTuple):
 
 def normalized(s: Vector, t: Vector) -> Pair:
     """Scale a pair of positive curvature so that s · t = 1."""
-    root = dot(s, t) ** 0.5
+    root = inner(s, t) ** 0.5
     return s / root, t / root
 
 
@@ -46,9 +51,9 @@ def inverse(pairs: Sequence[Pair], diagonal: Vector, v: Vector) -> Vector:
     """Multiply v by the inverse Hessian: the two-loop recursion on normalized pairs."""
     factors = []
     for s, t in reversed(pairs):
-        factors.append(dot(s, v))
+        factors.append(inner(s, v))
         v = v - factors[-1] * t
     v = diagonal * v
     for (s, t), factor in zip(pairs, reversed(factors), strict=True):
-        v = v + (factor - dot(t, v)) * s
+        v = v + (factor - inner(t, v)) * s
     return v

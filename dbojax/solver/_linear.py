@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 
 from dbojax.solver import _lbfgs
-from dbojax.solver._lbfgs import Pairs, dot, norm
-from dbojax.solver._questions import Values, Vector
+from dbojax.solver._lbfgs import Pairs, dot, inner, norm
+from dbojax.solver._node import Values, Vector
+from dbojax.solver._questions import held
 
+_LANCZOS = 50  # products in the search for negative curvature, at most
 _PAIRS = 60  # of the preconditioner, at most
 _ENTRIES = 2**21  # of all its steps together, unless two steps have more
 
@@ -79,7 +82,7 @@ def advance(state: Linear, values: Values, products: tuple, eps: float) -> Linea
     mirrored = None
     for system, (p, hp) in enumerate(zip(state.directions, products, strict=True)):
         for s, t in state.pairs.latest(state.conjugate):
-            overlap = dot(t, p)
+            overlap = inner(t, p)
             p, hp = p - overlap * s, hp - overlap * t
         length, curvature = norm(p / state.scale), dot(p, hp)
         if not length > 1e3 * eps:  # the direction is not new
@@ -108,10 +111,31 @@ def advance(state: Linear, values: Values, products: tuple, eps: float) -> Linea
     )
 
 
+def least_curvature(product: Callable, scale: Vector, enough: float) -> float:
+    """Return the smallest Ritz value of S H S, by Lanczos' method from a random vector.
+
+    It ends below ``enough``, or once conjugate gradients would have removed the vector,
+    of which they keep all components of negative curvature.
+    """
+    v = held(np.random.default_rng(0).normal(size=scale.size))
+    v, before, diagonal, lengths, least = v / norm(v), 0 * v, [], [0.0], 1.0
+    for _ in range(min(_LANCZOS, scale.size)):
+        image = scale * product(scale * v)
+        diagonal.append(dot(v, image))
+        image = image - diagonal[-1] * v - lengths[-1] * before
+        ritz = np.linalg.eigvalsh(np.diag(diagonal) + np.diag(lengths[1:], -1))
+        lengths.append(norm(image))
+        least, residual = float(ritz[0]), np.prod(np.divide(lengths[1:], abs(ritz)))
+        if least < enough or not residual > 0.01 / scale.size**0.5:
+            break
+        v, before = image / lengths[-1], v
+    return least
+
+
 def _minimized(state: Linear, p: Vector, hp: Vector) -> Linear:
     """Solve both systems along a conjugate direction with p · H p = 1."""
     (step, z), (r_step, r_z) = state.solutions, state.residuals
-    a, b = dot(p, r_step), dot(p, r_z)
+    a, b = inner(p, r_step), inner(p, r_z)
     return state._replace(
         pairs=state.pairs.add(p, hp),
         conjugate=state.conjugate + 1,

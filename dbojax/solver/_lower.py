@@ -6,12 +6,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dbojax.solver import _linear
 from dbojax.solver._lbfgs import dot, norm
 from dbojax.solver._linear import Linear
-from dbojax.solver._questions import Question, Values, Vector
+from dbojax.solver._node import Values, Vector
+from dbojax.solver._questions import Question
 
 # Phases in which a solve has ended.
 SOLVED = "solved"
@@ -21,7 +23,8 @@ NOT_SMOOTH = "not smooth"  # `evidence` is the secant curvature over that of H
 UNCONVERGED = "unconverged"  # `evidence` is the Newton decrement
 
 _EQUILIBRATIONS = 4  # rounds before the first products
-_RUNAWAY = 30  # full Newton steps in a row whose decrement does not shrink
+SADDLE = -1e-3  # curvature of the equilibrated Hessian, below which y is no minimum
+RUNAWAY = 30  # full Newton steps in a row whose decrement does not shrink
 # Relative residuals of the step and of z, and the most rounds that they may take.
 _TIGHT = (1e-2, 1e-3), 100
 _LOOSE = (0.3, 0.1), 20
@@ -77,9 +80,61 @@ class Lower(NamedTuple):
         """F(x), to second order in the error of y."""
         return self.values.f - dot(self.z, self.values.g_y)
 
+    @property
+    def seen(self) -> float:
+        """f(x, y)."""
+        return self.values.f
+
+    @property
+    def curvature(self) -> float:
+        """The smallest Rayleigh quotient of S H S that the linear systems saw."""
+        return self.linear.curvature
+
+    @property
+    def residual(self) -> float:
+        """The relative residual of z."""
+        return self.linear.errors[1]
+
     def rounding(self, eps: float) -> float:
         """Return the error of F that is due to rounding f and y."""
         return 4 * eps * (abs(self.values.f) + norm(self.values.f_y * self.y))
+
+    def restart(self, x: Vector, y: Vector, accuracy: Accuracy) -> Lower:
+        """Begin another solve, with the preconditioner and the z of the last one."""
+        return Lower(x, y, self.values, self.linear, accuracy)
+
+    def question(self, settings: Settings) -> Question:
+        """Return the next question of a running solve."""
+        if self.phase == "products":
+            return Question("products", self.x, self.y, self.linear.directions)
+        scale = () if settings.hessian else (self.linear.scale,)
+        return Question("values", self.x, _trial(self), scale)
+
+    def advance(self, settings: Settings, answer: Any) -> Lower:
+        """Return the state after the answer to its question."""
+        if self.phase == "products":
+            if not finite(*answer):
+                return self._replace(phase=NOT_FINITE)
+            linear = _linear.advance(self.linear, self.values, answer, settings.eps)
+            return _decide(settings, self._replace(linear=linear))
+        if self.size:
+            return _search(settings, self, answer)
+        if not finite(*answer):
+            return self._replace(phase=NOT_FINITE)
+        if self.warmup:
+            linear = _linear.equilibrated(self.linear, answer.curvature)
+            return self._replace(linear=linear, warmup=self.warmup - 1)
+        return _solve(settings, self._replace(first=answer.f), answer)
+
+    def least_curvature(self, settings: Settings, ask: Callable) -> float:
+        """Return the smallest eigenvalue of S H S, or an estimate from above."""
+        if settings.hessian:
+            return self.curvature
+
+        def product(v):
+            return ask(Question("products", self.x, self.y, (v,)))[0]
+
+        return _linear.least_curvature(product, self.linear.scale, SADDLE)
 
 
 def init(settings: Settings, x: Vector, y: Vector, accuracy: Accuracy) -> Lower:
@@ -89,36 +144,6 @@ def init(settings: Settings, x: Vector, y: Vector, accuracy: Accuracy) -> Lower:
     linear = _linear.init(zero, settings.hessian)
     warmup = 0 if settings.hessian else _EQUILIBRATIONS
     return Lower(x, y, values, linear, accuracy, warmup=warmup)
-
-
-def restart(state: Lower, x: Vector, y: Vector, accuracy: Accuracy) -> Lower:
-    """Begin another solve, with the preconditioner and the z of the last one."""
-    return Lower(x, y, state.values, state.linear, accuracy)
-
-
-def question(settings: Settings, state: Lower) -> Question:
-    """Return the next question of a running solve."""
-    if state.phase == "products":
-        return Question("products", state.x, state.y, state.linear.directions)
-    scale = () if settings.hessian else (state.linear.scale,)
-    return Question("values", state.x, _trial(state), scale)
-
-
-def advance(settings: Settings, state: Lower, answer: Any) -> Lower:
-    """Return the state after the answer to its question."""
-    if state.phase == "products":
-        if not finite(*answer):
-            return state._replace(phase=NOT_FINITE)
-        linear = _linear.advance(state.linear, state.values, answer, settings.eps)
-        return _decide(settings, state._replace(linear=linear))
-    if state.size:
-        return _search(settings, state, answer)
-    if not finite(*answer):
-        return state._replace(phase=NOT_FINITE)
-    if state.warmup:
-        linear = _linear.equilibrated(state.linear, answer.curvature)
-        return state._replace(linear=linear, warmup=state.warmup - 1)
-    return _solve(settings, state._replace(first=answer.f), answer)
 
 
 def finite(*values: Any) -> bool:
@@ -166,7 +191,7 @@ def _decide(settings: Settings, state: Lower) -> Lower:
         return state._replace(phase=SOLVED, error=error)
     steady = state.size == 1 and decrement > 0.9 * state.decrement
     runaway = state.runaway + 1 if steady else 0
-    if runaway >= _RUNAWAY:
+    if runaway >= RUNAWAY:
         return state._replace(phase=UNBOUNDED, evidence=values.g)
     if state.iteration >= accuracy.iterations:
         return state._replace(phase=UNCONVERGED, evidence=decrement)
@@ -181,6 +206,13 @@ def _rounding(settings: Settings, state: Lower) -> float:
     return 10 * settings.eps * abs(state.values.g) + moved * moved
 
 
+def sufficient(fall: Any, turn: Any, size: Any, decrement: Any, noise: Any) -> Any:
+    """Return whether a step of y has lowered g enough; also for traced numbers."""
+    # Where rounding hides the decrease of g, its directional derivative still shows it.
+    hidden = (size * decrement <= noise) & ((turn < 1.8) | (decrement <= noise))
+    return (fall >= 0.1 * size * decrement) | (hidden & (fall >= -noise))
+
+
 def _search(settings: Settings, state: Lower, new: Values) -> Lower:
     """Accept the step of y, or backtrack."""
     old, step, noise = (
@@ -192,9 +224,7 @@ def _search(settings: Settings, state: Lower, new: Values) -> Lower:
         return state._replace(phase=UNBOUNDED, evidence=old.g)
     expected, fall, good = state.size * state.decrement, old.g - new.g, finite(*new)
     turn = dot(old.g_y - new.g_y, step) / state.decrement  # 1 at the line's minimum
-    # Where rounding hides the decrease of g, its directional derivative still shows it.
-    hidden = expected <= noise and (turn < 1.8 or state.decrement <= noise)
-    if good and (fall >= 0.1 * expected or (hidden and fall >= -noise)):
+    if good and sufficient(fall, turn, state.size, state.decrement, noise):
         surprise = abs(dot(new.f_y - old.f_y, step)) / state.size
         moved = {"y": _trial(state), "iteration": state.iteration + 1}
         return _solve(settings, state._replace(surprise=surprise, **moved), new)

@@ -5,21 +5,26 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import jax
 import numpy as np
 
 from dbojax import _check, _trees
-from dbojax.base import Algorithm, Problem, Tree
+from dbojax.base import Algorithm, Problem, Tree, by_level
 from dbojax.data.padding import check_padding
-from dbojax.hypergradients._bounds import Bounds, box
+from dbojax.hypergradients._bounds import Bounds, as_pair, box
 from dbojax.runner.callbacks import ordered
-from dbojax.solver import _lower, _newton, _status
-from dbojax.solver._questions import Node, Nodes, Remote, flat
-from dbojax.solver._run_method import run_method, with_bounds
+from dbojax.solver import _lower, _method, _newton, _search, _status
+from dbojax.solver._node import Node
+from dbojax.solver._personal import PersonalNodes
+from dbojax.solver._questions import Nodes, Remote, flat
+from dbojax.solver._run_method import run_method
 from dbojax.solver._run_newton import run_newton
 from dbojax.solver._solution import End, Solution
+
+if TYPE_CHECKING:
+    import scipy.optimize
 
 _ROUNDS = 3000
 _SMALL = 256  # entries of y up to which the nodes send Hessians by default
@@ -31,10 +36,11 @@ def minimize(
     problem: Problem,
     x0: Tree,
     y0: Tree,
-    data: Tree,
+    data: Tree = None,
     *,
     method: Callable[..., Algorithm] | None = None,
-    bounds: Bounds | None = None,
+    personal: bool | None = None,
+    bounds: Bounds | scipy.optimize.Bounds | None = None,
     rtol: float = 0.02,
     max_rounds: int | None = None,
     hessian: bool | None = None,
@@ -45,7 +51,7 @@ def minimize(
     callbacks: Sequence[Callable] = (),
     progress: bool = False,
     checkpoint: str | os.PathLike | None = None,
-    resume: Solution | None = None,
+    resume: Solution | Literal[False] | None = None,
 ) -> Solution:
     r"""Solve a bilevel problem, and measure whether the result is a solution.
 
@@ -53,13 +59,17 @@ def minimize(
         \min_x F(x) = \frac1n \sum_i f_i(x, y^*(x)), \quad
         y^*(x) = \operatorname*{arg\,min}_y \frac1n \sum_i g_i(x, y)
 
+    With ``personal=True``, node i has its own :math:`y_i^*(x)`, which minimizes
+    :math:`g_i` alone. Then only x, losses and hypergradients travel.
+
     The default is a distributed Newton method: y takes Newton steps, and x takes
     projected L-BFGS steps in units of each leaf's initial size. It needs full batches
     and a server, which sees only means over the nodes. Each mean is one round.
 
-    After any method, a check solves the lower level at x0 and at x, and takes exact
-    steps from x, and long ones across plateaus. It changes neither x nor y. A failure
-    is a status and a warning.
+    After any method, a check solves the lower level at x and at x0, and probes its
+    curvature. It then descends from a perturbed x, and takes long steps across
+    plateaus. It changes neither x nor y. A failure is a status and a warning;
+    ``"budget spent"`` does not warn after the given ``steps`` or a callback.
 
     ==========================  ========================================================
     status                      meaning
@@ -81,38 +91,47 @@ def minimize(
         y0: initial lower variable, without a node axis.
         data: all data, from ``dbo.shards`` or stacked over the nodes, on one device or
             on a mesh; or real clients, see :func:`dbojax.distributed.flower.clients`.
-        method: None for Newton's method, or a function of ``dbo.algorithms`` whose
-            nodes share y. It gets ``problem``, and ``steps`` if it takes them. Bind its
-            other arguments with ``functools.partial``.
+            On one machine, write ``dbo.replicate(dbo.Batch(valid, train), 1)``. None
+            is one node without data.
+        method: None for Newton's method, or a function of ``dbo.algorithms`` or
+            ``dbo.federated``. It gets ``problem``, and ``steps`` and ``personal`` if it
+            takes them. Bind its other arguments with ``functools.partial``.
+        personal: whether each node has its own y, so that ``result.y`` has a node axis.
+            By default ``method`` decides, and Newton's method shares y.
         bounds: ``(low, high)``, for Newton's method or one that takes them; each is
-            None, a number, or a tree or prefix like x. No objective is evaluated
-            outside; ``x0`` is clipped.
-        rtol: success means that exact steps lower F by at most
-            ``rtol * (F(x0) - F(x))``, or by its rounding error. Newton's method runs
-            until five iterations gain 200 times less than that.
+            None, a number, or a tree or prefix like x. A ``scipy.optimize.Bounds``
+            refers to the flattened leaves of x. No objective is evaluated outside;
+            ``x0`` is clipped.
+        rtol: success means that the check lowers F by at most
+            ``rtol * (F(x0) - F(x))``, and by at most ``10 * rtol * abs(F(x))`` where
+            it moves x by over 5 %. After a start at the solution, it allows up to
+            ``rtol / 200 * abs(F(x))``; rounding errors never count. Newton's method
+            runs until five iterations gain 200 times less than the tolerance.
         max_rounds: budget of Newton's method; by default 3000.
         hessian: whether Newton's method and the check send whole Hessians in y, or
             Hessian-vector products in more rounds. By default they send Hessians if y
-            has at most 256 entries; the limit is 4096.
+            has at most 256 entries; the limit is 4096. A personal y needs neither.
         steps: number of steps of ``method``.
         batch_size: minibatch size of ``method`` per node; None for full batches.
         key: PRNG key of ``method``; by default ``jax.random.key(0)``.
         check_rounds: budget of the check; 0 switches it off.
         callbacks: functions ``(point, history)`` as in :func:`run`, where ``point.x``
-            and ``point.y`` have no node axis. They may return scores or raise
+            and ``point.y`` are as in the result. They may return scores or raise
             ``dbo.Stop``, after each iteration of Newton's method or every 50 steps.
         progress: show a progress bar.
         checkpoint: directory that is written as often as callbacks are called. The same
             call resumes from it.
         resume: a result of the same call, to continue after a spent budget, a callback
-            or Ctrl-C. ``max_rounds`` and ``steps`` include its rounds and steps.
+            or Ctrl-C. ``max_rounds`` and ``steps`` include its rounds and steps. False
+            overwrites the run in ``checkpoint``.
 
     Returns:
         The solution with its status, history and traffic. A later call with equal
         functions and shapes compiles nothing.
 
     Raises:
-        ValueError: if an argument is invalid, or if the method cannot use it.
+        ValueError: if an argument is invalid, if the method cannot use it, or under
+            ``jit``, ``vmap`` or ``grad``.
 
     Examples:
         >>> def valid(x, y, batch):
@@ -127,59 +146,95 @@ def minimize(
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check_options(rtol, check_rounds, checkpoint, resume)
+    _check_untraced((x0, y0, data, bounds, rtol, key, jax.device_put(0.0)))
     given, y0 = _variable(x0, "x0"), _variable(y0, "y0")
+    bounds = as_pair(bounds, given)
     low, high = box(bounds, given)
     x0 = jax.device_put(jax.tree.map(np.clip, jax.device_get(given), low, high))
     if isinstance(data, Remote):
         advice = "Run it with `dbo.federated.protocol`."
         _check.that(method is None, f"Real clients take no `method`. {advice}")
+        _check.that(
+            not personal,
+            "`personal=True` needs nodes that keep their y, and these clients keep no "
+            "state. Run `dbo.federated.rabo` with `dbo.federated.protocol`.",
+        )
         nodes = data.connect(Node(problem, x0, y0))
     else:
-        _check.stacked(data, "data")
-        data = _trees.arrays(data, "data")
-        check_padding(problem, x0, y0, data)
-        nodes = Nodes(Node(problem, x0, y0), data)
+        nodes = _stacked(problem, x0, y0, data)
     settings = _settings(x0, y0, low, high, rtol, hessian)
     common = {
         "callbacks": ordered(callbacks),
         "progress": bool(progress),
         "checkpoint": checkpoint,
-        "earlier": resume and resume._run,
+        "resume": resume is not False,
+        "earlier": resume._run if resume else None,
     }
     if method is None:
         _refuse("Newton's method", steps=steps, batch_size=batch_size, key=key)
         max_rounds = _ROUNDS if max_rounds is None else max_rounds
         _check.count(max_rounds, "max_rounds", "rounds")
+        nodes = PersonalNodes(nodes.node, nodes.data) if personal else nodes
         run = run_newton(nodes, settings, max_rounds, **common)
     else:
         _refuse("a `method` other than Newton's", max_rounds=max_rounds)
         _check.count(steps, "steps", "steps")
         key = jax.random.key(0) if key is None else key
         _check.key(key)
-        method = with_bounds(method, bounds)
-        run = run_method(nodes, method, steps or 0, batch_size, key, **common)
+        method, steps = _method.with_bounds(method, bounds), steps or 0
+        node, data = nodes.node, nodes.data
+        ready = _method.prepared(method, node, data, steps, batch_size, personal)
+        run = run_method(ready, data, steps, key, **common)
+        if ready.personal:
+            nodes = PersonalNodes(*_method.posed(ready.algorithm, node, data, key))
 
-    check = _status.Check(nodes, settings, rtol, check_rounds)
-    status, message = check.verdict(run)
+    check = _status.Check(nodes, settings, run, rtol, check_rounds)
+    status, message = check.verdict()
     if (flat(given) != settings.origin).any():
         message += " `x0` was clipped to the bounds."
-    asked_for = (status == _status.BUDGET and run.end == End.STOPPED) or (
+    asked_for = (status == _status.BUDGET and (steps or run.end == End.STOPPED)) or (
         status == _status.UNCHECKED and not check_rounds and run.end != End.INTERRUPTED
     )
     if status != _status.SUCCESS and not asked_for:
         warnings.warn(f"`minimize` ended with {status!r}. {message}", stacklevel=2)
-    loss = run.loss if check.loss is None else check.loss
     costs = run.traffic, check.traffic
-    return Solution(run.x, run.y, loss, status, message, run.history, *costs, run)
+    return Solution(run.x, run.y, check.loss, status, message, run.history, *costs, run)
 
 
 def _check_options(rtol: Any, check_rounds: Any, checkpoint: Any, resume: Any) -> None:
     _check.positive(rtol, "rtol", 1)
     if check_rounds != 0:
         _check.count(check_rounds, "check_rounds", "rounds")
-    if resume is not None:
+    if resume is not None and resume is not False:
         _check.kind(resume, Solution, "resume", "resume=dbo.minimize(...)")
         _check.that(checkpoint is None, "Pass `resume` or `checkpoint`, not both.")
+
+
+def _check_untraced(tree: Tree) -> None:
+    _check.that(
+        not _trees.is_traced(tree),
+        "`minimize` decides on the host, so it cannot run under `jit`, `vmap` or "
+        "`grad`. Under `jit` or `vmap`, scan the `step` of a method such as "
+        "`dbo.algorithms.ef_soba_plus`. To differentiate a solution, use "
+        "`dbo.implicit_diff`.",
+    )
+
+
+def _stacked(problem: Problem, x0: Tree, y0: Tree, data: Tree) -> Nodes:
+    """Return the nodes of stacked data; without any, one node."""
+    if not jax.tree.leaves(data):
+        levels = zip(problem, by_level(data), strict=True)
+        problem = Problem(*(lambda x, y, _, h=h, b=b: h(x, y, b) for h, b in levels))
+        data = np.zeros((1, 1))
+    _check.stacked(data, "data")
+    nodes = Nodes(Node(problem, x0, y0), _trees.arrays(data, "data"))
+    try:
+        check_padding(problem, x0, y0, nodes.data)
+    except jax.errors.JAXTypeError:  # an objective may close over a tracer
+        _check_untraced(nodes.objectives[1])
+        raise
+    _check_untraced(nodes.objectives[1])
+    return nodes
 
 
 def _refuse(method: str, **options: Any) -> None:
@@ -205,12 +260,8 @@ def _settings(
     hessian = size <= _SMALL if hessian is None else bool(hessian)
     message = f"`hessian=True` needs at most {_LARGEST} entries in y, got {size}."
     _check.that(size <= _LARGEST or not hessian, message)
-
-    def unit(leaf):
-        values = np.asarray(leaf, float)
-        rms = np.sqrt(np.square(values).sum() / max(values.size, 1))
-        return np.full(leaf.shape, rms or 1, leaf.dtype)
-
-    low, high, origin, units = map(flat, (low, high, x0, jax.tree.map(unit, x0)))
+    low, high, origin = map(flat, (low, high, x0))
+    units = flat(_trees.unravel(_search.sizes(origin, x0), x0))  # in the dtypes of x
+    units = units + (units == 0)
     lower = _lower.Settings(hessian, _trees.eps((x0, y0)))
     return _newton.Settings(lower, low, high, origin, units, float(rtol) / _MARGIN)

@@ -12,22 +12,28 @@ So the same server runs on stacked data, on a mesh, and with real clients::
 
 from __future__ import annotations
 
+import itertools
 import math
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 
 from dbojax.hypergradients._bounds import blocked
-from dbojax.solver import _lbfgs, _lower
-from dbojax.solver._lbfgs import Pairs, dot, norm
+from dbojax.solver import _lbfgs, _lower, _personal
+from dbojax.solver._lbfgs import Pairs, dot, inner, norm
 from dbojax.solver._lower import Accuracy, Lower
-from dbojax.solver._questions import Question, Vector
+from dbojax.solver._node import Vector
+from dbojax.solver._questions import Question
+
+Solve = Lower | _personal.PersonalLower
 
 # Phases in which a run has ended.
 CONVERGED = "converged"  # or no step lowers F
 RUNAWAY = "runaway"
 FAILED = "failed"  # at the start; the lower solve has the cause
 
+MUCH = 10  # while x moves, the decrease of F counts as at most this many times |F|
 _PAIRS = 30
 _ACCURACY = 0.3  # error of f at a trial, relative to the expected decrease of F
 _FAR = 1e9  # units that x must move to count as running away
@@ -42,7 +48,6 @@ class Settings(NamedTuple):
     origin: Vector  # x0
     unit: Vector  # steps and gradients of x are in these units
     rtol: float  # progress at which the run ends, relative to the decrease of F
-    exact: bool = False  # whether all linear systems are solved tightly
 
 
 class Point(NamedTuple):
@@ -70,7 +75,7 @@ class State(NamedTuple):
     """State of the server between two rounds."""
 
     point: Point  # the latest iterate
-    lower: Lower  # at a trial, or at the iterate itself
+    lower: Solve  # at a trial, or at the iterate itself
     pairs: Pairs
     direction: Vector
     obstacle: Obstacle
@@ -86,16 +91,27 @@ class State(NamedTuple):
 
 def init(settings: Settings, x: Vector, y: Vector) -> State:
     """Return the state before the first round."""
-    accuracy = Accuracy(0.0, 0.1, settings.exact)
-    return around(_lower.init(settings.lower, x, y, accuracy))
+    return around(first_solve(settings, x, y, Accuracy(0.0, 0.1)))
 
 
-def around(lower: Lower) -> State:
+def first_solve(settings: Settings, x: Vector, y: Vector, accuracy: Accuracy) -> Solve:
+    """Begin a lower solve; if y has rows, each node runs its own."""
+    if y.ndim > 1:
+        return _personal.init(x, y, accuracy)
+    return _lower.init(settings.lower, x, y, accuracy)
+
+
+def around(lower: Solve) -> State:
     """Return the state of a run that begins with this lower solve."""
     x, zero = lower.x, 0 * lower.x
     pairs = Pairs(((zero, zero),) * _PAIRS)
-    phase = "lower" if lower.running else "hypergradient"
-    return State(Point(x, lower.y, zero), lower, pairs, zero, Obstacle(x), phase)
+    return State(Point(x, lower.y, zero), lower, pairs, zero, Obstacle(x))
+
+
+def restarted(settings: Settings, state: State, point: Point) -> State:
+    """Return the state of a run that continues at a point, without curvature pairs."""
+    known = {"point": point, "first": state.first, "iteration": state.iteration + 1}
+    return _refine(settings, around(state.lower)._replace(**known))
 
 
 def solution(state: State) -> tuple[Vector, Vector]:
@@ -108,7 +124,7 @@ def question(settings: Settings, state: State) -> Question | None:
     lower = state.lower
     if state.phase == "hypergradient":
         return Question("hypergradient", lower.x, lower.y, (lower.z,))
-    return _lower.question(settings.lower, lower) if state.phase == "lower" else None
+    return lower.question(settings.lower) if state.phase == "lower" else None
 
 
 @np.errstate(all="ignore")  # a trial may overflow; it is then rejected
@@ -119,12 +135,28 @@ def update(
     if state.phase == "hypergradient":
         state = _accept(settings, state, settings.unit * answer)
     else:
-        state = state._replace(
-            lower=_lower.advance(settings.lower, state.lower, answer)
-        )
+        state = state._replace(lower=state.lower.advance(settings.lower, answer))
         if not state.lower.running:
             state = _judge(settings, state)
     return state, question(settings, state)
+
+
+def point_of(settings: Settings, lower: Solve, gradient: Vector) -> Point:
+    """Return the point of a finished solve, given its gradient in units of x."""
+    eps = settings.lower.eps
+    rounding = lower.rounding(eps) + 4 * eps * norm(gradient * lower.x / settings.unit)
+    if lower.error > lower.accuracy.absolute and not lower.accuracy.relative:
+        rounding += lower.error  # the solve ended at the rounding of g
+    return Point(lower.x, lower.y, gradient, lower.value, lower.error, rounding)
+
+
+def relative(settings: Settings, x: Vector, move: Vector) -> float:
+    """Return the largest move of an entry, relative to its size.
+
+    That size is at most its distance from the start, and at least 1 or a smaller unit.
+    """
+    size = abs(x).clip(max=abs(x - settings.origin)).clip(settings.unit.clip(max=1))
+    return float(abs(move / size).max())
 
 
 def _expected(settings: Settings, point: Point, x: Vector) -> float:
@@ -159,16 +191,13 @@ def _judge(settings: Settings, state: State) -> State:
 
 def _accept(settings: Settings, state: State, gradient: Vector) -> State:
     """Make the point of the lower solve the iterate, and plan the next step."""
-    old, lower, eps = state.point, state.lower, settings.lower.eps
+    old, lower = state.point, state.lower
     if not _lower.finite(gradient):
         return _judge(
             settings, state._replace(lower=lower._replace(phase=_lower.NOT_FINITE))
         )
-    rounding = lower.rounding(eps) + 4 * eps * norm(gradient * lower.x / settings.unit)
-    if lower.error > lower.accuracy.absolute and not lower.accuracy.relative:
-        rounding += lower.error  # the solve ended at the rounding of g
     exact = lower.accuracy.exact and not state.size
-    new = Point(lower.x, lower.y, gradient, lower.value, lower.error, rounding, exact)
+    new = point_of(settings, lower, gradient)._replace(exact=exact)
     state = state._replace(point=new)
     if not state.size:
         first = state.first if state.iteration else new.value
@@ -190,9 +219,10 @@ def _accept(settings: Settings, state: State, gradient: Vector) -> State:
 
 def _runs_away(settings: Settings, state: State) -> bool:
     """Return whether x or F has left the range in which its start is visible."""
-    distance = abs((state.point.x - settings.origin) / settings.unit).max()
+    distance = abs((state.point.x - settings.origin) / settings.unit.clip(1)).max()
     overflows = state.point.value < -(abs(state.first) + 1e-30) / settings.lower.eps**2
-    return bool(distance > _FAR or (overflows and state.first and state.iteration > 5))
+    overflows = overflows and state.first and state.iteration > 5 and distance > 1
+    return bool(distance > _FAR or (overflows and state.gains[-1] > state.gains[-2]))
 
 
 def _plan(settings: Settings, state: State) -> State:
@@ -214,6 +244,10 @@ def _plan(settings: Settings, state: State) -> State:
 
 def _negligible(settings: Settings, state: State) -> float:
     decrease = state.first - state.point.value
+    # After a bad start, any progress is small beside the decrease so far.
+    steps = sum((abs(s) for s, _ in state.pairs.latest(3)), abs(state.direction))
+    if relative(settings, state.point.x, settings.unit * steps) > 1e-3:
+        decrease = min(decrease, MUCH * abs(state.point.value))
     return max(settings.rtol * decrease, state.point.rounding)
 
 
@@ -223,7 +257,8 @@ def _direction(settings: Settings, state: State) -> tuple[Vector, float]:
     active = blocked(x, gradient, settings.low, settings.high)
     gradient = gradient * ~active
     pairs = [(s * ~active, t * ~active) for s, t in state.pairs.latest()]
-    pairs = [_lbfgs.normalized(s, t) for s, t in pairs if dot(s, t) > 0]
+    convex = jax.device_get([inner(s, t) > 0 for s, t in pairs])
+    pairs = [_lbfgs.normalized(*pair) for pair in itertools.compress(pairs, convex)]
     if not pairs:
         return -state.radius * (gradient / (float(abs(gradient).max()) or 1)), math.inf
     step = _lbfgs.inverse(pairs, 1 / dot(pairs[-1][1], pairs[-1][1]), gradient)
@@ -240,8 +275,8 @@ def _try(settings: Settings, state: State, size: float) -> State:
     """Begin the lower solve at a trial, as accurately as its comparison needs."""
     x = _trial(settings, state, size)
     tolerance = _ACCURACY * _expected(settings, state.point, x)
-    accuracy = Accuracy(tolerance, exact=settings.exact, iterations=25)
-    lower = _lower.restart(state.lower, x, state.point.y, accuracy)
+    accuracy = Accuracy(tolerance, iterations=25)
+    lower = state.lower.restart(x, state.point.y, accuracy)
     return state._replace(lower=lower, phase="lower", size=size)
 
 
@@ -260,7 +295,7 @@ def _backtrack(settings: Settings, state: State) -> State:
 def _refine(settings: Settings, state: State, tolerance: float | None = None) -> State:
     """Evaluate the iterate again; by default, as accurately as the run could need."""
     accuracy = Accuracy(0.1 * _negligible(settings, state), exact=True)
-    if tolerance is not None and not settings.exact:
+    if tolerance is not None:
         accuracy = Accuracy(tolerance)
-    lower = _lower.restart(state.lower, state.point.x, state.point.y, accuracy)
+    lower = state.lower.restart(state.point.x, state.point.y, accuracy)
     return state._replace(lower=lower, phase="lower", size=0.0)

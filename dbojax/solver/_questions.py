@@ -13,37 +13,28 @@ import numpy as np
 from dbojax import _precision, _trees, nodes
 from dbojax._tracing import cache as programs
 from dbojax._tracing import fingerprint
-from dbojax.base import Problem, Traffic, Tree, by_level
-
-# A flat vector at the server: short ones in NumPy's float64, long ones on the devices.
-Vector = Any
+from dbojax.base import Traffic, Tree
+from dbojax.solver._node import Node, Vector  # pickles name Values
+from dbojax.solver._node import Values as Values
 
 QUESTIONS = "values", "products", "hypergradient"  # methods of `Node`
 _LONG = 2**16  # entries of the longest vector that the host holds
-_PROBES = 8  # one for each bit of a byte
 
 
 class Question(NamedTuple):
-    """A method of `Node`, and its arguments. Nodes keep no state."""
+    """A method of `Node`, and its arguments."""
 
     name: str
     x: Vector
     y: Vector
     vectors: tuple[Vector, ...] = ()  # like y
-
-
-class Values(NamedTuple):
-    """Both objectives, their gradients in y, and the curvature of g."""
-
-    f: Any
-    g: Any
-    f_y: Vector
-    g_y: Vector
-    curvature: Vector  # upper triangle of the Hessian H, or estimates of its row norms
+    options: tuple[np.ndarray, ...] = ()  # of a solve that a node runs alone
 
 
 def held(vector: Any) -> Vector:
-    """Return a flat array in the form in which the server holds it."""
+    """Return a flat array or a number in the form in which the server holds it."""
+    if not vector.ndim:
+        return float(vector)
     return jnp.asarray(vector) if vector.size > _LONG else np.asarray(vector, float)
 
 
@@ -52,61 +43,6 @@ def flat(tree: Tree) -> Vector:
     if _trees.size(tree) > _LONG:
         return held(_trees.ravel(tree))
     return held(np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(tree)]))
-
-
-class Node(NamedTuple):
-    """The answers of one node, as functions of its batch and of flat vectors."""
-
-    problem: Problem
-    x: Tree  # gives shapes and dtypes
-    y: Tree
-
-    def trees(self, x: Vector, y: Vector) -> tuple[Tree, Tree]:
-        """Undo `flat` for both variables."""
-        return jax.device_put((_trees.unravel(x, self.x), _trees.unravel(y, self.y)))
-
-    def f(self, batch, x, y):
-        """Return the upper objective."""
-        x, y = _trees.unravel(x, self.x), _trees.unravel(y, self.y)
-        return self.problem.upper(x, y, by_level(batch)[0])
-
-    def g(self, batch, x, y):
-        """Return the lower objective."""
-        x, y = _trees.unravel(x, self.x), _trees.unravel(y, self.y)
-        return self.problem.lower(x, y, by_level(batch)[1])
-
-    def values(self, batch, x, y, scale=None) -> Values:
-        """Return values with H; given a scale S, with the row norms of S H S."""
-        f, f_y = jax.value_and_grad(self.f, 2)(batch, x, y)
-        lower = functools.partial(jax.value_and_grad(self.g, 2), batch, x)
-        (g, g_y), tangents = jax.linearize(lower, y)
-        if scale is None:
-            hessian = jax.vmap(tangents)(jnp.eye(y.size, dtype=y.dtype))[1]
-            return Values(f, g, f_y, g_y, hessian[np.triu_indices(y.size)])
-        bits = jnp.asarray(
-            np.random.default_rng(0).integers(256, size=y.size, dtype="u1")
-        )
-
-        def add(norms, bit):
-            probe = jnp.where(bits & bit, scale, -scale)
-            return norms + abs(scale * tangents(probe)[1]) / _PROBES, None
-
-        each = 2 ** np.arange(_PROBES, dtype="u1")
-        return Values(f, g, f_y, g_y, jax.lax.scan(add, jnp.zeros_like(y), each)[0])
-
-    def products(self, batch, x, y, *vectors):
-        """Return the products of H with some vectors."""
-        gradient = functools.partial(jax.grad(self.g, 2), batch, x)
-        return tuple(map(jax.linearize(gradient, y)[1], vectors))
-
-    def hypergradient(self, batch, x, y, z):
-        """Return the gradient in x of f - z · ∇g."""
-
-        def lagrangian(x):
-            along = jax.jvp(functools.partial(self.g, batch, x), (y,), (z,))[1]
-            return self.f(batch, x, y) - along
-
-        return jax.grad(lagrangian)(x)
 
 
 class Absent(Exception):
@@ -122,21 +58,46 @@ class Remote(NamedTuple):
 class Nodes:
     """Nodes whose data are stacked, on one device or on a mesh."""
 
+    keep_state = True  # between two questions
+
     def __init__(self, node: Node, data: Tree, count: int | None = None):
         self.node, self.data, self.count = node, data, count or nodes.count(data)
         self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
         self.programs = {
-            name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
+            name: programs.jit(_precision.highest(_mean_of(getattr(node, name), True)))
             for name in QUESTIONS
         }
 
-    def ask(self, question: Question) -> tuple[Any, Traffic]:
-        """Return the mean of the nodes' answers, and the bytes of this round."""
-        sent = self.message(question)
-        answer = self.mean(question.name, sent)
-        down, up = (sum(a.nbytes for a in jax.tree.leaves(t)) for t in (sent, answer))
-        answer = jax.tree.map(lambda a: held(a) if a.ndim else float(a), answer)
+    def initial(self) -> Vector:
+        """Return y0 as the solver holds it."""
+        return flat(self.node.y)
+
+    def vector(self, y: Tree) -> Vector:
+        """Return the y of a result as the solver holds it."""
+        return flat(y)
+
+    def tree(self, y: Vector) -> Tree:
+        """Undo `vector`."""
+        return jax.device_put(_trees.unravel(y, self.node.y))
+
+    def ask(
+        self, question: Question, last: Question | None = None
+    ) -> tuple[Any, Traffic]:
+        """Return the mean of the nodes' answers, and the bytes of this round.
+
+        Nodes that have kept the ``last`` question get x and y only if they changed.
+        """
+        answer, up, down = self.answered(question, last)
         return answer, Traffic(up, self.count * (up + down), 1, down)
+
+    def answered(self, question: Question, last: Question | None) -> tuple:
+        """Return the answer, and the bytes from and to one node."""
+        message = self.message(question)
+        answer, down = self.mean(question.name, message), _trees.nbytes(message)
+        if last and self.keep_state:
+            pairs = zip(message[:2], self.message(last), strict=False)
+            down -= sum(new.nbytes for new, old in pairs if (new == old).all())
+        return jax.tree.map(held, answer), _trees.nbytes(answer), down
 
     def mean(self, name: str, message: list) -> Tree:
         """Return the mean answer to a message."""
@@ -154,10 +115,16 @@ class Nodes:
 
     def digest(self) -> str:
         """Return a digest of both objectives."""
-        sent = self.message(Question("values", flat(self.node.x), flat(self.node.y)))
-        both = _mean_of(lambda *args: (self.node.f(*args), self.node.g(*args)))
-        program, arrays = programs.trace(both, self.data, *sent)
+        program, arrays = self.objectives
         return fingerprint.of_program(program.content, arrays)
+
+    @functools.cached_property
+    def objectives(self) -> tuple[programs.Program, list]:
+        """The program of both objectives, and the arrays that they close over."""
+        node = self.node
+        sent = self.message(Question("values", flat(node.x), flat(node.y)))
+        both = _mean_of(lambda batch, *at: (node.f(*at, batch), node.g(*at, batch)))
+        return programs.trace(both, self.data, *sent)
 
     def message(self, question: Question) -> list:
         """Return the arrays that each node gets."""
@@ -168,15 +135,31 @@ class Nodes:
 
 def _first_fault(objective, data, x, y):
     """Return whether a value or a gradient is not finite, and the first such node."""
-    both = jax.value_and_grad(objective, (1, 2))
-    bad = jax.vmap(lambda batch: ~_trees.finite(both(batch, x, y)))(data)
+    both = jax.value_and_grad(objective, (0, 1))
+    axes = 0, 0 if y.ndim > 1 else None
+    bad = jax.vmap(lambda batch, y: ~_trees.finite(both(x, y, batch)), axes)(data, y)
     return bad.any(), bad.argmax()
 
 
-def _mean_of(answer):
+def in_turn(function: Callable, own: tuple, message: tuple) -> Tree:
+    """Return ``function(*own, *message)`` of each node, where ``own`` is stacked.
+
+    The nodes of a device take turns. Under ``vmap`` their memory would add up, and all
+    would loop as long as the slowest.
+    """
+
+    def at_device(own, message):
+        return jax.lax.map(lambda row: function(*row, *message), own)
+
+    return nodes.on_blocks(at_device)(own, message=message)
+
+
+def _mean_of(answer: Callable, large: bool = False) -> Callable:
     """Turn ``answer(batch, *message)`` of one node into the mean over stacked data."""
 
     def mean(data, *message):
+        if large and len(message) == 2:  # without a scale, the answer has a Hessian
+            return nodes.node_mean(in_turn(answer, (data,), message))
         return nodes.node_mean(jax.vmap(lambda batch: answer(batch, *message))(data))
 
     return mean

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 
-from dbojax import _check, _progress
+from dbojax import _check, _progress, _trees
 from dbojax._tracing import fingerprint
 from dbojax.base import Traffic, Variables
 from dbojax.checkpoint.run_directory import opened
 from dbojax.checkpoint.run_identity import Identity, identity
 from dbojax.runner import History
 from dbojax.runner.callbacks import call
-from dbojax.solver import _newton
+from dbojax.solver import _newton, _search
 from dbojax.solver._newton import Settings
-from dbojax.solver._questions import Absent, Nodes, flat
+from dbojax.solver._node import Vector
+from dbojax.solver._questions import Absent, Nodes, Question
 from dbojax.solver._solution import End, Run
 
+_SETTLED = "settled"  # the phase after a search has found no reason to continue
 _ADVICE = "To continue, pass `resume=result` and a larger `max_rounds`."
 
 
@@ -29,6 +33,8 @@ class Counted(NamedTuple):
     server: _newton.State
     traffic: tuple[int, ...]  # the fields of `Traffic`, which is not saved itself
     settings: str  # their digest
+    unit: Vector = None  # of x; it replaces that of the settings
+    first_error: float = math.inf  # of the server's F(x0)
 
 
 def run_newton(
@@ -39,61 +45,133 @@ def run_newton(
     callbacks: list[Callable],
     progress: bool,
     checkpoint: str | os.PathLike | None,
+    resume: bool,
     earlier: Run | None,
 ) -> Run:
     """Ask the nodes until the server, the budget, a callback or the user ends a run."""
-    state = _begin(nodes, settings, earlier)
+    problem = fingerprint.digest(nodes.digest(), nodes.data)
+    state = _begin(nodes, settings, earlier, problem)
     history = History(earlier and earlier.history, max_rounds)
     stopped, end, advice = False, None, _ADVICE
     with (
-        opened(checkpoint, resume=True) as directory,
+        opened(checkpoint, resume) as directory,
         _progress.bar(max_rounds, progress, unit="round") as bar,
     ):
         if directory:
             state = directory.restore(_identity(nodes, state), None, state, history)
+        driver = _Driver(nodes, settings, state, max_rounds, bar)
         try:
             if directory and len(history):
                 stopped = call(callbacks, _point(nodes, state), history, set())
-            asked = _newton.question(settings, state.server)
             _progress.compiling(bar)
-            while asked and Traffic(*state.traffic).rounds < max_rounds and not stopped:
-                before = state.server.point
-                answer, sent = nodes.ask(asked)
-                server, asked = _newton.update(settings, state.server, answer)
-                traffic = Traffic(*state.traffic) + sent
-                state = state._replace(server=server, traffic=tuple(traffic))
-                bar.update(traffic.rounds - bar.n)
-                if server.point is before:
-                    continue
-                bar.set_postfix(loss=f"{server.point.value:.4g}", refresh=False)
-                row = _row(len(history) + 1, server.point.value, traffic)
+            while not stopped and driver.iterate():
+                state, value = driver.state, driver.state.server.point.value
+                bar.set_postfix(loss=f"{value:.4g}", refresh=False)
+                row = _row(len(history) + 1, value, Traffic(*state.traffic))
                 history.append(row)
                 if callbacks:
                     stopped = call(callbacks, _point(nodes, state), history, set(row))
                 if directory:
                     # As a stopped run, so that it never continues on other data.
                     directory.save(state, history, len(history) - 1, stopped=True)
+        except _search.OutOfRounds:
+            end = End.LOWER_BUDGET if _at_start(driver.state.server) else End.BUDGET
         except KeyboardInterrupt:
             end = End.INTERRUPTED
         except Absent as error:
             end, advice = End.ABSENT, str(error)
-    end = end or (End.STOPPED if stopped else _end(state.server))
-    loss = state.server.point.value if len(history) else state.server.lower.values.f
+    state, server = driver.state, driver.state.server
+    ended = End.RUNAWAY if server.phase == _newton.RUNAWAY else End.CONVERGED
+    end = end or (End.STOPPED if stopped else ended)
+    loss = server.point.value if len(history) else server.lower.seen
     x, y, _ = _point(nodes, state)
-    return Run(x, y, loss, history, Traffic(*state.traffic), end, state, advice)
+    known = server.lower, (server.first, state.first_error), problem
+    return Run(x, y, loss, history, Traffic(*state.traffic), end, state, advice, *known)
 
 
-def _begin(nodes: Nodes, settings: Settings, earlier: Run | None) -> Counted:
-    digest = fingerprint.digest(settings)
+class _Driver:
+    """Passes questions and answers between the server and the nodes."""
+
+    def __init__(
+        self, nodes: Nodes, settings: Settings, state: Counted, budget: int, bar: Any
+    ):
+        self.nodes, self.given, self.state = nodes, settings, state
+        self.budget, self.bar = budget, bar
+
+    @property
+    def settings(self) -> Settings:
+        """The settings with the present units of x."""
+        unit = self.state.unit
+        return self.given if unit is None else self.given._replace(unit=unit)
+
+    def ask(self, question: Question) -> Any:
+        """Return the mean answer, and count its round."""
+        traffic = Traffic(*self.state.traffic)
+        if traffic.rounds >= self.budget:
+            raise _search.OutOfRounds
+        answer, sent = self.nodes.ask(question)
+        self.state = self.state._replace(traffic=tuple(traffic + sent))
+        self.bar.update(traffic.rounds + 1 - self.bar.n)
+        return answer
+
+    def iterate(self) -> bool:
+        """Continue to the next iterate; return False if the run has ended."""
+        if self.state.server.phase == _newton.CONVERGED:
+            self._escape()
+        server = self.state.server
+        before, asked = server.point, _newton.question(self.settings, server)
+        while asked and server.point is before:
+            server, asked = _newton.update(self.settings, server, self.ask(asked))
+            self.state = self.state._replace(server=server)
+        if server.point is before:
+            return server.phase == _newton.CONVERGED and self.iterate()
+        if not server.iteration and (server.point.x == self.given.origin).all():
+            self.state = self.state._replace(first_error=server.point.error)
+        return True
+
+    @np.errstate(all="ignore")
+    def _escape(self) -> None:
+        """Restart if the start has given x wrong units, or left it without a slope."""
+        server, like = self.state.server, self.nodes.node.x
+        point, settings = server.point, self.settings
+        entries = _search.overlooked(settings, point, server.first)
+        if entries.any():
+            scale = min(server.first - point.value, _newton.MUCH * abs(point.value))
+            small = max(10 * settings.rtol * scale, _search.ROUNDINGS * point.rounding)
+            tolerance = _search.Tolerance(small, small)
+            search = _search.Search(self.ask, settings, point, server.lower, tolerance)
+            search.walk(entries)
+            if not search.found:
+                search.descend(entries)
+            point = search.best if search.found else point
+        unit = _search.localized(settings, point.x, like).unit
+        if point is server.point and (unit == settings.unit).all():
+            server = server._replace(phase=_SETTLED)
+        else:
+            server = _newton.restarted(settings, server, point)
+        self.state = self.state._replace(server=server, unit=unit)
+
+
+def _begin(
+    nodes: Nodes, settings: Settings, earlier: Run | None, problem: str
+) -> Counted:
+    y0 = nodes.initial()
+    digest = fingerprint.digest(settings, y0.ndim > 1)
     if earlier is None:
-        server = _newton.init(settings, settings.origin, flat(nodes.node.y))
-        return Counted(server, tuple(Traffic()), digest)
+        server = _newton.init(settings, settings.origin, y0)
+        return Counted(server, tuple(Traffic()), digest, settings.unit)
+    state = earlier.state
     _check.that(
-        isinstance(earlier.state, Counted) and earlier.state.settings == digest,
-        "`resume` must be a result of the same `method`, `x0`, `bounds`, `rtol` and "
-        "`hessian`. To change these, start at its x and y.",
+        isinstance(state, Counted) and state.settings == digest,
+        "`resume` must be a result of the same `method`, `x0`, `bounds`, `rtol`, "
+        "`personal` and `hessian`. To change these, start at its x and y.",
     )
-    return earlier.state
+    if earlier.problem in ("", problem):
+        return state
+    # Of all that the server knew, only x and y are of use for another problem.
+    x, y = _newton.solution(state.server)
+    server = _newton.init(settings, x, y if y.shape == y0.shape else y0)
+    return state._replace(server=server, first_error=math.inf)
 
 
 def _identity(nodes: Nodes, state: Counted) -> Identity:
@@ -102,7 +180,8 @@ def _identity(nodes: Nodes, state: Counted) -> Identity:
 
 
 def _point(nodes: Nodes, state: Counted) -> Variables:
-    return Variables(*nodes.node.trees(*_newton.solution(state.server)))
+    x, y = _newton.solution(state.server)
+    return Variables(jax.device_put(_trees.unravel(x, nodes.node.x)), nodes.tree(y))
 
 
 def _row(step: int, value: float, traffic: Traffic) -> dict[str, list]:
@@ -116,10 +195,6 @@ def _row(step: int, value: float, traffic: Traffic) -> dict[str, list]:
     }
 
 
-def _end(server: _newton.State) -> End:
-    if server.phase == _newton.RUNAWAY:
-        return End.RUNAWAY
-    if server.phase in (_newton.CONVERGED, _newton.FAILED):
-        return End.CONVERGED
-    at_start = not server.iteration and not server.size  # no other x was tried
-    return End.LOWER_BUDGET if at_start and server.lower.running else End.BUDGET
+def _at_start(server: _newton.State) -> bool:
+    """Return whether the server has only worked on the lower level at x0."""
+    return not server.iteration and not server.size and server.lower.running

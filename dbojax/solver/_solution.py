@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import math
 import textwrap
 from typing import Any, NamedTuple
 
@@ -38,6 +39,12 @@ class Run(NamedTuple):
     end: End
     state: State  # from which the run continues
     advice: str  # after a spent budget, a divergence or an absence
+    lower: Any = None  # the last lower solve of Newton's method
+    first: tuple[float, float] = (
+        math.nan,
+        math.inf,
+    )  # its F(x0), and the error of that
+    problem: str = ""  # its digest of the objectives and the data
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
@@ -45,7 +52,7 @@ class Solution:
     """The result of :func:`minimize`, whose reference lists the statuses."""
 
     x: Tree  # without a node axis
-    y: Tree  # the method's estimate of y*(x), without a node axis
+    y: Tree  # the method's estimate of y*(x); with a node axis only if it is personal
     loss: float  # F(x) as the check measured it; failing that, the method's estimate
     status: str
     message: str  # the measurements behind the status

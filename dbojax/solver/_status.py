@@ -1,6 +1,6 @@
 """The check: measure the status of any method's result, by means over the nodes.
 
-It solves the lower level at x0 and at x, and then takes exact steps from x.
+It solves the lower level at x and at x0, and then searches for a smaller F near x.
 """
 
 from __future__ import annotations
@@ -8,16 +8,16 @@ from __future__ import annotations
 import math
 from typing import Any, NamedTuple
 
-import jax
 import numpy as np
 
-from dbojax import _trees
 from dbojax.base import Traffic
-from dbojax.solver import _lower, _newton
+from dbojax.solver import _lower, _messages, _newton, _search
 from dbojax.solver._lbfgs import norm
-from dbojax.solver._lower import Accuracy, Lower
-from dbojax.solver._newton import Settings
-from dbojax.solver._questions import Absent, Nodes, Question, Vector, flat
+from dbojax.solver._lower import Accuracy
+from dbojax.solver._newton import Point, Settings, Solve
+from dbojax.solver._node import Vector
+from dbojax.solver._questions import Absent, Nodes, Question, flat
+from dbojax.solver._search import ROUNDINGS, OutOfRounds, Search, Tolerance
 from dbojax.solver._solution import End, Run
 
 SUCCESS = "success"
@@ -30,17 +30,6 @@ STALLED = "stalled"
 UNCHECKED = "unchecked"
 ABSENT = "client absent"
 
-_STEPS = 100  # of the descent from x, at most
-_ROUNDINGS = 10  # changes of F within this many rounding errors do not count
-_LONG_STEPS = 0.03, 0.1, 0.3, 1, 2, 2, 2, 2, 2, 2, 2  # in units of x
-_FAILURES = {
-    _lower.UNBOUNDED: "g is unbounded below in y: it fell to {:.3g} without slowing.",
-    _lower.NOT_SMOOTH: "g is not smooth in y: along a short step, its gradient changes "
-    "{:.2g} times as much as its Hessian predicts.",
-    _lower.UNCONVERGED: "Newton's method finds no minimum of g in y: the Newton "
-    "decrement is still {:.2g}.",
-}
-
 
 class Verdict(NamedTuple):
     """A status, and the measurements behind it."""
@@ -50,7 +39,7 @@ class Verdict(NamedTuple):
 
 
 class _Decided(Exception):
-    """Ends the check early; the arguments are those of a `Verdict`."""
+    """Ends the check early; the arguments are a status, its cause, and any advice."""
 
 
 class Check:
@@ -58,111 +47,191 @@ class Check:
 
     Args:
         nodes: the nodes, with the problem and its start.
-        settings: of Newton's method, which takes the exact steps.
+        settings: of Newton's method, which takes the steps.
+        run: the run of any method.
         rtol: further decrease of F that a solution may allow, relative to F(x0) - F(x).
         budget: largest number of rounds.
     """
 
-    def __init__(self, nodes: Nodes, settings: Settings, rtol: float, budget: int):
-        self.nodes, self.settings = nodes, settings._replace(exact=True)
-        self.rtol, self.budget = rtol, budget
+    def __init__(
+        self, nodes: Nodes, settings: Settings, run: Run, rtol: float, budget: int
+    ):
+        self.nodes, self.settings, self.run = nodes, settings, run
+        self.rtol, self.budget, self.like = rtol, budget, nodes.node.x
         self.traffic = Traffic()
-        self.loss: float | None = None  # F(x), once it is measured
+        self.loss = run.loss  # F(x), once it is measured
+        self.last: Question | None = None
+        self.values = f"The method estimates F as {run.loss:.6g}." * math.isfinite(
+            run.loss
+        )
+        self.search: Search | None = None
 
-    def verdict(self, run: Run) -> Verdict:
-        """Return the status of a run."""
+    def verdict(self) -> Verdict:
+        """Return the status with its cause, all that was measured, and any advice."""
+        try:
+            self._check_end()
+            with np.errstate(all="ignore"):
+                status, cause, *advice = self._measure()
+        except _Decided as decided:
+            status, cause, *advice = decided.args
+        except OutOfRounds:
+            cause = f"The check needs more than `check_rounds={self.budget}` rounds."
+            status, advice = UNCHECKED, []
+        except Absent as error:
+            status, cause, advice = ABSENT, str(error), []
+        except KeyboardInterrupt:
+            status, cause, advice = UNCHECKED, "The check was interrupted.", []
+        gain = self.search and (
+            f"The check lowers it by {self.search.gain:.2g} more; the tolerance is "
+            f"{self.search.allowed:.2g}."
+        )
+        return Verdict(
+            status, " ".join(filter(None, [cause, self.values, gain, *advice]))
+        )
+
+    def _check_end(self) -> None:
+        """Decide what needs no further rounds."""
+        run = self.run
         if run.end == End.INTERRUPTED:
-            message = "The run was interrupted. To continue, pass `resume=result`."
-            return Verdict(UNCHECKED, message)
+            advice = "To continue, pass `resume=result`."
+            raise _Decided(UNCHECKED, "The run was interrupted.", advice)
         if run.end == End.ABSENT:
-            return Verdict(ABSENT, run.advice)
+            raise _Decided(ABSENT, run.advice)
         if run.end == End.LOWER_BUDGET:
-            message = (
+            cause = (
                 f"The lower level used the budget of {run.traffic.rounds} rounds. x is "
                 "the start, and y has the smallest g so far."
             )
-            return Verdict(LOWER, f"{message} {run.advice}")
-        try:
-            if run.end == End.DIVERGED:
-                fault = self.nodes.fault(self.settings.origin, flat(self.nodes.node.y))
-                message = f"At the start, {fault}" if fault else run.advice
-                return Verdict(NOT_FINITE, message)
-            if not self.budget:
-                return Verdict(UNCHECKED, "The check is switched off.")
-            with np.errstate(all="ignore"):
-                return self._measure(run)
-        except _Decided as decided:
-            return Verdict(*decided.args)
-        except Absent as error:
-            return Verdict(ABSENT, str(error))
-        except KeyboardInterrupt:
-            return Verdict(UNCHECKED, "The check was interrupted.")
+            raise _Decided(LOWER, cause, run.advice)
+        if run.end == End.DIVERGED:
+            fault = self.nodes.fault(self.settings.origin, self.nodes.initial())
+            raise _Decided(
+                NOT_FINITE, f"At the start, {fault}" if fault else run.advice
+            )
+        if not self.budget:
+            raise _Decided(UNCHECKED, "The check is switched off.")
 
-    def _measure(self, run: Run) -> Verdict:
-        first, rounding, seen, end = self._values(run)
-        decrease = first - end.value
-        noise = _ROUNDINGS * end.rounding(self.settings.lower.eps)
-        values = f"F is {end.value:.6g}, and was {first:.6g} at the start."
-        if -decrease > noise + _ROUNDINGS * rounding:
-            return Verdict(WORSE, values)
+    def _measure(self) -> tuple[str, ...]:
+        """Return the status, its cause, and any advice."""
+        x, y = flat(self.run.x), self.nodes.vector(self.run.y)
+        end, seen = self._solve_at_end(x, y)
+        end, first, rounding = self._compare_with_start(end)
+        settings = _search.localized(self.settings, x, self.like)
+        point = _search.evaluated(settings, end, self._ask)
+        if not _lower.finite(point.gradient):
+            raise self._failure("At x", _lower.NOT_FINITE, 0.0, x, end.y)
+        tolerance = self._tolerance(settings, point, end, first - end.value)
+        if end.value - first > tolerance.near + ROUNDINGS * rounding:
+            return WORSE, ""
         self._check_curvature(end)
-        tolerance = max(self.rtol * decrease, noise)
-        wrong_y = self._error_of_y(flat(run.y), end, abs(seen - end.value), tolerance)
-        value, descent = end.value, self._descend(end, tolerance)
-        tolerance = max(tolerance, _ROUNDINGS * descent.point.rounding)
-        gain = max(value - descent.point.value, 0)
-        runaway = run.end == End.RUNAWAY or descent.phase == _newton.RUNAWAY
-        if runaway and gain > noise:
-            return Verdict(NO_MINIMUM, f"{self._runaway(descent.point.x)} {values}")
-        if gain <= tolerance:
-            gain = max(gain, value - self._beyond_plateau(descent, tolerance))
-        if gain > tolerance:
-            falls = f"{values} Exact steps lower it by at least {gain:.2g} more."
-            return _unfinished(run, f"{falls} {wrong_y}".rstrip())
-        self._check_descent(descent, tolerance)
+        wrong_y = self._error_of_y(y, end, abs(seen - end.value), tolerance.near)
+        search = self.search = Search(self._ask, settings, point, end, tolerance)
+        del end  # it holds a dozen vectors like y
+        try:
+            self._explore(search, _search.overlooked(settings, point, first))
+        except OutOfRounds:
+            if not search.found:
+                raise
+        if search.found:
+            return self._unfinished(wrong_y)
         if wrong_y:
-            return Verdict(LOWER, f"{wrong_y} {values}")
-        message = f"{values} Exact steps lower it by {gain:.2g} more."
-        return Verdict(SUCCESS, message + self._active_bounds(flat(run.x)))
+            return LOWER, wrong_y
+        return SUCCESS, "", _messages.active_bounds(settings, x, self.like)
 
     def _ask(self, question: Question) -> Any:
         if self.traffic.rounds >= self.budget:
-            message = f"The check needs more than `check_rounds={self.budget}` rounds."
-            raise _Decided(UNCHECKED, message)
-        answer, traffic = self.nodes.ask(question)
-        self.traffic += traffic
+            raise OutOfRounds
+        answer, sent = self.nodes.ask(question, self.last)
+        self.last = question._replace(vectors=())
+        if self.run.traffic.total and not self.run.traffic.down:
+            # Without a server, one node asks the others along a spanning tree.
+            total = (self.nodes.count - 1) * (sent.message + sent.down)
+            sent = Traffic(max(sent.message, sent.down), total, rounds=1)
+        self.traffic += sent
         return answer
 
-    def _values(self, run: Run) -> tuple[float, float, float, Lower]:
-        """Return F(x0), its rounding error, f(x, y), and the lower solve at x."""
-        lower, rough = self.settings.lower, Accuracy(0.0, 1e-3, exact=True)
-        origin, at_start, at_end = self.settings.origin, "At the start", "At x"
-        start = _lower.init(lower, origin, flat(self.nodes.node.y), rough)
-        start = self._solved(start, at_start)
-        first, rounding = start.value, start.rounding(lower.eps)
-        error, solution = start.error, start.y
-        del start  # it holds a dozen vectors like y
-        end = self._solved(_lower.init(lower, flat(run.x), flat(run.y), rough), at_end)
-        # Only now is the decrease known, to which both errors must be small.
-        seen, fine = end.first, Accuracy(0.05 * self.rtol * abs(first - end.value))
-        fine = fine._replace(exact=True)
-        if error > max(fine.absolute, rounding):
-            start = _lower.init(lower, origin, solution, fine)
-            first = self._solved(start, at_start).value
-        if end.error > max(fine.absolute, end.rounding(lower.eps)):
-            end = self._solved(_lower.restart(end, end.x, end.y, fine), at_end)
-        self.loss = end.value
-        return first, rounding, seen, end
+    def _solve_at_end(self, x: Vector, y: Vector) -> tuple[Solve, float]:
+        """Return a rough solve at x, and f(x, y)."""
+        run, settings = self.run, self.settings
+        where = "At x" if norm(x - settings.origin) else "At the start"
+        end = _newton.first_solve(settings, x, y, Accuracy(0.0, 0.1))
+        if run.lower and not len(run.history) and run.end == End.CONVERGED:
+            end = run.lower  # the same solve has just failed
+        elif run.lower:
+            end = run.lower.restart(x, y, self._accuracy(run.first[0], run.loss))
+        seen = run.loss if end is run.lower else math.nan
+        try:
+            while end.running:
+                answer = self._ask(end.question(settings.lower))
+                end = end.advance(settings.lower, answer)
+                seen = end.first
+        finally:
+            if math.isfinite(seen):
+                self.values = f"f(x, y) is {seen:.6g}"
+                after = f", and {end.seen:.6g} after the check's steps of y."
+                self.values += "." if seen == end.seen else after
+        return self._solved(end, where), seen
 
-    def _finished(self, state: Lower) -> Lower:
-        while state.running:
-            answer = self._ask(_lower.question(self.settings.lower, state))
-            state = _lower.advance(self.settings.lower, state, answer)
-        return state
+    def _accuracy(self, first: float, value: float) -> Accuracy:
+        """Return an accuracy of F that is small beside the tolerance."""
+        scale = min(abs(first - value), _newton.MUCH * abs(value))
+        return Accuracy(0.05 * self.rtol * scale if scale > 0 else 0.0, exact=True)
 
-    def _solved(self, state: Lower, where: str) -> Lower:
+    def _compare_with_start(self, end: Solve) -> tuple[Solve, float, float]:
+        """Return an accurate solve at x, F(x0), and the error of that."""
+        self.values = f"F is about {end.value:.3g}."
+        first, error = self._first(end)
+        fine = self._accuracy(first, end.value)
+        good = max(2 * fine.absolute, end.rounding(self.settings.lower.eps))
+        if end.error > good or not end.accuracy.exact:
+            end = self._solved(end.restart(end.x, end.y, fine), "At x")
+        self.loss, self.values = end.value, f"F is {end.value:.6g}"
+        if math.isnan(first):
+            self.values += "; at the start, the lower level could not be solved."
+        else:
+            was = f"about {first:.3g}" if error > 1e-3 * abs(first) else f"{first:.6g}"
+            self.values += f", and was {was} at the start."
+        return end, first, error
+
+    def _first(self, end: Solve) -> tuple[float, float]:
+        """Return F(x0) and its error, which is small beside the decrease of F."""
+        settings, (first, error) = self.settings, self.run.first
+        # Real clients may have changed their data since the run.
+        if error + abs(end.value - self.run.loss) <= 0.1 * (first - end.value):
+            return first, error
+        rough = Accuracy(0.0, 0.01, exact=True)
+        start = _newton.first_solve(
+            settings, settings.origin, self.nodes.initial(), rough
+        )
+        start = _search.finished(settings, start, self._ask)
+        fine = Accuracy(0.01 * abs(start.value - end.value), exact=True)
+        if start.phase == _lower.SOLVED and start.error > fine.absolute:
+            start = start.restart(start.x, start.y, fine)
+            start = _search.finished(settings, start, self._ask)
+        if start.phase != _lower.SOLVED:
+            return math.nan, math.inf
+        return start.value, start.error + start.rounding(settings.lower.eps)
+
+    def _tolerance(
+        self, settings: Settings, point: Point, end: Solve, decrease: float
+    ) -> Tolerance:
+        """Return the decrease of F that x may allow, after a start of any quality."""
+        floor, size = ROUNDINGS * point.rounding, abs(point.value)
+        # A start at the solution leaves no decrease. Then the last digits of F do not
+        # count, unless they are much of its change over half the size of x.
+        if not self.rtol * decrease > (digits := settings.rtol * size):
+            x = (point.x / 2).clip(settings.low, settings.high)
+            half = end.restart(x, end.y, Accuracy(digits, iterations=25))
+            half = _search.finished(settings, half, self._ask)
+            if half.phase == _lower.SOLVED:
+                floor = max(floor, min(digits, self.rtol * (half.value - end.value)))
+        near = max(floor, self.rtol * decrease)
+        much = min(_newton.MUCH * self.rtol, 0.9) * size
+        return Tolerance(near, max(floor, min(near, much)))
+
+    def _solved(self, state: Solve, where: str) -> Solve:
         """Finish a lower solve; its failure decides the status."""
-        state = self._finished(state)
+        state = _search.finished(self.settings, state, self._ask)
         if state.phase != _lower.SOLVED:
             raise self._failure(where, state.phase, state.evidence, state.x, state.y)
         return state
@@ -170,25 +239,30 @@ class Check:
     def _failure(
         self, where: str, cause: str, evidence: float, x: Vector, y: Vector
     ) -> _Decided:
-        if cause != _lower.NOT_FINITE:
-            return _Decided(LOWER, f"{where}, {_FAILURES[cause].format(evidence)}")
-        other = "an objective or a derivative is not finite on the way to y*(x)."
-        return _Decided(NOT_FINITE, f"{where}, {self.nodes.fault(x, y) or other}")
+        if cause == _lower.NOT_FINITE:
+            other = "an objective or a derivative is not finite on the way to y*(x)."
+            return _Decided(NOT_FINITE, f"{where}, {self.nodes.fault(x, y) or other}")
+        advice = [_messages.SMOOTHING] * (cause != _lower.UNBOUNDED)
+        # Real clients and a personal y take no such method.
+        if advice and self.run.lower and type(self.nodes) is Nodes:
+            advice.append(_messages.INEXACT)
+        fault = _messages.FAILURES[cause].format(evidence)
+        return _Decided(LOWER, f"{where}, {fault}", *advice)
 
-    def _check_curvature(self, end: Lower) -> None:
+    def _check_curvature(self, end: Solve) -> None:
         """Require that g determines y, in all directions in which f changes."""
-        curvature, residual = end.linear.curvature, end.linear.errors[1]
-        measured = f"its equilibrated Hessian has a curvature of {curvature:.2g}"
-        # Conjugate gradients can report negative curvature that is due to rounding.
-        if curvature < -1e-3 and self.settings.lower.hessian:
-            raise _Decided(LOWER, f"At x, g has a saddle point in y: {measured}.")
-        if abs(curvature) < 10 * self.settings.lower.eps and residual > 0.01:
-            where = "in a direction in which f changes"
-            raise _Decided(LOWER, f"At x, g is singular in y: {measured} {where}.")
+        measured = "its equilibrated Hessian has a curvature of {:.2g}".format
+        least = end.least_curvature(self.settings.lower, self._ask)
+        if least < _lower.SADDLE:
+            cause = f"At x, g has a saddle point in y: {measured(least)}."
+            raise _Decided(LOWER, cause, "If `y0` is constant, draw it at random.")
+        if abs(end.curvature) < 10 * self.settings.lower.eps and end.residual > 0.01:
+            cause = f"At x, g is singular in y: {measured(end.curvature)}"
+            raise _Decided(LOWER, f"{cause} in a direction in which f changes.")
 
-    def _error_of_y(self, y: Vector, end: Lower, error: float, tolerance: float) -> str:
+    def _error_of_y(self, y: Vector, end: Solve, error: float, tolerance: float) -> str:
         """Describe the error of y, if it is large or matters for f."""
-        size = max(norm(end.y), norm(end.y - flat(self.nodes.node.y)))
+        size = max(norm(end.y), norm(end.y - self.nodes.initial()))
         distance = norm(y - end.y) / (size or 1)
         if distance <= (0.01 if error > tolerance else 0.3):
             return ""
@@ -197,44 +271,18 @@ class Check:
             f"f(x, y) differs from F(x) by {error:.2g}."
         )
 
-    def _descend(self, end: Lower, tolerance: float) -> _newton.State:
-        """Take exact steps, until it is clear whether F falls beyond the tolerance."""
-        # Far from its start, rounding would undo a step of x of the usual length.
-        moved = abs(end.x - self.settings.origin) / self.settings.unit
-        state = _newton.around(end)
-        state = state._replace(radius=max(state.radius, 0.01 * float(moved.max())))
-        asked = _newton.question(self.settings, state)
-        while asked and state.iteration < _STEPS:
-            if end.value - state.point.value > tolerance:
-                # While the gains grow, F may turn out to have no minimum.
-                growing = state.iteration < 2 or state.gains[-1] > state.gains[-2]
-                if not growing or self.traffic.rounds >= self.budget:
-                    break
-            state, asked = _newton.update(self.settings, state, self._ask(asked))
-        return state
-
-    def _beyond_plateau(self, state: _newton.State, tolerance: float) -> float:
-        """Return the least F on a path that follows only the signs of the gradient.
-
-        L-BFGS cannot see entries whose slope is tiny, such as the logarithm of a weak
-        penalty. As in Rprop, each entry takes growing steps until its slope turns.
-        """
-        point, lower, settings = state.point, state.lower, self.settings
-        signs = (point.gradient < 0) * 1.0 - (point.gradient > 0)
-        x, y, least = point.x, point.y, point.value
-        accuracy = Accuracy(0.1 * tolerance, exact=True, iterations=25)
-        for size in _LONG_STEPS:
-            trial = (x + size * settings.unit * signs).clip(settings.low, settings.high)
-            if not norm(trial - x) or point.value - least > tolerance:
-                break
-            lower = self._finished(_lower.restart(lower, trial, y, accuracy))
-            if lower.phase != _lower.SOLVED:
-                break
-            y, least = lower.y, min(least, lower.value + lower.error)
-            gradient = self._ask(Question("hypergradient", trial, y, (lower.z,)))
-            descends = signs * gradient < 0
-            x, signs = trial * descends + x * ~descends, signs * descends
-        return least
+    def _explore(self, search: Search, overlooked: Vector) -> None:
+        """Search until F has fallen beyond the tolerance, or no way is left."""
+        descent = search.descend()
+        runaway = self.run.end == End.RUNAWAY or descent.phase == _newton.RUNAWAY
+        if runaway and search.gain > ROUNDINGS * search.start.rounding:
+            cause = _messages.runaway(self.settings, descent.point.x, self.like)
+            raise _Decided(NO_MINIMUM, cause)
+        search.walk()
+        if not overlooked.all():  # the long steps of the others may turn their slopes
+            search.walk(overlooked)
+        if not search.found:
+            self._check_descent(descent, search.tolerance.near)
 
     def _check_descent(self, state: _newton.State, tolerance: float) -> None:
         """Require that the descent gained little because there is little to gain."""
@@ -252,34 +300,11 @@ class Check:
                 f"{state.promise:.2g}. The cause is a kink of F, or rounding.{advice}",
             )
 
-    def _by_leaf(self, vector: Vector) -> dict[str, Vector]:
-        x = self.nodes.node.x
-        pairs = zip(jax.tree.leaves_with_path(x), _trees.spans(x), strict=True)
-        return {
-            f"x{jax.tree_util.keystr(path)}": vector[start:stop]
-            for (path, _), (start, stop) in pairs
-        }
-
-    def _runaway(self, x: Vector) -> str:
-        moves = self._by_leaf(abs(x - self.settings.origin) / self.settings.unit)
-        name = max(moves, key=lambda name: float(moves[name].max(initial=-math.inf)))
-        size = float(abs(self._by_leaf(x)[name]).max())
-        return f"F still falls where `{name}` has reached a magnitude of {size:.2g}."
-
-    def _active_bounds(self, x: Vector) -> str:
-        active = self._by_leaf((x <= self.settings.low) | (x >= self.settings.high))
-        counts = [
-            f"{int(entries.sum())} of {entries.size} in `{name}`"
-            for name, entries in active.items()
-            if entries.any()
-        ]
-        return f" Active bounds: {', '.join(counts)}." if counts else ""
-
-
-def _unfinished(run: Run, message: str) -> Verdict:
-    """Return the verdict on a run from whose x F still falls."""
-    if run.end == End.CONVERGED:
-        return Verdict(STALLED, f"The method stopped on a plateau. {message}")
-    if run.end == End.STOPPED:
-        return Verdict(BUDGET, f"A callback stopped the run. {message}")
-    return Verdict(BUDGET, f"{message} {run.advice}")
+    def _unfinished(self, wrong_y: str) -> tuple[str, ...]:
+        """Return the verdict on a run from whose x F still falls."""
+        if self.run.end == End.CONVERGED:
+            cause = "The method stopped on a plateau or at a saddle point."
+            return STALLED, cause, wrong_y
+        if self.run.end == End.STOPPED:
+            return BUDGET, "A callback stopped the run.", wrong_y
+        return BUDGET, "", wrong_y, self.run.advice

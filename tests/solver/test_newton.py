@@ -6,7 +6,8 @@ import pytest
 
 import dbojax as dbo
 from dbojax.solver import _lower, _newton
-from dbojax.solver._questions import Node, Nodes
+from dbojax.solver._node import Node
+from dbojax.solver._questions import Nodes
 
 H = np.array([[2.0, 1.0], [1.0, 30.0]])
 TARGETS = np.array([[0.0, 1.0], [2.0, 3.0]])  # H y = x, so x* = H (1, 2) = (4, 61)

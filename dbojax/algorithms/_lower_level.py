@@ -1,0 +1,42 @@
+"""The lower level that a method solves, on which `dbo.minimize` judges its result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+
+from dbojax._attached import attach
+from dbojax.base import Algorithm, Strategy, Tree
+
+
+class LowerLevel(NamedTuple):
+    """By default, one y minimizes the mean of g over the nodes."""
+
+    # A stacked y -> whether each node has its own y.
+    personal: Callable[[Tree], bool] = lambda y: False
+    # (key, x, y, batch) -> y after the inner solver of one node, if there is one.
+    inner: Callable[..., Tree] | None = None
+    other: str = ""  # what the method does, if it does not solve the given problem
+
+
+def moved_by(strategy: Strategy) -> LowerLevel:
+    """Return the lower level of a y that is personal if its strategy sends nothing."""
+
+    def traffic(y):
+        return strategy.update(jax.random.key(0), y, y, strategy.init(y))[2]
+
+    return LowerLevel(lambda y: not any(jax.eval_shape(traffic, y)))
+
+
+def solving(method: Algorithm, level: LowerLevel) -> Algorithm:
+    """Attach the lower level to a method. A wrapper keeps it with either function."""
+    attach("lower_level", level, *method)
+    return method
+
+
+def lower_level(method: Algorithm) -> LowerLevel:
+    """Return the lower level of a method."""
+    of_init = getattr(method.init, "lower_level", LowerLevel())
+    return getattr(method.step, "lower_level", of_init)

@@ -1,0 +1,201 @@
+"""Solve the lower level of one node alone: Newton's method as one compiled loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from dbojax import _derivatives, _trees
+from dbojax.base import Tree
+from dbojax.solver import _lower
+from dbojax.solver._node import Node, row_norms
+
+# How a solve can end. The server hears of the last one that occurs at any node.
+PHASES = (
+    _lower.SOLVED,
+    _lower.UNCONVERGED,
+    _lower.NOT_SMOOTH,
+    _lower.UNBOUNDED,
+    _lower.NOT_FINITE,
+)
+_SOLVED, _UNCONVERGED, _NOT_SMOOTH, _UNBOUNDED, _NOT_FINITE = range(len(PHASES))
+_RUNNING = -1
+_PRODUCTS = 1000  # of one linear system, at most
+
+
+class Report(NamedTuple):
+    """The numbers that a node sends after a solve; `Lower` describes them."""
+
+    value: Any
+    seen: Any
+    first: Any
+    error: Any
+    magnitude: Any  # of f and of its terms in y, to which its rounding is proportional
+    curvature: Any  # the smallest Rayleigh quotient of S H S that the solve of z saw
+    residual: Any  # of z, relative
+    phase: Any  # position in `PHASES`
+    evidence: Any
+
+
+class _Krylov(NamedTuple):
+    solution: jax.Array
+    residual: jax.Array
+    direction: jax.Array
+    curvature: Any = np.inf  # the smallest Rayleigh quotient so far
+    products: Any = 0
+
+
+class _Iterate(NamedTuple):
+    y: jax.Array
+    scale: jax.Array  # diagonal of S, for which S H S is equilibrated
+    first: Any = np.nan
+    decrement: Any = np.inf
+    iteration: Any = 0
+    runaway: Any = 0
+    phase: Any = _RUNNING
+    evidence: Any = 0.0
+
+
+def solve(
+    node: Node, batch: Tree, y: jax.Array, scale: jax.Array, x: jax.Array, wanted: Any
+) -> tuple[Report, tuple]:
+    """Return the report, and y, z and the scale; ``wanted`` is a flat `Accuracy`."""
+    accuracy = _lower.Accuracy(*wanted)
+    # Jitted, so that each derivative is traced once.
+    f, g = (jax.jit(lambda *a, h=h: h(*a).astype(y.dtype)) for h in (node.f, node.g))
+    upper, lower = (jax.value_and_grad(lambda y, h=h: h(x, y, batch)) for h in (f, g))
+
+    def hessian(y):
+        return _derivatives.hessian_in_y(g, x, y, batch)
+
+    end = jax.lax.while_loop(
+        lambda old: old.phase == _RUNNING,
+        lambda old: _newton_step(upper, lower, hessian(old.y), accuracy, old),
+        _strong(_Iterate(y, scale), y.dtype),
+    )
+    y, scale = end.y, end.scale
+    (value, f_y), (_, g_y) = upper(y), lower(y)
+    z = _conjugate(hessian(y), scale, f_y, jnp.where(accuracy.exact, 1e-4, 1e-2))
+    broken = (end.phase == _SOLVED) & ~_trees.finite((value, z.solution))
+    report = Report(
+        value - z.solution @ g_y,
+        value,
+        end.first,
+        _trees.norm(z.solution / scale) * _trees.norm(scale * g_y),
+        abs(value) + _trees.norm(f_y * y),
+        z.curvature,
+        _trees.norm(z.residual),
+        jnp.where(broken, _NOT_FINITE, end.phase),
+        end.evidence,
+    )
+    return report, (y, z.solution, scale)
+
+
+def curvature(
+    node: Node, batch: Tree, y: jax.Array, scale: jax.Array, x: jax.Array
+) -> jax.Array:
+    """Return the smallest Rayleigh quotient of S H S found from a random vector.
+
+    The shift keeps conjugate gradients going until it is that of a saddle point.
+    """
+    product = _derivatives.hessian_in_y(node.g, x, y, batch)
+    noise = np.random.default_rng(0).normal(size=y.size).astype(y.dtype)
+
+    def shifted(v):
+        return product(v) - 2 * _lower.SADDLE * v / scale / scale
+
+    return _conjugate(shifted, scale, noise / scale, 1e-4).curvature + 2 * _lower.SADDLE
+
+
+def _strong(tree: Tree, dtype: Any) -> Tree:
+    """Give Python numbers a type, without which JAX traces a loop twice."""
+    kinds = {float: dtype, int: np.int32}
+    return jax.tree.map(lambda a: jnp.asarray(a, kinds.get(type(a))), tree)
+
+
+def _conjugate(product: Callable, scale: jax.Array, b: jax.Array, rtol: Any) -> _Krylov:
+    """Solve H v = b by conjugate gradients; mirror negative curvature, and end there."""
+    eps, size = jnp.finfo(b.dtype).eps, _trees.magnitude(scale * b)
+    right = scale * b / size
+    length = jnp.maximum(jnp.sqrt(right @ right), 1)
+
+    def running(k):
+        unsolved = k.residual @ k.residual > rtol**2
+        return unsolved & (k.curvature > eps) & (k.products < _PRODUCTS)
+
+    def step(k):
+        p, before = k.direction, k.residual @ k.residual
+        image = scale * product(scale * p)
+        quotient = p @ image / (p @ p)
+        factor = before / (p @ p) / jnp.maximum(abs(quotient), eps)
+        r = k.residual - factor * image
+        least = jnp.minimum(k.curvature, quotient)
+        solution = k.solution + factor * p
+        return _Krylov(solution, r, r + r @ r / before * p, least, k.products + 1)
+
+    start = _strong(_Krylov(0 * b, right / length, right / length), b.dtype)
+    end = jax.lax.while_loop(running, step, start)
+    return end._replace(solution=size * length * scale * end.solution)
+
+
+def _newton_step(
+    upper: Callable,
+    lower: Callable,
+    product: Callable,
+    accuracy: _lower.Accuracy,
+    old: _Iterate,
+) -> _Iterate:
+    """Take a damped Newton step, and decide whether the solve has ended."""
+    (f, f_y), (g, g_y), eps = upper(old.y), lower(old.y), jnp.finfo(old.y.dtype).eps
+    norms = row_norms(product, old.scale)
+    scale = old.scale / jnp.sqrt(jnp.where(jnp.isfinite(norms) & (norms > 0), norms, 1))
+    step = _conjugate(product, scale, g_y, jnp.where(accuracy.exact, 1e-2, 0.1))[0]
+    decrement = abs(g_y @ step)
+    noise = 10 * eps * abs(g) + jnp.sum((100 * eps * old.y / scale) ** 2)
+    size, accepted, new_g, turn = _backtrack(lower, old.y, step, g, decrement, noise)
+    y = jnp.where(accepted, old.y - size * step, old.y)
+
+    first = jnp.where(old.iteration, old.first, f)
+    error = _trees.norm(scale * f_y) * _trees.norm(step / scale) + abs(upper(y)[0] - f)
+    accurate = error <= accuracy.absolute + accuracy.relative * abs(f - first)
+    converging = (size == 1) & (old.iteration > 0) & (decrement < old.decrement / 2)
+    rounded = (decrement <= noise) & (old.decrement / 4 <= decrement)
+    rounded |= (decrement <= eps * noise) | (~accepted & (decrement <= 100 * noise))
+    steady = (size == 1) & (decrement > 0.9 * old.decrement)
+    runaway, iteration = jnp.where(steady, old.runaway + 1, 0), old.iteration + 1
+    ends = (
+        ((new_g == -np.inf) | (runaway >= _lower.RUNAWAY), _UNBOUNDED, g),
+        (~_trees.finite((f, g, decrement, new_g)), _NOT_FINITE, g),
+        ((converging & accurate) | (rounded & (old.runaway < 3)), _SOLVED, g),
+        (~accepted, _NOT_SMOOTH, turn / size),
+        (iteration >= accuracy.iterations, _UNCONVERGED, decrement),
+    )
+    phase, evidence = old.phase, old.evidence
+    for holds, end, number in reversed(ends):
+        phase = jnp.where(holds, end, phase)
+        evidence = jnp.where(holds, number, evidence)
+    return _Iterate(y, scale, first, decrement, iteration, runaway, phase, evidence)
+
+
+def _backtrack(
+    lower: Callable, y: jax.Array, step: jax.Array, g: Any, decrement: Any, noise: Any
+) -> tuple:
+    """Return the last step size, whether it is accepted, its g, and its slope's turn."""
+
+    def running(trial):
+        size, accepted, new, _ = trial
+        visible = (size * decrement > noise / 10) & (size > 1e-30) & (new != -np.inf)
+        return (size > 1) | (~accepted & visible)
+
+    def shorter(trial):
+        size = trial[0] / 4
+        new, slope = lower(y - size * step)
+        turn = 1 - slope @ step / decrement
+        good = _lower.sufficient(g - new, turn, size, decrement, noise)
+        return size, good & jnp.isfinite(new + turn), new, turn
+
+    return jax.lax.while_loop(running, shorter, _strong((4.0, False, g, g), y.dtype))

@@ -1,0 +1,56 @@
+"""The sentences of a verdict that describe x or the lower level, and their advice."""
+
+from __future__ import annotations
+
+import math
+
+import jax
+
+from dbojax import _trees
+from dbojax.base import Tree
+from dbojax.solver import _lower
+from dbojax.solver._newton import Settings
+from dbojax.solver._node import Vector
+
+FAILURES = {
+    _lower.UNBOUNDED: "g is unbounded below in y: it fell to {:.3g} without slowing.",
+    _lower.NOT_SMOOTH: "g is not smooth in y: along a short step, its gradient changes "
+    "{:.2g} times as much as its Hessian predicts.",
+    _lower.UNCONVERGED: "Newton's method finds no minimum of g in y: the Newton "
+    "decrement is still {:.2g}.",
+}
+SMOOTHING = (
+    "If g has kinks, smooth them: write `jnp.sqrt(y**2 + 1e-6)` for `abs(y)`, and "
+    "`jax.nn.silu` for ReLU."
+)
+INEXACT = (
+    "If y is a network, pass `method=dbo.algorithms.ef_soba_plus, steps=1000`, which "
+    "needs no exact lower solution."
+)
+
+
+def runaway(settings: Settings, x: Vector, like: Tree) -> str:
+    """Name the leaf of x that has moved the farthest."""
+    moves = _by_leaf(abs(x - settings.origin) / settings.unit, like)
+    name = max(moves, key=lambda name: float(moves[name].max(initial=-math.inf)))
+    size = float(abs(_by_leaf(x, like)[name]).max())
+    return f"F still falls where `{name}` has reached a magnitude of {size:.2g}."
+
+
+def active_bounds(settings: Settings, x: Vector, like: Tree) -> str:
+    """Count the entries of each leaf that lie on a bound."""
+    active = _by_leaf((x <= settings.low) | (x >= settings.high), like)
+    counts = [
+        f"{int(entries.sum())} of {entries.size} in `{name}`"
+        for name, entries in active.items()
+        if entries.any()
+    ]
+    return f"Active bounds: {', '.join(counts)}." if counts else ""
+
+
+def _by_leaf(vector: Vector, like: Tree) -> dict[str, Vector]:
+    pairs = zip(jax.tree.leaves_with_path(like), _trees.spans(like), strict=True)
+    return {
+        f"x{jax.tree_util.keystr(path)}": vector[start:stop]
+        for (path, _), (start, stop) in pairs
+    }

@@ -1,0 +1,122 @@
+"""Build the `method` of `minimize`, and find the problem that it solves."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from dbojax import _check, _trees, algorithms, nodes
+from dbojax._tracing import cache as programs
+from dbojax.algorithms._lower_level import lower_level
+from dbojax.base import Algorithm, Batch, State, Tree, by_level
+from dbojax.data import samplers
+from dbojax.hypergradients._bounds import Bounds
+from dbojax.runner import batches
+from dbojax.solver._node import Node
+
+
+class Method(NamedTuple):
+    """A method that is ready to run."""
+
+    algorithm: Algorithm
+    state: State
+    sampler: Callable | None
+    personal: bool  # whether each node has its own y
+    planned: bool  # whether its step sizes depend on the number of steps
+
+
+def prepared(
+    build: Callable[..., Algorithm],
+    node: Node,
+    data: Tree,
+    steps: int,
+    batch_size: int | None,
+    personal: bool | None,
+) -> Method:
+    """Build and initialize a method; ``personal`` is None if the user did not say."""
+    example = "functools.partial(dbo.algorithms.c2dfb_plus, graph=graph)"
+    _check.that(
+        callable(build),
+        "`method` must be a function that builds an algorithm from the problem, got "
+        f"{type(build).__name__}. Example: `{example}`.",
+    )
+    twice = {"problem", "steps"} & getattr(build, "keywords", {}).keys()
+    _check.that(not twice, f"Pass {sorted(twice)} to `minimize`, not to `method`.")
+    signature = inspect.signature(build)
+    stated = {"steps": steps} | ({} if personal is None else {"personal": personal})
+    taken = {name: stated[name] for name in stated.keys() & signature.parameters.keys()}
+    try:
+        signature.bind(node.problem, **taken)
+    except TypeError as error:
+        raise ValueError(f"`method`: {error}. Bind it as in `{example}`.") from None
+    method = build(node.problem, **taken)
+    _check.kind(method, Algorithm, "method(problem)", example)
+    level = lower_level(method)
+    _check.that(not level.other, f"This `method` {level.other}. Run it with `dbo.run`.")
+    sampler, state = _sampler(build, data, batch_size), _initial(method, node, data)
+    own = bool(taken.get("personal") or level.personal(method.solution(state)[1]))
+    _check.that(
+        personal in (None, own),
+        f"`personal={personal}` does not fit this `method`, which has "
+        f"{'a y for each node' if own else 'one y for all nodes'}.",
+    )
+    return Method(method, state, sampler, own, "steps" in taken)
+
+
+def posed(
+    method: Algorithm, node: Node, data: Tree, key: jax.Array
+) -> tuple[Node, Tree]:
+    """Return the problem on which a method is judged, and its data.
+
+    An inner solver that continues from its last y approaches the minimum of g. One
+    that starts afresh, as in MAML, defines y*(x) by its own last iterate.
+    """
+    if (inner := lower_level(method).inner) is None:
+        return node, data
+
+    def unrolled(batch, x, y):
+        return inner(key, x, y, batch)
+
+    def lower(x, y, batch):
+        ends = jax.tree.map(jnp.subtract, y, unrolled(batch, x, node.y))
+        return jnp.sum(_trees.ravel(ends) ** 2)
+
+    program, _ = programs.trace(unrolled, nodes.one(data), node.x, node.y)
+    if program.uses(len(jax.tree.leaves(node.y))).any():
+        return node, data
+    problem = node.problem._replace(lower=lower)
+    return node._replace(problem=problem), Batch(by_level(data)[0], data)
+
+
+def with_bounds(build: Callable, bounds: Bounds | None) -> Callable:
+    """Pass the bounds on to a method. The check must know them, too."""
+    bound = getattr(build, "keywords", {}).get("bounds")
+    _check.that(bound is None, "Pass `bounds` to `minimize`, not to `method`.")
+    if bounds is None or not callable(build):
+        return build
+    _check.that(
+        "bounds" in inspect.signature(build).parameters,
+        "`bounds` cannot be used with this `method`. Newton's method, `ef_soba_plus` "
+        "and `c2dfb_plus` take them.",
+    )
+    return functools.partial(build, bounds=bounds)
+
+
+def _sampler(build: Callable, data: Tree, batch_size: int | None) -> Callable | None:
+    indexed = getattr(build, "func", build) is algorithms.saba
+    if batch_size is None:
+        _check.that(not indexed, "`saba` needs a `batch_size`.")
+        return None
+    return (samplers.indexed if indexed else samplers.minibatches)(data, batch_size)
+
+
+def _initial(method: Algorithm, node: Node, data: Tree) -> State:
+    count = nodes.count(data)
+    if placement := batches.replicated_like(data):
+        return nodes.start(method, node.x, node.y, placement.mesh, count)  # type: ignore[arg-type]
+    return method.init(*nodes.replicate((node.x, node.y), count))

@@ -1,0 +1,90 @@
+"""What one node computes from its own data."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from dbojax import _derivatives, _trees
+from dbojax.base import Problem, Tree, by_level
+
+# A flat vector at the server: short ones in NumPy's float64, long ones on the devices.
+Vector = Any
+
+_PROBES = 8  # one for each bit of a byte
+_ENTRIES = 2**22  # of the intermediate values of all columns that are computed at once
+
+
+class Values(NamedTuple):
+    """Both objectives, their gradients in y, and the curvature of g."""
+
+    f: Any
+    g: Any
+    f_y: Vector
+    g_y: Vector
+    curvature: Vector  # upper triangle of the Hessian H, or estimates of its row norms
+
+
+class Node(NamedTuple):
+    """The answers of one node, as functions of its batch and of flat vectors."""
+
+    problem: Problem
+    x: Tree  # gives shapes and dtypes
+    y: Tree
+
+    def f(self, x: Vector, y: Vector, batch: Tree) -> jax.Array:
+        """Return the upper objective."""
+        x, y = _trees.unravel(x, self.x), _trees.unravel(y, self.y)
+        return self.problem.upper(x, y, by_level(batch)[0])
+
+    def g(self, x: Vector, y: Vector, batch: Tree) -> jax.Array:
+        """Return the lower objective."""
+        x, y = _trees.unravel(x, self.x), _trees.unravel(y, self.y)
+        return self.problem.lower(x, y, by_level(batch)[1])
+
+    def values(self, batch: Tree, x: Vector, y: Vector, scale: Vector = None) -> Values:
+        """Return values with H; given a scale S, with the row norms of S H S."""
+        f, f_y = jax.value_and_grad(self.f, 1)(x, y, batch)
+        g, pull = jax.vjp(lambda y: self.g(x, y, batch), y)
+        product = _derivatives.hessian_in_y(self.g, x, y, batch)
+        if scale is None:
+            curvature = _triangle(product, y, sum(map(np.size, jax.tree.leaves(pull))))
+        else:
+            curvature = row_norms(product, scale)
+        return Values(f, g, f_y, pull(jnp.ones_like(g))[0], curvature)
+
+    def products(self, batch: Tree, x: Vector, y: Vector, *vectors: Vector) -> tuple:
+        """Return the products of H with some vectors."""
+        return tuple(map(_derivatives.hessian_in_y(self.g, x, y, batch), vectors))
+
+    def hypergradient(self, batch: Tree, x: Vector, y: Vector, z: Vector) -> Vector:
+        """Return the gradient in x of f - z · ∇g."""
+        _, (mixed, _) = _derivatives.products(self.g, x, y, batch, z)
+        return jax.grad(self.f)(x, y, batch) - mixed
+
+
+def row_norms(product: Callable, scale: jax.Array) -> jax.Array:
+    """Estimate the row norms of S H S from its products with random signs."""
+    bits = np.random.default_rng(0).integers(256, size=scale.size, dtype="u1")
+    bits = jnp.asarray(bits)
+
+    def add(norms, bit):
+        probe = jnp.where(bits & bit, scale, -scale)
+        return norms + abs(scale * product(probe)) / _PROBES, None
+
+    each = 2 ** np.arange(_PROBES, dtype="u1")
+    return jax.lax.scan(add, jnp.zeros_like(scale), each)[0]
+
+
+def _triangle(product: Callable, y: jax.Array, entries: int) -> jax.Array:
+    """Return the upper triangle of H, whose columns each need ``entries`` of memory."""
+    blocks = _trees.ceil_div(y.size, max(_ENTRIES // max(entries, 1), 1))
+    width = _trees.ceil_div(y.size, blocks)
+    basis = jnp.eye(blocks * width, y.size, dtype=y.dtype).reshape(blocks, width, -1)
+    hessian = jax.lax.map(functools.partial(_trees.by_row, product), basis)
+    return hessian.reshape(-1, y.size)[np.triu_indices(y.size)]

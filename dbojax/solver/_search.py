@@ -1,0 +1,192 @@
+"""Search for a smaller F near x, also where the gradient does not show one."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dbojax import _trees
+from dbojax.base import Tree
+from dbojax.hypergradients._bounds import blocked
+from dbojax.solver import _lower, _newton
+from dbojax.solver._lbfgs import norm
+from dbojax.solver._lower import Accuracy
+from dbojax.solver._newton import Point, Settings, Solve
+from dbojax.solver._node import Vector
+from dbojax.solver._questions import Question, held
+
+ROUNDINGS = 10  # changes of F within this many rounding errors do not count
+_STEPS = 10, 100  # of a descent, at least and at most
+_PERTURBATION = 0.01  # in units of x
+_LONG_STEPS = 0.03, 0.1, 0.3, 1, 2, 2, 2, 2, 2, 2, 2
+_GROWING_STEPS = 2 * 4.0 ** np.arange(1, 63)  # across the range of float32
+
+
+class OutOfRounds(Exception):
+    """The budget does not allow another question."""
+
+
+def sizes(x: Vector, like: Tree) -> Vector:
+    """Return for each entry the root mean square of its leaf."""
+    leaves = [np.asarray(x[a:b], float) for a, b in _trees.spans(like) if a < b]
+    roots = [np.full(leaf.size, np.sqrt(np.mean(leaf**2))) for leaf in leaves]
+    return held(np.concatenate(roots))
+
+
+def localized(settings: Settings, x: Vector, like: Tree) -> Settings:
+    """Give new units to the leaves that have left the scale of their start."""
+    unit = settings.unit
+    size = sizes(x, like).clip(unit.clip(max=1))
+    left = (size > 100 * unit) | (size < unit / 10)
+    return settings._replace(unit=size * left + unit * ~left)
+
+
+def finished(settings: Settings, lower: Solve, ask: Callable) -> Solve:
+    """Run a lower solve to its end."""
+    while lower.running:
+        lower = lower.advance(settings.lower, ask(lower.question(settings.lower)))
+    return lower
+
+
+def overlooked(settings: Settings, point: Point, first: float) -> Vector:
+    """Return the free entries that may have stayed only because steps had no effect."""
+    unmoved = abs(point.x - settings.origin) < 1e-3 * settings.unit
+    hidden = not first - point.value > 1e3 * point.rounding
+    free = ~blocked(point.x, point.gradient, settings.low, settings.high)
+    return free & (unmoved | (settings.unit < 0.01) | hidden)
+
+
+class Tolerance(NamedTuple):
+    """The decrease of F that a solution may allow."""
+
+    near: float
+    far: float  # at points whose distance from x is much of its size; at most `near`
+
+
+class Search:
+    """The best point that descents and long steps from x have found.
+
+    Args:
+        ask: returns the mean answer to a question.
+        settings: of Newton's method, which takes the steps.
+        point: x, with F and its gradient.
+        lower: a solve near x, for its preconditioner.
+        tolerance: beyond it, the search ends.
+    """
+
+    def __init__(
+        self,
+        ask: Callable[[Question], Any],
+        settings: Settings,
+        point: Point,
+        lower: Solve,
+        tolerance: Tolerance,
+    ):
+        self.ask, self.settings, self.tolerance = ask, settings, tolerance
+        self.start, self.best, self.lower = point, point, lower
+
+    @property
+    def gain(self) -> float:
+        """The decrease of F from x to the best point."""
+        return self.start.value - self.best.value
+
+    @property
+    def allowed(self) -> float:
+        """The tolerance that applies at the best point."""
+        far = _newton.relative(self.settings, self.start.x, self.best.x - self.start.x)
+        return self.tolerance.far if far > 0.05 else self.tolerance.near
+
+    @property
+    def found(self) -> bool:
+        """True if the gain shows that x is no solution."""
+        return self.gain > self.allowed
+
+    def descend(self, entries: Vector = True) -> _newton.State:
+        """Take L-BFGS steps of some entries; return the state after the last one.
+
+        They start from a perturbed x, so that they leave a maximum or a saddle point.
+        """
+        x, settings = self.start.x, self.settings
+        if entries is not True:
+            low, high = (np.where(entries, b, x) for b in (settings.low, settings.high))
+            settings = settings._replace(low=held(low), high=held(high))
+        noise = np.random.default_rng(0).uniform(-1, 1, x.size)
+        move = _PERTURBATION * settings.unit * held((noise + np.sign(noise)) / 2)
+        move = move * ~blocked(x, self.start.gradient, settings.low, settings.high)
+        outside = (x + move < settings.low) | (x + move > settings.high)
+        perturbed = (x + move * (1 - 2 * outside)).clip(settings.low, settings.high)
+        state = self._descent(settings, perturbed)
+        returned = state.point.value - self.start.value <= 0.1 * self.tolerance.far
+        return state if returned else self._descent(settings, x)
+
+    def walk(self, entries: Vector = True) -> None:
+        """Follow only the signs of the gradient from the best point, in some entries.
+
+        L-BFGS cannot see entries whose slope is tiny, such as the logarithm of a weak
+        penalty. As in Rprop, each entry takes long steps until its slope turns. After
+        these, its steps grow while its slope does not shrink: its unit is too small.
+        """
+        settings, (x, y, gradient, *_) = self.settings, self.best
+        signs, steady = ((gradient < 0) * 1.0 - (gradient > 0)) * entries, True
+        accuracy = Accuracy(0.1 * self.tolerance.far, iterations=25)
+        for size in itertools.chain(_LONG_STEPS, _GROWING_STEPS):
+            if size > max(_LONG_STEPS):
+                signs = signs * steady
+            elif self.found:
+                return
+            trial = (x + size * settings.unit * signs).clip(settings.low, settings.high)
+            if not norm(trial - x):
+                return
+            lower = finished(settings, self.lower.restart(trial, y, accuracy), self.ask)
+            if lower.phase != _lower.SOLVED:
+                return
+            point = evaluated(settings, lower, self.ask)
+            self._note(point, lower)
+            descends = signs * point.gradient < 0
+            steady = abs(point.gradient) > 0.9 * abs(gradient)
+            x, signs = trial * descends + x * ~descends, signs * descends
+            y, gradient = point.y, point.gradient
+
+    def _note(self, point: Point, lower: Solve) -> None:
+        """Keep a point if F is smaller there, even with the error of its solve."""
+        self.lower, bound = lower, point.value + point.error
+        if bound < self.best.value:
+            self.best = point._replace(value=bound)
+
+    def _descent(self, settings: Settings, x: Vector) -> _newton.State:
+        accuracy = Accuracy(0.01 * self.tolerance.far, exact=True, iterations=25)
+        state = _newton.around(self.lower.restart(x, self.start.y, accuracy))
+        asked = _newton.question(settings, state)
+        while asked:
+            before, lower = state.point, state.lower
+            state, asked = _newton.update(settings, state, self.ask(asked))
+            if state.point is not before:
+                self._note(state.point, lower)
+                if self._has_decided(state, x):
+                    break
+        return state
+
+    def _has_decided(self, state: _newton.State, origin: Vector) -> bool:
+        """Return whether it is clear if a descent gains more than the tolerance."""
+        gains, (least, most) = state.gains, _STEPS
+        if state.iteration >= most:
+            return True
+        if self.found:  # while the gains grow, F may turn out to have no minimum
+            return state.iteration >= 2 and gains[-1] <= gains[-2]
+        if state.promise > self.tolerance.near:  # F may have a kink
+            return False
+        x, unit = self.start.x, self.settings.unit
+        if abs((state.point.x - x) / unit).max() < abs((origin - x) / unit).max() / 30:
+            return True  # the steps have undone the perturbation
+        recent = sum(gains[-5:])
+        slowing = state.iteration >= least and recent < sum(gains[:5])
+        return slowing and self.gain + 10 * recent <= self.tolerance.far
+
+
+def evaluated(settings: Settings, lower: Solve, ask: Callable) -> Point:
+    """Return the point of a finished solve, with its hypergradient."""
+    gradient = ask(Question("hypergradient", lower.x, lower.y, (lower.z,)))
+    return _newton.point_of(settings, lower, settings.unit * gradient)
