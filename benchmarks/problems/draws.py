@@ -62,7 +62,9 @@ def lower(x, y, p):
 def draw(rng: np.random.Generator, start: str) -> tuple[dict, np.ndarray, np.ndarray]:
     """Return the data of a node, x0 and the lower bounds."""
     links, best = rng.integers(4, size=3), rng.uniform(0.5, 2, 3)
-    special = np.array([[1, 1, 1], [1, 1, 0], [0, 0, 1], [0, 1, 0]])[rng.integers(4)] > 0
+    special = (
+        np.array([[1, 1, 1], [1, 1, 0], [0, 0, 1], [0, 1, 0]])[rng.integers(4)] > 0
+    )
     if start == "stationary":
         links[special] = SQUARE
     low = np.where(links == SATURATING, 0, -np.inf)
@@ -71,7 +73,9 @@ def draw(rng: np.random.Generator, start: str) -> tuple[dict, np.ndarray, np.nda
     active = ~special & (rng.random(3) < 0.3)  # the optimum lies on these bounds
     low[active], loss = best[active], rng.integers(3)
     # So far that F(x0) is huge, but finite in float32.
-    farthest = np.array([30, 3.4, 5.5, 1e3] if loss == 2 else [1e6, 15, 1e3, 1e3])[links]
+    farthest = np.array([30, 3.4, 5.5, 1e3] if loss == 2 else [1e6, 15, 1e3, 1e3])[
+        links
+    ]
     starts = {
         "far": farthest ** rng.uniform(0.5, 1),
         "tiny": 10 ** rng.uniform(-14, -4),

@@ -11,13 +11,13 @@ from benchmarks.problems.case import Case, logistic, multinomial, owners, split
 
 # name: F(x0), F*; None if the lower level is not convex
 REFERENCE = {
-    "label_cleaning": None,
-    "word_groups": None,
-    "inpainting": None,
-    "aquifer": None,
+    "label_cleaning": (0.859339406, 0.197889654),
+    "word_groups": (0.634918861, 0.53852986),
+    "inpainting": (0.0131752163, 0.0096032726),
+    "aquifer": (0.0379051432, 0.00160375589),
     "imaml_network": None,
-    "denoising": None,
-    "personal_heads": None,
+    "denoising": (0.0080202763, 0.00385155489),
+    "personal_heads": (0.999044658, 0.195526102),
     "tanh_decay": None,
     "relu_sources": None,
     "class_weights": None,

@@ -17,7 +17,7 @@ Bounds = tuple[Any, Any]  # (low, high), each None, a number, or a tree or prefi
 
 
 def as_pair(bounds: Any, x: Tree) -> Bounds | None:
-    """Convert a ``scipy.optimize.Bounds``; warn of what may be SciPy's list of pairs."""
+    """Convert a ``scipy.optimize.Bounds``; warn of what may be SciPy's pairs."""
     if hasattr(bounds, "lb") and hasattr(bounds, "ub"):
         size, sides = _trees.size(x), [np.ravel(bounds.lb), np.ravel(bounds.ub)]
         message = f"`bounds` must have 1 or {size} entries, got {sides[0].size}."

@@ -118,7 +118,7 @@ def _strong(tree: Tree, dtype: Any) -> Tree:
 
 
 def _conjugate(product: Callable, scale: jax.Array, b: jax.Array, rtol: Any) -> _Krylov:
-    """Solve H v = b by conjugate gradients; mirror negative curvature, and end there."""
+    """Solve H v = b by conjugate gradients; end by mirroring negative curvature."""
     eps, size = jnp.finfo(b.dtype).eps, _trees.magnitude(scale * b)
     right = scale * b / size
     length = jnp.maximum(jnp.sqrt(right @ right), 1)
@@ -184,7 +184,7 @@ def _newton_step(
 def _backtrack(
     lower: Callable, y: jax.Array, step: jax.Array, g: Any, decrement: Any, noise: Any
 ) -> tuple:
-    """Return the last step size, whether it is accepted, its g, and its slope's turn."""
+    """Return a step size, whether it is accepted, its g, and its slope's turn."""
 
     def running(trial):
         size, accepted, new, _ = trial

@@ -11,6 +11,7 @@ from dbojax.base import Tree
 from dbojax.solver import _lower
 from dbojax.solver._newton import Settings
 from dbojax.solver._node import Vector
+from dbojax.solver._search import Search
 
 FAILURES = {
     _lower.UNBOUNDED: "g is unbounded below in y: it fell to {:.3g} without slowing.",
@@ -27,6 +28,14 @@ INEXACT = (
     "If y is a network, pass `method=dbo.algorithms.ef_soba_plus, steps=1000`, which "
     "needs no exact lower solution."
 )
+
+
+def gain(search: Search) -> str:
+    """Say by how much the check has lowered F."""
+    if not search.gain:
+        return "The check has found no smaller value."
+    beyond = f", beyond the tolerance of {search.allowed:.2g}" * search.found
+    return f"The check lowers it by {search.gain:.2g} more{beyond}."
 
 
 def runaway(settings: Settings, x: Vector, like: Tree) -> str:

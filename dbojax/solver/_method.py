@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from dbojax import _check, _trees, algorithms, nodes
 from dbojax._tracing import cache as programs
@@ -74,20 +75,29 @@ def posed(
     """Return the problem on which a method is judged, and its data.
 
     An inner solver that continues from its last y approaches the minimum of g. One
-    that starts afresh, as in MAML, defines y*(x) by its own last iterate.
+    that starts afresh, as in MAML, defines y*(x) by its own last iterate, if JAX can
+    differentiate that in reverse mode.
     """
     if (inner := lower_level(method).inner) is None:
         return node, data
 
-    def unrolled(batch, x, y):
-        return inner(key, x, y, batch)
-
     def lower(x, y, batch):
-        ends = jax.tree.map(jnp.subtract, y, unrolled(batch, x, node.y))
-        return jnp.sum(_trees.ravel(ends) ** 2)
+        unknown = optax.tree.full_like(y, jnp.nan)  # it spreads if the solver reads it
+        errors = optax.tree.sub(y, inner(key, x, unknown, batch))
+        return optax.tree.norm(errors, squared=True)
 
-    program, _ = programs.trace(unrolled, nodes.one(data), node.x, node.y)
-    if program.uses(len(jax.tree.leaves(node.y))).any():
+    def at_start(function):
+        def of_one(batch):
+            return _trees.norm(function(node.x, other, batch))
+
+        return programs.jit(lambda data: nodes.vmap(of_one)(data).sum())(data)
+
+    other = jax.tree.map(lambda leaf: leaf + 1, node.y)
+    try:
+        unrolled = jnp.isfinite(at_start(lower)) and at_start(jax.grad(lower)) > 0
+    except (ValueError, TypeError, NotImplementedError):  # it has no reverse derivative
+        unrolled = False
+    if not unrolled:
         return node, data
     problem = node.problem._replace(lower=lower)
     return node._replace(problem=problem), Batch(by_level(data)[0], data)

@@ -185,7 +185,7 @@ def minimize(
         node, data = nodes.node, nodes.data
         ready = _method.prepared(method, node, data, steps, batch_size, personal)
         run = run_method(ready, data, steps, key, **common)
-        if ready.personal:
+        if ready.personal and check_rounds:
             nodes = PersonalNodes(*_method.posed(ready.algorithm, node, data, key))
 
     check = _status.Check(nodes, settings, run, rtol, check_rounds)

@@ -17,7 +17,7 @@ from dbojax.base import Problem, Tree, by_level
 Vector = Any
 
 _PROBES = 8  # one for each bit of a byte
-_ENTRIES = 2**22  # of the intermediate values of all columns that are computed at once
+_ENTRIES = 2**19  # of the intermediate values of all columns that are computed at once
 
 
 class Values(NamedTuple):

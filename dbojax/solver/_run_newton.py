@@ -134,16 +134,16 @@ class _Driver:
         """Restart if the start has given x wrong units, or left it without a slope."""
         server, like = self.state.server, self.nodes.node.x
         point, settings = server.point, self.settings
-        entries = _search.overlooked(settings, point, server.first)
-        if entries.any():
-            scale = min(server.first - point.value, _newton.MUCH * abs(point.value))
-            small = max(10 * settings.rtol * scale, _search.ROUNDINGS * point.rounding)
-            tolerance = _search.Tolerance(small, small)
-            search = _search.Search(self.ask, settings, point, server.lower, tolerance)
-            search.walk(entries)
-            if not search.found:
-                search.descend(entries)
-            point = search.best if search.found else point
+        scale = min(server.first - point.value, _newton.MUCH * abs(point.value))
+        small = max(10 * settings.rtol * scale, _search.ROUNDINGS * point.rounding)
+        tolerance = _search.Tolerance(small, small)
+        search = _search.Search(self.ask, settings, point, server.lower, tolerance)
+        idle, large = _search.overlooked(settings, point, server.first)
+        search.walk(idle)
+        search.walk(large)
+        if idle.any() and not search.found:
+            search.descend(idle)
+        point = search.best if search.found else point
         unit = _search.localized(settings, point.x, like).unit
         if point is server.point and (unit == settings.unit).all():
             server = server._replace(phase=_SETTLED)

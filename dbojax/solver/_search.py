@@ -21,6 +21,7 @@ from dbojax.solver._questions import Question, held
 ROUNDINGS = 10  # changes of F within this many rounding errors do not count
 _STEPS = 10, 100  # of a descent, at least and at most
 _PERTURBATION = 0.01  # in units of x
+_TINY = 0.01  # a smaller unit may be due to a start next to zero
 _LONG_STEPS = 0.03, 0.1, 0.3, 1, 2, 2, 2, 2, 2, 2, 2
 _GROWING_STEPS = 2 * 4.0 ** np.arange(1, 63)  # across the range of float32
 
@@ -37,9 +38,9 @@ def sizes(x: Vector, like: Tree) -> Vector:
 
 
 def localized(settings: Settings, x: Vector, like: Tree) -> Settings:
-    """Give new units to the leaves that have left the scale of their start."""
+    """Give new units to the entries that have left the scale of their start."""
     unit = settings.unit
-    size = sizes(x, like).clip(unit.clip(max=1))
+    size = abs(x).clip(sizes(x, like).clip(unit).clip(max=1))
     left = (size > 100 * unit) | (size < unit / 10)
     return settings._replace(unit=size * left + unit * ~left)
 
@@ -51,12 +52,21 @@ def finished(settings: Settings, lower: Solve, ask: Callable) -> Solve:
     return lower
 
 
-def overlooked(settings: Settings, point: Point, first: float) -> Vector:
-    """Return the free entries that may have stayed only because steps had no effect."""
+def _free(settings: Settings, point: Point) -> Vector:
+    return ~blocked(point.x, point.gradient, settings.low, settings.high)
+
+
+def overlooked(settings: Settings, point: Point, first: float) -> tuple[Vector, Vector]:
+    """Return the entries whose steps may have had no effect, given F(x0).
+
+    The first have not moved, or only in tiny units. The second are so large that a
+    function of them may have saturated.
+    """
     unmoved = abs(point.x - settings.origin) < 1e-3 * settings.unit
     hidden = not first - point.value > 1e3 * point.rounding
-    free = ~blocked(point.x, point.gradient, settings.low, settings.high)
-    return free & (unmoved | (settings.unit < 0.01) | hidden)
+    large = (abs(point.x) > 10) & (point.x * point.gradient >= 0)
+    free = _free(settings, point)
+    return free & (unmoved | (settings.unit < _TINY) | hidden), free & large
 
 
 class Tolerance(NamedTuple):
@@ -105,39 +115,46 @@ class Search:
         return self.gain > self.allowed
 
     def descend(self, entries: Vector = True) -> _newton.State:
-        """Take L-BFGS steps of some entries; return the state after the last one.
+        """Take L-BFGS steps from the best point; return the state after the last one.
 
         They start from a perturbed x, so that they leave a maximum or a saddle point.
         """
-        x, settings = self.start.x, self.settings
+        start, x, settings = self.best, self.best.x, self.settings
         if entries is not True:
             low, high = (np.where(entries, b, x) for b in (settings.low, settings.high))
             settings = settings._replace(low=held(low), high=held(high))
         noise = np.random.default_rng(0).uniform(-1, 1, x.size)
         move = _PERTURBATION * settings.unit * held((noise + np.sign(noise)) / 2)
-        move = move * ~blocked(x, self.start.gradient, settings.low, settings.high)
+        move = move * _free(settings, start)
         outside = (x + move < settings.low) | (x + move > settings.high)
         perturbed = (x + move * (1 - 2 * outside)).clip(settings.low, settings.high)
-        state = self._descent(settings, perturbed)
-        returned = state.point.value - self.start.value <= 0.1 * self.tolerance.far
-        return state if returned else self._descent(settings, x)
+        state, flattened = self._descent(settings, start, perturbed, 2 * _PERTURBATION)
+        returned = state.point.value - start.value <= 0.1 * self.tolerance.far
+        if self.found or (returned and flattened):
+            return state._replace(promise=0.0)  # it was one of the perturbed point
+        # Long steps from x itself show a kink, or where F cannot be evaluated.
+        return self._descent(settings, start, x, 0.5)[0]
 
     def walk(self, entries: Vector = True) -> None:
         """Follow only the signs of the gradient from the best point, in some entries.
 
         L-BFGS cannot see entries whose slope is tiny, such as the logarithm of a weak
         penalty. As in Rprop, each entry takes long steps until its slope turns. After
-        these, its steps grow while its slope does not shrink: its unit is too small.
+        these, its steps grow while F is linear along them. A large entry approaches
+        zero by factors, so that it cannot step over a valley.
         """
         settings, (x, y, gradient, *_) = self.settings, self.best
-        signs, steady = ((gradient < 0) * 1.0 - (gradient > 0)) * entries, True
-        accuracy = Accuracy(0.1 * self.tolerance.far, iterations=25)
+        signs, growing = _downhill(x, gradient) * entries, True
+        accuracy = Accuracy(0.05 * self.tolerance.far, iterations=25)
         for size in itertools.chain(_LONG_STEPS, _GROWING_STEPS):
+            inward = (signs * x < 0) & (abs(x) > 2)
             if size > max(_LONG_STEPS):
-                signs = signs * steady
-            elif self.found:
+                signs = signs * (growing | inward)
+            elif self.found and entries is True:
                 return
-            trial = (x + size * settings.unit * signs).clip(settings.low, settings.high)
+            steps = size * settings.unit
+            steps = steps.clip(max=0.6 * abs(x)) * inward + steps * ~inward
+            trial = (x + steps * signs).clip(settings.low, settings.high)
             if not norm(trial - x):
                 return
             lower = finished(settings, self.lower.restart(trial, y, accuracy), self.ask)
@@ -145,9 +162,14 @@ class Search:
                 return
             point = evaluated(settings, lower, self.ask)
             self._note(point, lower)
-            descends = signs * point.gradient < 0
-            steady = abs(point.gradient) > 0.9 * abs(gradient)
+            descends = signs * _downhill(trial, point.gradient) > 0
             x, signs = trial * descends + x * ~descends, signs * descends
+            slope, before = abs(point.gradient), abs(gradient)
+            fading = slope < 0.9 * before
+            growing = ~fading & ((slope < 1.1 * before) | (settings.unit < _TINY))
+            left = abs(signs * slope * fading).sum() * sum(_LONG_STEPS)
+            if size >= 1 and left < 0.1 * self.tolerance.far:
+                signs = signs * ~fading
             y, gradient = point.y, point.gradient
 
     def _note(self, point: Point, lower: Solve) -> None:
@@ -156,34 +178,46 @@ class Search:
         if bound < self.best.value:
             self.best = point._replace(value=bound)
 
-    def _descent(self, settings: Settings, x: Vector) -> _newton.State:
+    def _descent(
+        self, settings: Settings, start: Point, x: Vector, radius: float
+    ) -> tuple[_newton.State, bool]:
+        """Descend from an x near the start; also return whether the gradient shrank."""
         accuracy = Accuracy(0.01 * self.tolerance.far, exact=True, iterations=25)
-        state = _newton.around(self.lower.restart(x, self.start.y, accuracy))
+        state = _newton.around(self.lower.restart(x, start.y, accuracy))
+        state, slopes = state._replace(radius=radius), []
         asked = _newton.question(settings, state)
         while asked:
             before, lower = state.point, state.lower
             state, asked = _newton.update(settings, state, self.ask(asked))
-            if state.point is not before:
-                self._note(state.point, lower)
-                if self._has_decided(state, x):
-                    break
-        return state
+            if (point := state.point) is before:
+                continue
+            self._note(point, lower)
+            slopes.append(norm(point.gradient * _free(settings, point)))
+            left, given = (abs((a - start.x) / settings.unit) for a in (point.x, x))
+            undone = left.max() < given.max() / 30
+            if undone or self._has_decided(state):
+                break
+        steep = not slopes or slopes[-1] > max(0.3 * slopes[0], self.tolerance.near)
+        return state, not steep
 
-    def _has_decided(self, state: _newton.State, origin: Vector) -> bool:
+    def _has_decided(self, state: _newton.State) -> bool:
         """Return whether it is clear if a descent gains more than the tolerance."""
         gains, (least, most) = state.gains, _STEPS
         if state.iteration >= most:
             return True
-        if self.found:  # while the gains grow, F may turn out to have no minimum
-            return state.iteration >= 2 and gains[-1] <= gains[-2]
+        if self.found:  # while gains double with the steps, F may have no minimum
+            return state.iteration >= 2 and gains[-1] < 1.8 * gains[-2]
         if state.promise > self.tolerance.near:  # F may have a kink
             return False
-        x, unit = self.start.x, self.settings.unit
-        if abs((state.point.x - x) / unit).max() < abs((origin - x) / unit).max() / 30:
-            return True  # the steps have undone the perturbation
         recent = sum(gains[-5:])
-        slowing = state.iteration >= least and recent < sum(gains[:5])
+        slowing = state.iteration >= least and recent < 2 * sum(gains[:5])
         return slowing and self.gain + 10 * recent <= self.tolerance.far
+
+
+def _downhill(x: Vector, gradient: Vector) -> Vector:
+    """Return the signs of a descent step; without a slope, a large entry shrinks."""
+    slope = gradient + x * ((gradient == 0) & (abs(x) > 2))
+    return (slope < 0) * 1.0 - (slope > 0)
 
 
 def evaluated(settings: Settings, lower: Solve, ask: Callable) -> Point:

@@ -81,10 +81,7 @@ class Check:
             status, cause, advice = ABSENT, str(error), []
         except KeyboardInterrupt:
             status, cause, advice = UNCHECKED, "The check was interrupted.", []
-        gain = self.search and (
-            f"The check lowers it by {self.search.gain:.2g} more; the tolerance is "
-            f"{self.search.allowed:.2g}."
-        )
+        gain = self.search and _messages.gain(self.search)
         return Verdict(
             status, " ".join(filter(None, [cause, self.values, gain, *advice]))
         )
@@ -102,7 +99,7 @@ class Check:
                 f"The lower level used the budget of {run.traffic.rounds} rounds. x is "
                 "the start, and y has the smallest g so far."
             )
-            raise _Decided(LOWER, cause, run.advice)
+            raise _Decided(LOWER, cause, run.advice, self._inexact())
         if run.end == End.DIVERGED:
             fault = self.nodes.fault(self.settings.origin, self.nodes.initial())
             raise _Decided(
@@ -242,12 +239,13 @@ class Check:
         if cause == _lower.NOT_FINITE:
             other = "an objective or a derivative is not finite on the way to y*(x)."
             return _Decided(NOT_FINITE, f"{where}, {self.nodes.fault(x, y) or other}")
-        advice = [_messages.SMOOTHING] * (cause != _lower.UNBOUNDED)
-        # Real clients and a personal y take no such method.
-        if advice and self.run.lower and type(self.nodes) is Nodes:
-            advice.append(_messages.INEXACT)
+        advice = [_messages.SMOOTHING, self._inexact()] * (cause != _lower.UNBOUNDED)
         fault = _messages.FAILURES[cause].format(evidence)
         return _Decided(LOWER, f"{where}, {fault}", *advice)
+
+    def _inexact(self) -> str:
+        """After Newton's method, name another one, if these nodes can run it."""
+        return _messages.INEXACT if self.run.lower and type(self.nodes) is Nodes else ""
 
     def _check_curvature(self, end: Solve) -> None:
         """Require that g determines y, in all directions in which f changes."""
@@ -271,16 +269,20 @@ class Check:
             f"f(x, y) differs from F(x) by {error:.2g}."
         )
 
-    def _explore(self, search: Search, overlooked: Vector) -> None:
+    def _explore(self, search: Search, overlooked: tuple[Vector, Vector]) -> None:
         """Search until F has fallen beyond the tolerance, or no way is left."""
         descent = search.descend()
         runaway = self.run.end == End.RUNAWAY or descent.phase == _newton.RUNAWAY
         if runaway and search.gain > ROUNDINGS * search.start.rounding:
             cause = _messages.runaway(self.settings, descent.point.x, self.like)
             raise _Decided(NO_MINIMUM, cause)
-        search.walk()
-        if not overlooked.all():  # the long steps of the others may turn their slopes
-            search.walk(overlooked)
+        before = search.gain
+        # Some entries also walk alone, since the steps of others may turn their slopes.
+        for entries in (True, *(some for some in overlooked if not some.all())):
+            if not search.found:
+                search.walk(entries)
+        if not search.found and search.gain - before > 0.1 * search.tolerance.far:
+            search.descend()
         if not search.found:
             self._check_descent(descent, search.tolerance.near)
 

@@ -165,5 +165,7 @@ def test_other_variables_and_methods_are_refused():
     ):
         with pytest.raises(ValueError, match=message):
             dbo.minimize(PROBLEM, *START, rounds.clients(1, exchange))
+    with pytest.raises(ValueError, match="needs nodes that keep their y"):
+        Network().minimize(personal=True)
     with pytest.raises(ValueError, match="Real clients take no `method`"):
         Network().minimize(method=dbo.algorithms.ef_soba_plus, steps=5)

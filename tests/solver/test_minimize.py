@@ -1,54 +1,27 @@
 """`minimize`: its arguments, continuing a run, and each status."""
 
 import functools
-import warnings
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+import scipy.optimize
 
 import dbojax as dbo
-
-TARGETS = np.array([[0.0, 1.0], [2.0, 3.0]])  # of two nodes; x* = y* = (1, 2)
-ZERO = np.zeros(2)
-SOBA = functools.partial(
-    dbo.algorithms.soba, channel=dbo.channels.server(), upper_step=0.05, lower_step=0.2
+from tests.solver.calls import (
+    SOBA,
+    SOLVERS,
+    TARGETS,
+    ZERO,
+    assert_equal,
+    lower,
+    minimize,
+    raising,
+    upper,
 )
 
-
-def upper(x, y, target):
-    return jnp.sum(jnp.cosh(y - target))
-
-
-def lower(x, y, target):
-    return jnp.sum((y - x) ** 2)
-
-
-def minimize(f=upper, g=lower, x=ZERO, y=ZERO, data=TARGETS, **options):
-    """Return the result; check that there is at most one warning, with its message."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        result = dbo.minimize(dbo.Problem(f, g), x, y, data, **options)
-    assert len(caught) <= (not result.success)
-    assert all(result.message in str(each.message) for each in caught)
-    return result
-
-
-def assert_equal(result, other):
-    np.testing.assert_array_equal([result.x, result.y], [other.x, other.y])
-    assert (result.traffic, result.status) == (other.traffic, other.status)
-    for name in ("step", "rounds", "hyperobjective"):
-        np.testing.assert_array_equal(result.history[name], other.history[name])
-
-
-def raising(error, row):
-    def callback(point, history):
-        assert point.x.shape == (2,)
-        if len(history) == row:
-            raise error
-
-    return [callback]
+ONE_LEVEL = functools.partial(dbo.algorithms.single_level, optimizer=0.1)
 
 
 def test_the_solution_is_found_and_a_second_call_compiles_nothing(caplog):
@@ -73,6 +46,47 @@ def test_nothing_is_evaluated_outside_the_bounds():
     assert "Active bounds: 1 of 2 in `x`. `x0` was clipped" in result.message
 
 
+def test_bounds_of_scipy_work_and_its_pairs_warn():
+    def g(x, y, target):
+        return lower(jnp.stack(x), y, target)
+
+    solve = functools.partial(
+        dbo.minimize, dbo.Problem(upper, g), (1.0, 1.0), ZERO, TARGETS
+    )
+    assert solve(bounds=scipy.optimize.Bounds([3, 0], [4, 1])).x == (3, 1)
+    assert solve(bounds=((0, 0), (0.5, 1))).x == (0.5, 1)
+    with pytest.warns(UserWarning, match=r"`bounds`.*`x\[0\]` lies in \(0, 0\)"):
+        assert solve(bounds=((0, None), (0, None))).x[0] == 0
+
+
+def test_no_data_are_one_node():
+    def f(x, y, batch):
+        assert batch is None
+        return upper(x, y, 1.0)
+
+    np.testing.assert_allclose(minimize(f, data=None).x, 1, atol=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("solver", SOLVERS)
+def test_the_lower_objective_may_have_a_custom_vjp(solver):
+    square = jax.custom_vjp(lambda a: a**2)
+    square.defvjp(lambda a: (square(a), a), lambda a, g: (2 * a * g,))
+    result = minimize(g=lambda x, y, b: square(y - x).sum(), **SOLVERS[solver])
+    assert result.success
+    np.testing.assert_allclose(result.x, [1, 2], atol=1e-3)
+
+
+@pytest.mark.parametrize("transform", [jax.jit, jax.vmap, jax.grad])
+def test_a_transformed_call_names_what_to_use(transform):
+    for solve in (
+        lambda a: minimize(data=a.sum() * TARGETS),
+        lambda a: minimize(lambda *args: a.sum() * upper(*args)),
+    ):
+        with pytest.raises(ValueError, match=r"`minimize`.*scan.*implicit_diff"):
+            transform(solve)(jnp.ones(2))
+
+
 def test_a_failure_warns():
     with pytest.warns(UserWarning, match="budget spent.*resume=result"):
         dbo.minimize(dbo.Problem(upper, lower), ZERO, ZERO, TARGETS, max_rounds=6)
@@ -88,8 +102,12 @@ def test_newton_continues_as_if_undisturbed(tmp_path):
     with pytest.raises(SystemExit):
         minimize(checkpoint=tmp_path, callbacks=raising(SystemExit, 3))
     assert_equal(minimize(checkpoint=tmp_path), whole)
-    with pytest.raises(ValueError, match="other data"):
+    with pytest.raises(ValueError, match=r"other data.*resume=False"):
         minimize(checkpoint=tmp_path, data=TARGETS + 1)
+    for options in ({"checkpoint": tmp_path, "resume": False}, {"resume": whole}):
+        result = minimize(data=TARGETS + 1, **options)
+        assert result.success
+        np.testing.assert_allclose(result.x, [2, 3], atol=1e-3)
     with pytest.raises(ValueError, match="of the same"):
         minimize(resume=whole, bounds=(0, 1))
 
@@ -138,12 +156,12 @@ FAILURES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("hessian", [True, False])
+@pytest.mark.parametrize("solver", SOLVERS)
 @pytest.mark.parametrize("cause", FAILURES)
-def test_a_failure_has_its_status_and_cause(cause, hessian):
+def test_a_failure_has_its_status_and_cause(cause, solver):
     status, options = FAILURES[cause]
     with jax.enable_x64(False):
-        result = minimize(hessian=hessian, **options)
+        result = minimize(**SOLVERS[solver], **options)
     assert result.status == status, result.message
     assert cause in result.message
 
@@ -192,7 +210,9 @@ def test_budgets_of_the_lower_level_and_of_the_check():
         ({"batch_size": 2}, "`batch_size` cannot be used"),
         ({"method": SOBA, "steps": 9, "bounds": (0, 1)}, "`bounds` cannot be used"),
         ({"method": SOBA}, "`steps` must be"),
-        ({"method": dbo.algorithms.fg2u, "steps": 9}, "dbo.run"),
+        ({"method": ONE_LEVEL, "steps": 9}, "dbo.run"),
+        ({"method": SOBA, "steps": 9, "personal": True}, "one y for all nodes"),
+        ({"bounds": scipy.optimize.Bounds(np.zeros(3))}, "1 or 2 entries, got 3"),
         ({"method": dbo.algorithms.c2dfb_plus, "steps": 9}, "missing .* 'graph'"),
         ({"x": ZERO + np.nan}, "must be finite"),
     ],

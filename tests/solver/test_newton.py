@@ -1,13 +1,14 @@
 """The server of Newton's method, on a quadratic problem with a closed form."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax.solver import _lower, _newton
+from dbojax.solver import _lower, _newton, _node
 from dbojax.solver._node import Node
-from dbojax.solver._questions import Nodes
+from dbojax.solver._questions import Nodes, Question
 
 H = np.array([[2.0, 1.0], [1.0, 30.0]])
 TARGETS = np.array([[0.0, 1.0], [2.0, 3.0]])  # H y = x, so x* = H (1, 2) = (4, 61)
@@ -57,3 +58,41 @@ def test_a_mesh_gives_the_same_solution_and_bytes_are_counted_both_ways():
     up, down = 8 * (2 + 4 + 3), 8 * 4  # f, g, two gradients and half of H; x and y
     traffic = nodes.ask(_newton.question(settings, state))[1]
     assert traffic == dbo.Traffic(up, 2 * (up + down), 1, down)
+
+
+def test_nodes_get_only_what_has_changed():
+    nodes, a, b = begin(False)[1], np.zeros(2), np.ones(2)
+    last = Question("products", a, a, (b,))
+    asked = last, last._replace(y=b), last._replace(x=b, y=b)
+    assert [nodes.ask(each, last)[1].down for each in asked] == [16, 32, 48]
+
+
+def test_a_hessian_in_blocks_is_exact():
+    h = np.random.default_rng(0).normal(size=(7, 7))
+    found = _node._triangle(lambda v: v @ h, jnp.zeros(7), _node._ENTRIES // 3)
+    np.testing.assert_allclose(found, h[np.triu_indices(7)])
+
+
+def test_a_hessian_needs_no_copy_of_the_rows_for_each_column():
+    def loss(x, y, rows):
+        return jax.nn.logsumexp(rows @ y, 1).mean()
+
+    data, x, y = np.zeros((10, 20_000, 16)), np.zeros(1), np.zeros((16, 16))
+    program = Nodes(Node(dbo.Problem(loss, loss), x, y), data).programs["values"]
+    memory = program.lower(data, x, y.ravel()).compile().memory_analysis()
+    assert memory.temp_size_in_bytes < 4 * data.nbytes
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:`minimize` ended")
+def test_long_vectors_seldom_make_the_server_wait_for_the_device(monkeypatch):
+    def g(x, y, b):
+        return jnp.mean((y - b) ** 2) + jnp.exp(x) * jnp.mean(jnp.diff(y) ** 2)
+
+    y0, waits = jnp.zeros(70_000), []
+    plain = type(y0).__float__
+    monkeypatch.setattr(type(y0), "__float__", lambda a: waits.append(1) or plain(a))
+    problem = dbo.Problem(lambda x, y, b: jnp.mean((y - b / 2) ** 2), g)
+    data = np.random.default_rng(0).normal(size=(2, y0.size))
+    dbo.minimize(problem, 3.0, y0, data, max_rounds=40, check_rounds=0)
+    assert 40 < len(waits) <= 20 * 40
