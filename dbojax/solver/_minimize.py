@@ -12,10 +12,12 @@ import numpy as np
 
 from dbojax import _check, _trees
 from dbojax.base import Algorithm, Problem, Tree, by_level
+from dbojax.data import _holdout
 from dbojax.data.padding import check_padding
 from dbojax.hypergradients._bounds import Bounds, as_pair, box
 from dbojax.runner.callbacks import ordered
 from dbojax.solver import _lower, _method, _newton, _search, _status
+from dbojax.solver._early_stopping import EVALUATIONS, EarlyStopping
 from dbojax.solver._node import Node
 from dbojax.solver._personal import PersonalNodes
 from dbojax.solver._questions import Nodes, Remote, flat
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     import scipy.optimize
 
 _ROUNDS = 3000
+_EVERY = 50  # steps of a method between callbacks
 _SMALL = 256  # entries of y up to which the nodes send Hessians by default
 _LARGEST = 4096  # and up to which they can
 _MARGIN = 200  # Newton's method stops at a progress this far below the tolerance
@@ -47,6 +50,7 @@ def minimize(
     steps: int | None = None,
     batch_size: int | None = None,
     key: jax.Array | None = None,
+    hold_out: float | None = None,
     check_rounds: int = 3000,
     callbacks: Sequence[Callable] = (),
     progress: bool = False,
@@ -114,6 +118,11 @@ def minimize(
         steps: number of steps of ``method``.
         batch_size: minibatch size of ``method`` per node; None for full batches.
         key: PRNG key of ``method``; by default ``jax.random.key(0)``.
+        hold_out: early stopping. The method does not see this fraction of each node's
+            upper samples, e.g. 0.2, and the result is the iterate with the least loss
+            on them. ``history`` has that ``held_out_loss`` after each iteration of
+            Newton's method, or at least 20 times. F usually still falls at the result,
+            whose status is then ``"budget spent"``, without a warning.
         check_rounds: budget of the check; 0 switches it off.
         callbacks: functions ``(point, history)`` as in :func:`run`, where ``point.x``
             and ``point.y`` are as in the result. They may return scores or raise
@@ -151,6 +160,11 @@ def minimize(
     bounds = as_pair(bounds, given)
     low, high = box(bounds, given)
     x0 = jax.device_put(jax.tree.map(np.clip, jax.device_get(given), low, high))
+    earlier, stopping = resume._run if resume else None, []
+    if hold_out is not None:
+        _check.that(not isinstance(data, Remote), "Real clients take no `hold_out`.")
+        data, held = _holdout.split(_trees.arrays(data, "data"), hold_out)
+        stopping = [EarlyStopping(problem.upper, y0, held, checkpoint, earlier)]
     if isinstance(data, Remote):
         advice = "Run it with `dbo.federated.protocol`."
         _check.that(method is None, f"Real clients take no `method`. {advice}")
@@ -164,11 +178,11 @@ def minimize(
         nodes = _stacked(problem, x0, y0, data)
     settings = _settings(x0, y0, low, high, rtol, hessian)
     common = {
-        "callbacks": ordered(callbacks),
+        "callbacks": stopping + ordered(callbacks),
         "progress": bool(progress),
         "checkpoint": checkpoint,
         "resume": resume is not False,
-        "earlier": resume._run if resume else None,
+        "earlier": earlier,
     }
     if method is None:
         _refuse("Newton's method", steps=steps, batch_size=batch_size, key=key)
@@ -184,15 +198,18 @@ def minimize(
         method, steps = _method.with_bounds(method, bounds), steps or 0
         node, data = nodes.node, nodes.data
         ready = _method.prepared(method, node, data, steps, batch_size, personal)
-        run = run_method(ready, data, steps, key, **common)
+        every = min(_EVERY, steps // EVALUATIONS or 1) if stopping else _EVERY
+        run = run_method(ready, data, steps, key, every, **common)
         if ready.personal and check_rounds:
             nodes = PersonalNodes(*_method.posed(ready.algorithm, node, data, key))
 
+    run = stopping[0].selected(run) if stopping else run
     check = _status.Check(nodes, settings, run, rtol, check_rounds)
     status, message = check.verdict()
     if (flat(given) != settings.origin).any():
         message += " `x0` was clipped to the bounds."
-    asked_for = (status == _status.BUDGET and (steps or run.end == End.STOPPED)) or (
+    stopped = run.end in (End.STOPPED, End.SELECTED)
+    asked_for = (status == _status.BUDGET and (steps or stopped)) or (
         status == _status.UNCHECKED and not check_rounds and run.end != End.INTERRUPTED
     )
     if status != _status.SUCCESS and not asked_for:

@@ -26,6 +26,7 @@ def run_method(
     data: Tree,
     steps: int,
     key: jax.Array,
+    every: int,
     *,
     callbacks: list[Callable],
     progress: bool,
@@ -51,7 +52,13 @@ def run_method(
         if done < steps:
             watchers = [Watcher(record.keep)] + [runner.progress()] * progress
             given = step, key, state, lambda key, t: done + t, steps - done
-            runner.run(*given, callbacks=watchers, checkpoint=checkpoint, resume=resume)
+            runner.run(
+                *given,
+                every=every,
+                callbacks=watchers,
+                checkpoint=checkpoint,
+                resume=resume,
+            )
     except runner.DivergedError as error:
         record.extend(error.history)
         end, advice = End.DIVERGED, str(error)

@@ -26,6 +26,7 @@ class End(enum.Enum):
     STOPPED = enum.auto()  # by a callback
     INTERRUPTED = enum.auto()
     ABSENT = enum.auto()  # a real client has not answered
+    SELECTED = enum.auto()  # an earlier iterate has the least held-out loss
 
 
 class Run(NamedTuple):
@@ -45,6 +46,7 @@ class Run(NamedTuple):
         math.inf,
     )  # its F(x0), and the error of that
     problem: str = ""  # its digest of the objectives and the data
+    best: Any = None  # the iterate that early stopping keeps
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
