@@ -16,7 +16,7 @@ REFERENCE = {
     "imbalance_w8a": (0.974248692, 0.35755159),
     "representation": (0.515030909, 0.328584054),
     "label_propagation": (1.05133539, 0.227596999),
-    "portfolio": (0.000282742086, -0.0156362667),
+    "markowitz": (0.000282742086, -0.0156362667),
     "tariff_caps": (3.84345745, 3.52859235),
     "truss_sizing": (403.24292, 273.245511),
 }
@@ -93,7 +93,7 @@ def label_propagation(rng):
     return Case(upper, lower, np.zeros(6), np.zeros(600), data)
 
 
-def portfolio(rng):
+def markowitz(rng):
     """Markowitz, one regime per node: log risk aversion and four sector shrinkages."""
     sector, beta = np.repeat(np.arange(4), 10), rng.uniform(0.5, 1.5, 40)
     mean = 0.005 * beta + np.array([0.001, 0.003, 0.006, 0.01])[sector] * rng.normal(
