@@ -45,7 +45,7 @@ def task_of(point):
 def is_ours(entry, point):
     identical = point.keywords.get("heterogeneity") == 0 or ":hetero" in task_of(point)
     if any(each.endswith("_plus") for each in map(str, point.methods)):
-        return entry.name.endswith("_plus")
+        return entry.name.endswith(("_plus", "_plus_tree"))
     return entry.name in OURS or (entry.name == "C-SOBA" and identical)
 
 

@@ -81,17 +81,26 @@ def conditioned(n: int = 8, seed: int = 0, condition: float = 50.0) -> Task:
     return task._replace(score=_exact, main_score="validation_loss")
 
 
+# Every task that is scored on test data has early stopping.
 _IMAGES = Experiment(
-    task="representation", data="mnist", side=14, samples=20_000, batch_size=32
+    task="representation",
+    data="mnist",
+    side=14,
+    samples=20_000,
+    center="mean",
+    batch_size=32,
+    evaluations=10,
+    hold_out=0.2,
 )
-_NO_IMAGES = {"side": None, "samples": None, "batch_size": None}
+_NO_IMAGES = {"side": None, "samples": None, "center": None, "batch_size": None}
 
 
 def _with(title: str, steps: int, **options: Tree) -> Experiment:
     return dataclasses.replace(_IMAGES, title=title, steps=steps, **options)
 
 
-_OWN_DATA = _NO_IMAGES | {"data": "digits"}  # the default, which is not read
+# "digits" is the default, which is not read.
+_OWN_DATA = _NO_IMAGES | {"data": "digits", "hold_out": None}
 
 # `steps` are those with a server. A step on a graph has ten rounds of y and z.
 TASKS = {
@@ -111,9 +120,6 @@ TASKS = {
     "quadratic": _with(
         "quadratic of condition 50", 1000, nodes=8, task=conditioned, **_OWN_DATA
     ),
-}
-# These two decide no verdict. They shaped one constant: `short` of C²DFB+.
-SET_ASIDE = {
     "cifar": _with("representation, CIFAR-10", 300, data="cifar10", side=8),
     "census": _with(
         "coefficients, a9a with noisy features and labels",
@@ -121,8 +127,15 @@ SET_ASIDE = {
         task="coefficients:corruption=0.3",
         data="a9a",
         side=None,
+        center=None,
         samples=2000,
         decoys=1,
         batch_size=64,
     ),
+}
+# This one decides no verdict.
+SET_ASIDE = {
+    "uncentered": dataclasses.replace(
+        TASKS["cifar"], title="representation, uncentered CIFAR-10", center=None
+    )
 }
