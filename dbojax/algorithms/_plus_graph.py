@@ -158,8 +158,8 @@ def on_graph(
     project = _joined.marked(lambda x: plan.projected(x))
 
     plain = gossip(compressor)
-    moves = (gradient_tracking(plain, tx) for tx in (upper, lower, lower))
-    at_rest = compose(problem, oracle, Phase(*moves))
+    outer, inner = (gradient_tracking(plain, tx) for tx in (upper, lower))
+    at_rest = compose(problem, oracle, Phase(outer, inner, inner))
     of_x, of_y, of_z = oracle.calls
     calls = (
         of_x + (of_y + of_z) * inner_steps + _measurements.CALLS + Calls(gradients=1)

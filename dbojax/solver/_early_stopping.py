@@ -74,8 +74,8 @@ class EarlyStopping:
                 f"x is that of step {best.step}, which has the least held-out loss."
             )
             run = run._replace(end=End.SELECTED, advice=advice)
-        losses = run.history.get("hyperobjective", ())[best.step - 1 : best.step]
-        loss = float(losses[0]) if len(losses) else math.nan
+        losses = run.history.get("hyperobjective")
+        loss = math.nan if losses is None else float(losses[best.step - 1])
         return run._replace(x=best.x, y=best.y, loss=loss, lower=None)
 
 
