@@ -143,7 +143,13 @@ def eps(tree: Tree) -> float:
 def finite(tree: Tree) -> jax.Array:
     """Return whether all floating-point entries are finite."""
     floats = [a for a in jax.tree.leaves(tree) if jnp.issubdtype(a.dtype, jnp.inexact)]
-    return jnp.array([jnp.isfinite(leaf).all() for leaf in floats]).all()
+    return _all([jnp.isfinite(leaf).all() for leaf in floats])
+
+
+def _all(flags: list[jax.Array]) -> jax.Array:
+    """Combine the flags of leaves; a CPU would compile that into each of its uses."""
+    result = jnp.array(flags, bool).all()
+    return opaque([result, ~result])[0] if len(flags) > 16 else result
 
 
 def nan_unless_finite(tree: Tree) -> Tree:
@@ -160,7 +166,7 @@ def stays_finite(before: Tree, after: Tree) -> jax.Array:
         for old, new in pairs
         if jnp.issubdtype(new.dtype, jnp.inexact)
     ]
-    return jnp.array(kept, bool).all()
+    return _all(kept)
 
 
 def size(tree: Tree) -> int:

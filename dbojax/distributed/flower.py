@@ -6,11 +6,13 @@ authentication; :mod:`dbojax.distributed.rounds` keeps both sides consistent.
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import logging
 import math
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -191,7 +193,7 @@ def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
         config = context.node_config
         request, checkpoint = _packet(message), config.get("checkpoint")
         given = protocol, load, *identity(config), request, checkpoint
-        with kept.keeping(_traces(context, request)):
+        with kept.keeping(_traces(context, request)), _rare_collections():
             packet = _private_reply(*given)
         if packet.header.get("lost"):
             _LOG.warning(
@@ -200,6 +202,17 @@ def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
         return _message(packet, reply_to=message)
 
     return app
+
+
+@contextlib.contextmanager
+def _rare_collections() -> Iterator[None]:
+    """Spare a short process the garbage collector's passes over its modules."""
+    before = gc.get_threshold()
+    gc.set_threshold(before[0] and 100_000)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
 
 
 def _traces(context: Any, request: Packet) -> Any:

@@ -157,7 +157,6 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
     params_like, _, _, like = init.eval_shape(start)
     key_like = jax.eval_shape(lambda: method.key(jax.random.key(0), 0))
     uplink_like, channel_like, _ = jax.eval_shape(ends.init, like)
-    answer_like, _ = jax.eval_shape(ends.upload, key_like, 0, like, uplink_like)
     sent_like, _ = jax.eval_shape(ends.broadcast, key_like, like, channel_like)
     needs = method.needs
     if needs and _trees.nbytes(needs(params_like)) > _trees.nbytes(sent_like):
@@ -173,6 +172,11 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         return server, _Client(() if needs else replica, local, uplink)
 
     server_like, client_like = jax.eval_shape(begin, start)
+
+    @functools.cache
+    def answer_like() -> Payload:
+        given = ends.upload, key_like, 0, like, uplink_like
+        return kept.value("answer", lambda: jax.eval_shape(*given)[0])
 
     def updated(replica: _Replica, broadcast: Payload) -> _Replica:
         ends = method.ends(replica.params)
@@ -231,7 +235,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         return new._replace(round=state.round + 1), counted
 
     def stacked(answers: Mapping[int, Payload]) -> Payload:
-        return _trees.stack_present(answers, range(n), answer_like)
+        return _trees.stack_present(answers, range(n), answer_like())
 
     def aggregate(key, state: _Server, answers: Mapping[int, Payload]):
         answers = {c: answers[c] for c in answers.keys() - left_out(key)}
@@ -264,7 +268,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         send=send,
         answer=answer,
         aggregate=aggregate,
-        shapes=lambda client, current: (message(server_like, current), answer_like),
+        shapes=lambda client, current: (message(server_like, current), answer_like()),
         model=lambda state: method.model(state.replica.params),
         reset=reset if jax.tree.leaves(server_like.channel.server) else None,
         norms=lambda key, state, answers: norms(state, stacked(answers)),

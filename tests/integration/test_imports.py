@@ -97,3 +97,4 @@ def test_the_import_does_without_them(monkeypatch, version):
         sys.modules, {"jax._src": None, "jax._src.interpreters": None}
     ):
         dbojax._thread_pool.protect()
+    assert ({"fft"} if version == (0, 11, 1) else set()) == dbojax._thread_pool.KERNELS

@@ -7,8 +7,10 @@ It takes ten minutes on two cores, and needs what `hosts` needs.
 
 import re
 from pathlib import Path
+from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 import dbojax as dbo
@@ -33,30 +35,37 @@ def in_kernel(name: str, out: Path) -> dict[str, str]:
     return row | {title: ratios.get(call, "") for call, title in CALLS.items()}
 
 
-def in_program(name: str, n: int) -> dict[str, str]:
-    """Compile a step without its metrics, and compare it with one device."""
-    mesh, rng = dbo.mesh(n, devices=jax.devices()[:n]), np.random.default_rng(0)
-    method, start = methods.built(name, n, steps=5), methods.start(name, 0)
-    batch = rng.standard_normal((n, 8, 784), "f4"), rng.integers(10, size=(n, 8))
-    key, ends = jax.random.key(0), []
+def stepped(name: str, n: int, steps: int, mesh: Any) -> tuple[Any, Any, np.ndarray]:
+    """Return a compiled step without metrics, its traffic, and how x and y moved."""
+    method, rng = methods.built(name, n, steps=5), np.random.default_rng(0)
+    start = jax.tree.map(lambda a: jnp.asarray(a, float), methods.start(name, 0))
+    batch = rng.standard_normal((n, 8, 784)), rng.integers(10, size=(n, 8))
 
     @jax.jit
     def step(state: tuple, batch: tuple) -> tuple:
-        state, metrics = method.step(key, state, batch)
+        state, metrics = method.step(jax.random.key(0), state, batch)
         return state, methods.traffic(metrics)
 
-    alone = method.init(*dbo.replicate(start, n)), batch
-    spread = dbo.start(method, *start, mesh, n=n), dbo.place(batch, mesh)
-    for state, data in alone, spread:
-        compiled = step.lower(state, data).compile()
-        for _ in range(3):
-            state, traffic = compiled(
-                jax.device_put(state, compiled.input_shardings[0][0]), data
-            )
-        ends.append(flat(jax.tree.map(lambda a: a[0], jax.device_get(state[:2]))))
+    if mesh is None:
+        state = method.init(*dbo.replicate(start, n))
+    else:
+        state, batch = dbo.start(method, *start, mesh, n=n), dbo.place(batch, mesh)
+    compiled = step.lower(state, batch).compile()
+    for _ in range(steps):
+        state = jax.device_put(state, compiled.input_shardings[0][0])
+        state, traffic = compiled(state, batch)
+    end = jax.tree.map(lambda a: a[0], jax.device_get(state[:2]))
+    return compiled, traffic, flat(end) - flat(start)
+
+
+def in_program(name: str, n: int) -> dict[str, str]:
+    mesh = dbo.mesh(n, devices=jax.devices()[:n])
+    compiled, traffic, _ = stepped(name, n, 1, mesh)
+    with jax.enable_x64(True):
+        ours, alone = (stepped(name, n, 3, where)[2] for where in (mesh, None))
     sent = sum(dbo.testing.wire(compiled).values())
     kinds = " (all-gather|all-reduce|all-to-all|collective-permute)[(]"
-    gap = np.linalg.norm(ends[1] - ends[0]) / np.linalg.norm(ends[0] - flat(start))
+    gap = np.linalg.norm(ours - alone) / np.linalg.norm(alone)
     return {
         "method": name,
         "devices": str(n),
