@@ -9,10 +9,9 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.compute
 
-pc: Any = pyarrow.compute  # its functions are generated, so type checkers miss them
+from dbojax.data._arrow import pa, pc
+
 Cells = Any  # a chunked array of strings, or of floats with nulls
 
 _MISSING = ["", "na", "n/a", "#n/a", "#na", "<na>", "nan", "-nan", "null", "?", "\\n"]

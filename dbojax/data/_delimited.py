@@ -16,10 +16,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.csv
 
 from dbojax.data import _cells
+from dbojax.data._arrow import pa, pcsv
 from dbojax.data._cells import pc
 
 NO_DELIMITER = "\x1f"  # parses a table of one column, whose commas need no quotes
@@ -206,20 +205,18 @@ def _split(body: Any, layout: Layout, quoted: bool, block: int) -> _Split:
         return "skip"
 
     types = {n: pa.float64() if int(n) in layout.floats else pa.string() for n in names}
-    columns = pyarrow.csv.read_csv(
+    columns = pcsv.read_csv(
         pa.BufferReader(pa.py_buffer(body if len(body) else b"\n")),
         # Rows are only numbered without threads.
-        pyarrow.csv.ReadOptions(
-            column_names=names, use_threads=False, block_size=block
-        ),
-        pyarrow.csv.ParseOptions(
+        pcsv.ReadOptions(column_names=names, use_threads=False, block_size=block),
+        pcsv.ParseOptions(
             delimiter=layout.delimiter,
             quote_char='"' if quoted else False,
             newlines_in_values=quoted,
             ignore_empty_lines=False,
             invalid_row_handler=set_aside,
         ),
-        pyarrow.csv.ConvertOptions(
+        pcsv.ConvertOptions(
             column_types=types,
             null_values=["", "?", "NA"],
             decimal_point=layout.decimal,

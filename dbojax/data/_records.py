@@ -12,11 +12,9 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeGuard
 
-import pyarrow
-import pyarrow.parquet
-
 from dbojax import _check
 from dbojax.data import _delimited
+from dbojax.data._arrow import pa, pq
 from dbojax.data._decoding import decoded
 from dbojax.data._delimited import NO_DELIMITER, Layout, Row
 
@@ -80,7 +78,7 @@ def _at_most(file: Path, count: int, most: int, what: str) -> None:
 
 def _parquet(file: Path, raw: bytes) -> Records:
     try:
-        table = pyarrow.parquet.ParquetFile(pyarrow.BufferReader(raw))
+        table = pq.ParquetFile(pa.BufferReader(raw))
         facts, rows, size = table.metadata, [], 0
         _at_most(file, facts.num_rows, MOST_RECORDS, "records")
         _at_most(file, facts.num_columns, MOST_COLUMNS, "columns")
@@ -96,7 +94,7 @@ def _parquet(file: Path, raw: bytes) -> Records:
             size += len(str(new))
             _at_most(file, size, MOST_BYTES, "bytes of content")
             rows += new
-    except (pyarrow.ArrowException, OSError) as error:
+    except (pa.ArrowException, OSError) as error:
         raise ValueError(f"{file} is not a valid Parquet file: {error}") from None
     columns = table.schema_arrow.names
     return Records("Parquet", columns, list(enumerate(rows, 1)), "record")
@@ -216,7 +214,7 @@ def _table(file: Path, text: str, known: Collection[str], delimiters: str) -> Re
         return True
 
     columns, lines = _delimited.parse(file, content, layout, keeps, verbatim=True)
-    records = pyarrow.table(columns, names).to_pylist()
+    records = pa.table(columns, names).to_pylist()
     return Records(kind, names, list(zip(lines.tolist(), records, strict=True)), "line")
 
 

@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 import numpy as np
-import pyarrow as pa
 
 from dbojax.data import _cells
+from dbojax.data._arrow import pa
 from dbojax.data._cells import Cells, matches, pc
 from dbojax.data._columns import Column
 from dbojax.data.table_files import Table, cells_of, marks_of

@@ -10,11 +10,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.parquet
 
 from dbojax import _check
 from dbojax.data import _cells, _delimited, formats
+from dbojax.data._arrow import pa, pq
 from dbojax.data._cells import Cells, clean
 from dbojax.data._decoding import in_utf8
 from dbojax.data._delimited import Layout, Row
@@ -356,7 +355,7 @@ def _with_floats(layout: Layout, rows: Sequence[Row], spelled: set[int]) -> Layo
 
 def _parquet(path: Path) -> Table:
     try:
-        file = pyarrow.parquet.ParquetFile(path)
+        file = pq.ParquetFile(path)
         facts = file.metadata
         formats.check_size((facts.num_rows, 8 * facts.num_columns), path)
         names = [

@@ -96,7 +96,7 @@ def protocol(
             raise ValueError("`method` needs the number of clients. Pass `clients=n`.")
         _check.count(clients, "clients", "clients")
         return of_exchange(exchange_of(step, clients), clients, (x, y))
-    x, y = one_row((x, y))
+    x, y = jax.jit(one_row)((x, y))  # one program, not one for each shape
     stages = _checked(attached("stages", "`method`", *functions), x, y)
     n = stages.channel.fleet.clients
     _check.that(clients in (None, n), f"`clients` is {clients}, but `method` has {n}.")
@@ -114,11 +114,13 @@ def _with_submodels(stages: _stages.Method, x: Tree, y: Tree) -> RoundProtocol:
 
     like = jax.eval_shape(begin, x, y)
 
+    own_start = traces.jit("start", lambda x, y: begin(x, y)[1:])
+
     def init_server() -> _Server:
         return _Server(_stages.begin(stages, begin(x, y)), jnp.zeros((), jnp.int32))
 
     def init_client() -> Tree:
-        return begin(x, y)[1:] if stages.personal else ()
+        return own_start(x, y) if stages.personal else ()
 
     def opened(key, values: dict[str, Tree]) -> Round:
         server = jax.tree.map(jnp.zeros_like, like)._replace(**values)
@@ -182,7 +184,12 @@ def _with_submodels(stages: _stages.Method, x: Tree, y: Tree) -> RoundProtocol:
                 moves = {name: compressor.compress(key, v) for name, v in moves.items()}
             return sent, moves
 
-        return jax.eval_shape(both, jax.random.key(0), kept_like(fleet.levels[level]))
+        def traced() -> tuple[_Message, Payload]:
+            return jax.eval_shape(
+                both, jax.random.key(0), kept_like(fleet.levels[level])
+            )
+
+        return traces.value(f"shapes {level}", traced)
 
     def measured(measure, dtype, round_: Round, payloads: list[Payload]) -> jax.Array:
         """Apply a function to the decoded answer of each participant, (n,)."""

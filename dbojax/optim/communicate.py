@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypedDict
 from zlib import crc32
@@ -186,13 +187,15 @@ def over_workers(
     """
     if place is not None:
         return over_workers(start, step, like, shared, **place)
-    register_with_flax()
+    if "flax" in sys.modules:  # otherwise `init` imports it, which real clients skip
+        register_with_flax()
 
     def joined(tree: Tree, axes: int) -> Tree:
         joins = _joined.accepted(start, step)
         return _joined.join(tree, axes, large=True) if joins else tree
 
     def init(params) -> Any:
+        register_with_flax()
         return like(params) if is_placeholder(params) else _joined.split(begin(params))
 
     @jax.jit  # otherwise one device would hold the rows of all workers

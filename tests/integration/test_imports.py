@@ -56,7 +56,7 @@ def loaded():
 def test_no_extra_is_imported_and_no_back_end_is_started():
     names = {name.partition(".")[0] for name in loaded()}
     assert "dbojax" in names
-    assert not names & EXTRAS
+    assert not names & {*EXTRAS, "pyarrow"}
     assert not {"scipy.linalg", "scipy.sparse", "scipy.special"} & set(loaded())
 
 
