@@ -23,7 +23,7 @@ from examples.slow_link import train as example
 from examples.slow_link.split import split
 
 TARGET, EVERY, MOST = 0.95, 5, 500
-SEEDS = 10, 11
+SEEDS = {"C²DFB, dense": 6}  # its best setting for two seeds failed on a third
 ADAM, RULE = {"rate": 0.01, "steps": 200}, {"reach": 1.0, "steps": 200}
 FIRST = {
     "SOBA": ADAM | {"lower_step": 0.02},
@@ -38,7 +38,7 @@ BEST = {
     "EF-SOBA+": {"reach": 0.5, "steps": 200},
     "SOBA": {"rate": 0.01, "steps": 400, "lower_step": 0.01},
     "C²DFB+": {"reach": 1.0, "steps": 100},
-    "C²DFB, dense": {"rate": 0.01, "steps": 400, "lower_step": 0.005, "penalty": 10.0},
+    "C²DFB, dense": {"rate": 0.01, "steps": 400, "lower_step": 0.01, "penalty": 40.0},
     "CD-Adam+": {"rate": 0.01, "steps": 200},
     "Adam": {"rate": 0.01, "steps": 200},
 }
@@ -77,7 +77,8 @@ def tuned(name: str, directory: Path) -> dict[str, Any]:
     @functools.cache
     def cost(*values: float) -> float:
         settings = dict(zip(FIRST[name], values, strict=True))
-        found = [steps(settings, seed, min(MOST, 1.3 * least)) for seed in SEEDS]
+        seeds = range(10, 10 + SEEDS.get(name, 2))
+        found = [steps(settings, seed, min(MOST, 1.3 * least)) for seed in seeds]
         print(name, settings, found, flush=True)
         return float(np.mean(found))
 
