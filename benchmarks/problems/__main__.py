@@ -148,7 +148,7 @@ def main(arguments=None):
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--problems", nargs="+", choices=names, default=names)
     parser.add_argument("--plot", help="file of the performance profiles")
-    parser.add_argument("--save", action="store_true", help="write the page")
+    parser.add_argument("--save", action="store_true", help="update the page")
     flags, rows = parser.parse_args(arguments), []
     print(*Row._fields, sep="; ")
     one_core = dict.fromkeys(("PJRT_NPROC", "OPENBLAS_NUM_THREADS"), "1")
@@ -157,6 +157,8 @@ def main(arguments=None):
         for cells in itertools.chain.from_iterable(pool.map(work, flags.problems)):
             rows.append(Row(*cells))
             print(*cells[:3], *(f"{n:.4g}" for n in cells[3:]), sep="; ", flush=True)
+    if flags.save:
+        rows = with_saved(rows)
     lines = []
     parts = {"development": problems.DEVELOPMENT, "held-out": problems.HELD_OUT}
     for title, part in parts.items():
@@ -169,6 +171,14 @@ def main(arguments=None):
         profiles(rows, PAGE.with_suffix(".png"))
     if flags.plot:
         profiles(rows, flags.plot)
+
+
+def with_saved(rows):
+    """Return the saved rows, with new ones in place of those of the same runs."""
+    lines = PAGE.with_suffix(".csv").read_text("utf-8").splitlines()[1:]
+    cells = (line.split(",") for line in lines)
+    saved = [Row(*each[:3], *map(float, each[3:])) for each in cells]
+    return list({row[:2]: row for row in saved + rows}.values())
 
 
 def as_csv(rows):

@@ -52,6 +52,7 @@ class _Krylov(NamedTuple):
 class _Iterate(NamedTuple):
     y: jax.Array
     scale: jax.Array  # diagonal of S, for which S H S is equilibrated
+    slow: Any = True  # whether the last linear system asks for a new scale
     first: Any = np.nan
     decrement: Any = np.inf
     iteration: Any = 0
@@ -142,6 +143,12 @@ def _conjugate(product: Callable, scale: jax.Array, b: jax.Array, rtol: Any) -> 
     return end._replace(solution=size * length * scale * end.solution)
 
 
+def _equilibrated(product: Callable, scale: jax.Array) -> jax.Array:
+    """Take one step of Ruiz's equilibration."""
+    norms = row_norms(product, scale)
+    return scale / jnp.sqrt(jnp.where(jnp.isfinite(norms) & (norms > 0), norms, 1))
+
+
 def _newton_step(
     upper: Callable,
     lower: Callable,
@@ -151,9 +158,9 @@ def _newton_step(
 ) -> _Iterate:
     """Take a damped Newton step, and decide whether the solve has ended."""
     (f, f_y), (g, g_y), eps = upper(old.y), lower(old.y), jnp.finfo(old.y.dtype).eps
-    norms = row_norms(product, old.scale)
-    scale = old.scale / jnp.sqrt(jnp.where(jnp.isfinite(norms) & (norms > 0), norms, 1))
-    step = _conjugate(product, scale, g_y, jnp.where(accuracy.exact, 1e-2, 0.1))[0]
+    scale = jax.lax.cond(old.slow, lambda s: _equilibrated(product, s), abs, old.scale)
+    linear = _conjugate(product, scale, g_y, jnp.where(accuracy.exact, 1e-2, 0.1))
+    step, slow = linear.solution, (linear.products > 16) | (linear.curvature < 1e-3)
     decrement = abs(g_y @ step)
     noise = 10 * eps * abs(g) + jnp.sum((100 * eps * old.y / scale) ** 2)
     size, accepted, new_g, turn = _backtrack(lower, old.y, step, g, decrement, noise)
@@ -178,7 +185,9 @@ def _newton_step(
     for holds, end, number in reversed(ends):
         phase = jnp.where(holds, end, phase)
         evidence = jnp.where(holds, number, evidence)
-    return _Iterate(y, scale, first, decrement, iteration, runaway, phase, evidence)
+    return _Iterate(
+        y, scale, slow, first, decrement, iteration, runaway, phase, evidence
+    )
 
 
 def _backtrack(

@@ -20,13 +20,16 @@ FAILURES = {
     _lower.UNCONVERGED: "Newton's method finds no minimum of g in y: the Newton "
     "decrement is still {:.2g}.",
 }
-SMOOTHING = (
-    "If g has kinks, smooth them: write `jnp.sqrt(y**2 + 1e-6)` for `abs(y)`, and "
-    "`jax.nn.silu` for ReLU."
+SMOOTHING = "If g has a term `abs(y)`, smooth it: write `jnp.sqrt(y**2 + 1e-6)`."
+# Methods that need no exact lower solution, for a shared and for a personal y.
+SHARED = "If y is a network, pass `method=dbo.algorithms.ef_soba_plus, steps=1000`."
+PERSONAL = (
+    "If y is a network, unroll its training: pass `dbo.algorithms.fg2u_plus` with your "
+    "step sizes as `method`."
 )
-INEXACT = (
-    "If y is a network, pass `method=dbo.algorithms.ef_soba_plus, steps=1000`, which "
-    "needs no exact lower solution."
+NETWORK = (
+    "A network as y may have no exact solution: score x and y on held-out data, and "
+    "skip this check with `check_rounds=0`."
 )
 
 

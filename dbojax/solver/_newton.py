@@ -34,6 +34,7 @@ RUNAWAY = "runaway"
 FAILED = "failed"  # at the start; the lower solve has the cause
 
 MUCH = 10  # while x moves, the decrease of F counts as at most this many times |F|
+BAD = 100  # this many times more is a bad start, after which F must stop falling
 _PAIRS = 30
 _ACCURACY = 0.3  # error of f at a trial, relative to the expected decrease of F
 _FAR = 1e9  # units that x must move to count as running away
@@ -231,7 +232,12 @@ def _plan(settings: Settings, state: State) -> State:
     direction, predicted = _direction(settings, state)
     small = _negligible(settings, state)
     slow = max(sum(state.gains[-5:]), predicted) <= small
-    if slow or sum(state.gains) <= point.rounding or not norm(direction):
+    slow = slow or sum(state.gains) <= point.rounding
+    if state.first - point.value > MUCH * abs(point.value):
+        # Steps that enter a narrow valley begin tiny, and gain little until they grow.
+        last = state.pairs.slots[-1][0]
+        slow = slow and not 0 < 1.5 * norm(last) < norm(direction)
+    if slow or not norm(direction):
         return (
             state._replace(phase=CONVERGED) if point.exact else _refine(settings, state)
         )
@@ -245,9 +251,10 @@ def _plan(settings: Settings, state: State) -> State:
 def _negligible(settings: Settings, state: State) -> float:
     decrease = state.first - state.point.value
     # After a bad start, any progress is small beside the decrease so far.
-    steps = sum((abs(s) for s, _ in state.pairs.latest(3)), abs(state.direction))
+    steps = sum((abs(s) for s, _ in state.pairs.slots[-10:]), abs(state.direction))
     if relative(settings, state.point.x, settings.unit * steps) > 1e-3:
-        decrease = min(decrease, MUCH * abs(state.point.value))
+        most = MUCH * abs(state.point.value)
+        decrease = most / BAD if decrease > BAD * most else min(decrease, most)
     return max(settings.rtol * decrease, state.point.rounding)
 
 

@@ -64,7 +64,7 @@ class Nodes:
         self.node, self.data, self.count = node, data, count or nodes.count(data)
         self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
         self.programs = {
-            name: programs.jit(_precision.highest(_mean_of(getattr(node, name), True)))
+            name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
             for name in QUESTIONS
         }
 
@@ -154,11 +154,11 @@ def in_turn(function: Callable, own: tuple, message: tuple) -> Tree:
     return nodes.on_blocks(at_device)(own, message=message)
 
 
-def _mean_of(answer: Callable, large: bool = False) -> Callable:
+def _mean_of(answer: Callable) -> Callable:
     """Turn ``answer(batch, *message)`` of one node into the mean over stacked data."""
 
     def mean(data, *message):
-        if large and len(message) == 2:  # without a scale, the answer has a Hessian
+        if len(message) == 2:  # only x and y: the answer may have a whole Hessian
             return nodes.node_mean(in_turn(answer, (data,), message))
         return nodes.node_mean(jax.vmap(lambda batch: answer(batch, *message))(data))
 

@@ -138,14 +138,11 @@ class _Driver:
         small = max(10 * settings.rtol * scale, _search.ROUNDINGS * point.rounding)
         tolerance = _search.Tolerance(small, small)
         search = _search.Search(self.ask, settings, point, server.lower, tolerance)
-        idle, large = _search.overlooked(settings, point, server.first)
-        search.walk(idle)
-        search.walk(large)
-        if idle.any() and not search.found:
-            search.descend(idle)
+        search.escape(server.first)
         point = search.best if search.found else point
         unit = _search.localized(settings, point.x, like).unit
-        if point is server.point and (unit == settings.unit).all():
+        similar = (unit > settings.unit / 100) & (unit < 1e3 * settings.unit)
+        if not search.found and similar.all():
             server = server._replace(phase=_SETTLED)
         else:
             server = _newton.restarted(settings, server, point)

@@ -56,24 +56,16 @@ def _free(settings: Settings, point: Point) -> Vector:
     return ~blocked(point.x, point.gradient, settings.low, settings.high)
 
 
-def overlooked(settings: Settings, point: Point, first: float) -> tuple[Vector, Vector]:
-    """Return the entries whose steps may have had no effect, given F(x0).
-
-    The first have not moved, or only in tiny units. The second are so large that a
-    function of them may have saturated.
-    """
-    unmoved = abs(point.x - settings.origin) < 1e-3 * settings.unit
-    hidden = not first - point.value > 1e3 * point.rounding
-    large = (abs(point.x) > 10) & (point.x * point.gradient >= 0)
-    free = _free(settings, point)
-    return free & (unmoved | (settings.unit < _TINY) | hidden), free & large
-
-
 class Tolerance(NamedTuple):
     """The decrease of F that a solution may allow."""
 
     near: float
     far: float  # at points whose distance from x is much of its size; at most `near`
+
+    @property
+    def after_bad_start(self) -> bool:
+        """True if the decrease from x0 says nothing about the scale of F."""
+        return self.near > _newton.BAD * self.far
 
 
 class Search:
@@ -104,25 +96,46 @@ class Search:
         return self.start.value - self.best.value
 
     @property
+    def distance(self) -> float:
+        """The distance from x to the best point, relative to the size of x."""
+        return _newton.relative(self.settings, self.start.x, self.best.x - self.start.x)
+
+    @property
     def allowed(self) -> float:
         """The tolerance that applies at the best point."""
-        far = _newton.relative(self.settings, self.start.x, self.best.x - self.start.x)
-        return self.tolerance.far if far > 0.05 else self.tolerance.near
+        return self.tolerance.far if self.distance > 0.05 else self.tolerance.near
 
     @property
     def found(self) -> bool:
         """True if the gain shows that x is no solution."""
         return self.gain > self.allowed
 
-    def descend(self, entries: Vector = True) -> _newton.State:
+    def escape(self, first: float) -> None:
+        """Move only the entries whose steps may have had no effect, given F(x0).
+
+        They have not moved, or only in tiny units, or they are so large that a function
+        of them may have saturated. Steps of the others would turn their slopes.
+        """
+        settings, point = self.settings, self.start
+        free, tiny = _free(settings, point), settings.unit < _TINY
+        unmoved = abs(point.x - settings.origin) < 1e-3 * settings.unit
+        idle = free & (unmoved | (not first - point.value > 1e3 * point.rounding))
+        large = (abs(point.x) > 10) & (point.x * point.gradient >= 0)
+        for entries in (idle | tiny, large):
+            if not self.found:
+                self.walk(entries)
+        if idle.any() and not self.found:
+            sides = settings.low, settings.high
+            low, high = (held(np.where(idle, side, self.best.x)) for side in sides)
+            unit = settings.unit * ~tiny + tiny
+            self.descend(settings._replace(low=low, high=high, unit=unit))
+
+    def descend(self, settings: Settings | None = None) -> _newton.State:
         """Take L-BFGS steps from the best point; return the state after the last one.
 
         They start from a perturbed x, so that they leave a maximum or a saddle point.
         """
-        start, x, settings = self.best, self.best.x, self.settings
-        if entries is not True:
-            low, high = (np.where(entries, b, x) for b in (settings.low, settings.high))
-            settings = settings._replace(low=held(low), high=held(high))
+        start, x, settings = self.best, self.best.x, settings or self.settings
         noise = np.random.default_rng(0).uniform(-1, 1, x.size)
         move = _PERTURBATION * settings.unit * held((noise + np.sign(noise)) / 2)
         move = move * _free(settings, start)
@@ -134,6 +147,15 @@ class Search:
             return state._replace(promise=0.0)  # it was one of the perturbed point
         # Long steps from x itself show a kink, or where F cannot be evaluated.
         return self._descent(settings, start, x, 0.5)[0]
+
+    def require_slowing(self) -> None:
+        """After a bad start, tolerate a gain only if a second descent adds far less."""
+        gain, noise = self.gain, ROUNDINGS * self.start.rounding
+        visible = max(1e-3 * self.tolerance.far, noise)
+        if self.tolerance.after_bad_start and gain > visible and not self.found:
+            self.descend()
+            if self.gain > 1.3 * gain and self.distance > 0.005:
+                self.tolerance = Tolerance(visible, visible)
 
     def walk(self, entries: Vector = True) -> None:
         """Follow only the signs of the gradient from the best point, in some entries.
@@ -207,7 +229,8 @@ class Search:
             return True
         if self.found:  # while gains double with the steps, F may have no minimum
             return state.iteration >= 2 and gains[-1] < 1.8 * gains[-2]
-        if state.promise > self.tolerance.near:  # F may have a kink
+        # At a kink or in a narrow valley, early gains say nothing of later ones.
+        if state.promise > self.tolerance.near or self.tolerance.after_bad_start:
             return False
         recent = sum(gains[-5:])
         slowing = state.iteration >= least and recent < 2 * sum(gains[:5])

@@ -16,6 +16,7 @@ from dbojax.solver._lbfgs import norm
 from dbojax.solver._lower import Accuracy
 from dbojax.solver._newton import Point, Settings, Solve
 from dbojax.solver._node import Vector
+from dbojax.solver._personal import PersonalNodes
 from dbojax.solver._questions import Absent, Nodes, Question, flat
 from dbojax.solver._search import ROUNDINGS, OutOfRounds, Search, Tolerance
 from dbojax.solver._solution import End, Run
@@ -125,7 +126,7 @@ class Check:
         search = self.search = Search(self._ask, settings, point, end, tolerance)
         del end  # it holds a dozen vectors like y
         try:
-            self._explore(search, _search.overlooked(settings, point, first))
+            self._explore(search, first)
         except OutOfRounds:
             if not search.found:
                 raise
@@ -244,8 +245,11 @@ class Check:
         return _Decided(LOWER, f"{where}, {fault}", *advice)
 
     def _inexact(self) -> str:
-        """After Newton's method, name another one, if these nodes can run it."""
-        return _messages.INEXACT if self.run.lower and type(self.nodes) is Nodes else ""
+        """Return the way on if y is a network."""
+        if not self.run.lower:  # not Newton's method
+            return _messages.NETWORK
+        methods = {Nodes: _messages.SHARED, PersonalNodes: _messages.PERSONAL}
+        return methods.get(type(self.nodes), "")  # real clients take no method
 
     def _check_curvature(self, end: Solve) -> None:
         """Require that g determines y, in all directions in which f changes."""
@@ -269,18 +273,18 @@ class Check:
             f"f(x, y) differs from F(x) by {error:.2g}."
         )
 
-    def _explore(self, search: Search, overlooked: tuple[Vector, Vector]) -> None:
+    def _explore(self, search: Search, first: float) -> None:
         """Search until F has fallen beyond the tolerance, or no way is left."""
         descent = search.descend()
         runaway = self.run.end == End.RUNAWAY or descent.phase == _newton.RUNAWAY
         if runaway and search.gain > ROUNDINGS * search.start.rounding:
             cause = _messages.runaway(self.settings, descent.point.x, self.like)
             raise _Decided(NO_MINIMUM, cause)
+        search.require_slowing()
         before = search.gain
-        # Some entries also walk alone, since the steps of others may turn their slopes.
-        for entries in (True, *(some for some in overlooked if not some.all())):
-            if not search.found:
-                search.walk(entries)
+        search.walk()
+        if self.run.end != End.CONVERGED:  # else Newton's method has just tried
+            search.escape(first)
         if not search.found and search.gain - before > 0.1 * search.tolerance.far:
             search.descend()
         if not search.found:

@@ -33,7 +33,7 @@ def minimize(f=upper, g=lower, x=ZERO, y=ZERO, data=TARGETS, **options):
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         result = dbo.minimize(dbo.Problem(f, g), x, y, data, **options)
-    assert len(caught) <= (not result.success)
+    assert len(caught) <= (not result.success), [str(each) for each in caught]
     assert all(result.message in str(each.message) for each in caught)
     return result
 

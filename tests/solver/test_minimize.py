@@ -80,7 +80,7 @@ def test_the_lower_objective_may_have_a_custom_vjp(solver):
 @pytest.mark.parametrize("transform", [jax.jit, jax.vmap, jax.grad])
 def test_a_transformed_call_names_what_to_use(transform):
     for solve in (
-        lambda a: minimize(data=a.sum() * TARGETS),
+        lambda a: minimize(data=a.sum() * jnp.eye(2)),
         lambda a: minimize(lambda *args: a.sum() * upper(*args)),
     ):
         with pytest.raises(ValueError, match=r"`minimize`.*scan.*implicit_diff"):

@@ -23,6 +23,7 @@ STARTS = {
     "tiny bound": (lambda y: 3 / (1 + y) - 1, ZERO, (1e-10, None)),
     "maximum": (lambda y: 3 / (1 + y**2) - 1, ZERO, None),
     "saddle": (lambda y: y.prod() - 1, ZERO, None),
+    "tiny saddle": (lambda y: y.prod() - 1, np.array([1e-9, -1e-9]), None),
     "plateau": (lambda y: jnp.exp(y) - 2, np.array([1.0, -1e3]), None),
 }
 
@@ -53,6 +54,14 @@ def test_a_hard_start_is_no_success_and_newtons_method_leaves_it(name):
     x0 = x0 + 1e-10 * bool(bounds)
     stuck = run(x=x0, **jumping_to(x0 - 0.65 * (name == "bad")))
     assert stuck.status == "budget spent"
+
+
+def test_a_bad_start_does_not_excuse_the_floor_of_a_narrow_valley():
+    def rosenbrock(x, y, batch):
+        return 100 * (y[1] - y[0] ** 2) ** 2 + (1 - y[0]) ** 2
+
+    np.testing.assert_allclose(minimize(rosenbrock, x=ZERO + 100).x, 1, atol=0.01)
+    assert not minimize(rosenbrock, x=ZERO + 1e3, **jumping_to([30.0, 900.0])).success
 
 
 def test_random_starts_give_no_false_verdict():
@@ -107,7 +116,11 @@ def test_the_advised_smoothing_solves_the_lasso():
     assert smooth.loss < kinked.loss / 2
 
 
-def test_both_advised_ways_move_x_if_y_is_a_relu_network():
+def relu_loss(x, y, batch):
+    return jnp.mean((jax.nn.relu(batch[0] @ y[1:]) @ y[0] - batch[1]) ** 2)
+
+
+def test_the_advised_method_moves_x_if_y_is_a_relu_network():
     rng = np.random.default_rng(2)
     a = rng.normal(size=(2, 3, 60, 20))
     b = abs(a[..., 0]) + a[..., 1] + 0.3 * rng.normal(size=(2, 3, 60))
@@ -115,22 +128,31 @@ def test_both_advised_ways_move_x_if_y_is_a_relu_network():
     data = dbo.Batch((a[0], b[0]), (a[1], b[1], np.arange(3)))
     y0 = rng.normal(size=(21, 16)) / 4
 
-    def run(activation, **options):
-        def f(x, y, d):
-            return jnp.mean((activation(d[0] @ y[1:]) @ y[0] - d[1]) ** 2)
+    def g(x, y, d):
+        return 3 * jax.nn.softmax(x)[d[2]] * relu_loss(x, y, d) + 0.02 * jnp.sum(y**2)
 
-        def g(x, y, d):
-            return 3 * jax.nn.softmax(x)[d[2]] * f(x, y, d) + 0.02 * jnp.sum(y**2)
+    run = functools.partial(minimize, relu_loss, g, np.zeros(3), y0, data)
+    first = run()
+    assert "ef_soba_plus, steps=1000" in first.message
+    result = run(method=dbo.algorithms.ef_soba_plus, steps=1000)
+    assert re.search(r"At x, .* f\(x, y\) is \d.*held-out", result.message)
+    assert jax.nn.softmax(result.x)[0] < 0.15
+    assert result.loss < first.loss / 2
 
-        return minimize(f, g, np.zeros(3), y0, data, **options)
 
-    first = run(jax.nn.relu)
-    assert re.search("jax.nn.silu.*ef_soba_plus, steps=1000", first.message)
-    stepped = run(jax.nn.relu, method=dbo.algorithms.ef_soba_plus, steps=1000)
-    assert re.search(r"At x, .* f\(x, y\) is \d", stepped.message)
-    for result in (stepped, run(jax.nn.silu, check_rounds=0, max_rounds=1500)):
-        assert jax.nn.softmax(result.x)[0] < 0.15, result
-        assert result.loss < first.loss / 2
+def test_the_advised_method_adapts_a_personal_relu_network():
+    rng = np.random.default_rng(0)
+    a, x0 = rng.normal(size=(2, 4, 30, 3)), rng.normal(size=(4, 8)) / 2
+    data = dbo.Batch(*zip(a, abs(a[..., 0]) + a[..., 1], strict=True))
+
+    def g(x, y, d):
+        return relu_loss(x, y, d) + jnp.sum((y - x) ** 2)
+
+    run = functools.partial(minimize, relu_loss, g, x0, x0, data, personal=True)
+    first = run()
+    assert "fg2u_plus" in first.message
+    method = functools.partial(dbo.algorithms.fg2u_plus, upper_step=0.1, lower_step=0.1)
+    assert run(method=method, steps=50, check_rounds=0).loss < first.loss / 2
 
 
 def test_given_steps_do_not_warn_and_more_are_advised_only_if_they_help():
