@@ -44,7 +44,7 @@ class Referee:
         def iterative(x, y, v):
             product = jax.linearize(functools.partial(slope, x), y)[1]
             signs = np.random.default_rng(0).choice([-1.0, 1.0], (16, y.size))
-            rows = abs(jax.vmap(product)(signs)).mean(0)
+            rows = abs(jax.lax.map(product, signs)).mean(0)
             options = {"tol": 1e-6, "maxiter": 2000, "M": lambda r: r / rows}
             return jax.scipy.sparse.linalg.cg(product, v, **options)[0]
 

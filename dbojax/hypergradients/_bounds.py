@@ -22,7 +22,7 @@ def as_pair(bounds: Any, x: Tree) -> Bounds | None:
         size, sides = _trees.size(x), [np.ravel(bounds.lb), np.ravel(bounds.ub)]
         message = f"`bounds` must have 1 or {size} entries, got {sides[0].size}."
         _check.that({side.size for side in sides} <= {1, size}, message)
-        low, high = (_trees.unravel(np.broadcast_to(side, size), x) for side in sides)
+        low, high = (_trees.unravel(jnp.broadcast_to(side, size), x) for side in sides)
         return low, high
     if _is_ambiguous(bounds, x):
         (a, b), (c, d) = bounds

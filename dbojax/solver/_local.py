@@ -104,7 +104,7 @@ def curvature(
     The shift keeps conjugate gradients going until it is that of a saddle point.
     """
     product = _derivatives.hessian_in_y(node.g, x, y, batch)
-    noise = np.random.default_rng(0).normal(size=y.size).astype(y.dtype)
+    noise = jnp.asarray(np.random.default_rng(0).normal(size=y.size), y.dtype)
 
     def shifted(v):
         return product(v) - 2 * _lower.SADDLE * v / scale / scale

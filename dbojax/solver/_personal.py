@@ -111,7 +111,7 @@ class PersonalNodes(Nodes):
         answer, up = jax.tree.map(held, sent), _trees.nbytes(sent)
         return ((answer, kept), up, _trees.nbytes(message)) if kept else (answer, up, 0)
 
-    def _placed(self, rows: Any) -> jax.Array:
+    def _placed(self, rows: Vector) -> Vector:
         placement: Any = replicated_like(self.data)
         return nodes.place(rows, placement.mesh) if placement else jax.device_put(rows)
 

@@ -123,7 +123,7 @@ class Nodes:
         """The program of both objectives, and the arrays that they close over."""
         node = self.node
         sent = self.message(Question("values", flat(node.x), flat(node.y)))
-        both = _mean_of(lambda batch, *at: (node.f(*at, batch), node.g(*at, batch)))
+        both = _mean_of(lambda batch, x, y: (node.f(x, y, batch), node.g(x, y, batch)))
         return programs.trace(both, self.data, *sent)
 
     def message(self, question: Question) -> list:

@@ -102,14 +102,14 @@ class _Record:
         losses = history.get("hyperobjective", history.get("upper"))
         loss = math.nan if losses is None or not self.done else float(losses[-1])
         if end == End.BUDGET:
-            advice = _advice(np.ravel(losses), self.method.planned)
+            advice = _advice(losses, self.method.planned)
         x, y, _ = self.point()
         return Run(x, y, loss, history, traffic, end, self.state, advice)
 
 
-def _advice(losses: np.ndarray, planned: bool) -> str:
-    """Advise more steps only if the last quarter of these has lowered the loss."""
-    if len(losses) >= 20 and not planned:
+def _advice(losses: np.ndarray | None, planned: bool) -> str:
+    """Advise more steps if they change the schedule, or if the loss still falls."""
+    if losses is not None and len(losses) >= 20 and not planned:
         *_, before, last = np.array_split(losses.astype(float), 4)
         noise = np.diff(last).std() / len(last) ** 0.5
         if before.mean() - last.mean() <= 2 * noise + 1e-3 * np.ptp(losses):

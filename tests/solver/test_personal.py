@@ -1,6 +1,7 @@
 """`minimize` with a y for each node, against closed forms."""
 
 import functools
+import re
 
 import jax.numpy as jnp
 import numpy as np
@@ -8,6 +9,8 @@ import optax
 import pytest
 
 import dbojax as dbo
+from dbojax.algorithms._lower_level import lower_level
+from tests.helpers import methods, toys
 from tests.solver.calls import ZERO, assert_equal, minimize, raising
 
 pytestmark = pytest.mark.slow
@@ -96,3 +99,9 @@ def test_an_inner_solver_that_starts_afresh_is_judged_on_its_own_iterate():
     assert result.success
     np.testing.assert_allclose(result.x, 1.2 / 1.04, atol=1e-3)
     assert result.loss == pytest.approx(1 - 1.2**2 / 2.08)
+
+
+def test_only_methods_that_never_send_y_call_it_personal():
+    y = dbo.replicate(toys.task().y0, methods.N)
+    found = {n for n, m in methods.methods().items() if lower_level(m).personal(y)}
+    assert found == {n for n in methods.methods() if re.match("fg2u|personal|rabo", n)}
