@@ -123,7 +123,11 @@ class Nodes:
         """The program of both objectives, and the arrays that they close over."""
         node = self.node
         sent = self.message(Question("values", flat(node.x), flat(node.y)))
-        both = _mean_of(lambda batch, x, y: (node.f(x, y, batch), node.g(x, y, batch)))
+
+        def both(data, x, y):  # checkpoints hold the digest of these equations
+            of_one = jax.vmap(lambda batch: (node.f(x, y, batch), node.g(x, y, batch)))
+            return nodes.node_mean(of_one(data))
+
         return programs.trace(both, self.data, *sent)
 
     def message(self, question: Question) -> list:

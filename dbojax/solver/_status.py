@@ -259,6 +259,8 @@ class Check:
             cause = f"At x, g has a saddle point in y: {measured(least)}."
             raise _Decided(LOWER, cause, "If `y0` is constant, draw it at random.")
         if abs(end.curvature) < 10 * self.settings.lower.eps and end.residual > 0.01:
+            self.loss = end.seen  # without the correction by z, which is undefined
+            self.values = f"f is {end.seen:.6g} at a minimum of g."
             cause = f"At x, g is singular in y: {measured(end.curvature)}"
             raise _Decided(LOWER, f"{cause} in a direction in which f changes.")
 
