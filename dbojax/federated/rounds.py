@@ -51,8 +51,7 @@ from dbojax.federated.coverage import smallest
 from dbojax.federated.settings import Sample
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.federated.submodels import layout as make_layout
-from dbojax.nodes import axis
-from dbojax.nodes._summaries import unless_equal
+from dbojax.nodes._summaries import common_mean
 from dbojax.nodes.axis import check_undivided
 from dbojax.oracles import soba
 
@@ -103,21 +102,15 @@ def start(
     """
     clients = channel.fleet.clients
     x, y = _checked(channel, x, y)
-    x = one_row(_mean(x))
+    x = one_row(common_mean(x))
     if personal:
         y = jax.tree.map(lambda a: jnp.broadcast_to(a, (clients, *a.shape[1:])), y)
     else:
-        y = one_row(_mean(y))
+        y = one_row(common_mean(y))
     z, _ = jax.vmap(lambda own: oracle.init(first_row(x), own))(y)
     # Copy all leaves, because a state may be donated.
     x, y, z = jax.tree.map(jnp.copy, (x, y, z))
     return FederatedState(x, y, z, {}, {}, jnp.zeros((), jnp.int32))
-
-
-def _mean(rows: Tree) -> Tree:
-    if len(jax.tree.leaves(rows)[0]) % axis.devices(rows):
-        return nodes.node_mean(rows)
-    return unless_equal(nodes.node_mean, axis.first, rows)
 
 
 def begin_round(

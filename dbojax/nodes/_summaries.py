@@ -84,6 +84,18 @@ def unless_equal(send: Callable, keep: Callable, tree: Tree) -> Tree:
     return jax.jit(chosen)(tree)
 
 
+def common_mean(rows: Tree) -> Tree:
+    """Return the mean of rows that are often equal, or of the one row of a server."""
+    if not is_remote(rows) or axis.count(rows) % axis.devices(rows):
+        return axis.node_mean(rows)
+    return _mean_unless_equal(rows)
+
+
+@jax.jit
+def _mean_unless_equal(rows: Tree) -> Tree:
+    return unless_equal(axis.node_mean, axis.first, rows)
+
+
 def _words(number: int, size: int) -> jax.Array:
     """Return fixed random words for the entries of a leaf."""
     seed = np.random.SeedSequence(number).generate_state(2)

@@ -13,7 +13,7 @@ import numpy as np
 from dbojax import _check, _joined, runner
 from dbojax._attached import attach
 from dbojax.base import State, Traffic, Tree, Variables
-from dbojax.nodes import node_mean
+from dbojax.nodes._summaries import common_mean
 from dbojax.runner import History, batches
 from dbojax.runner.callbacks import Watcher, call
 from dbojax.runner.loop import take_step
@@ -92,7 +92,7 @@ class _Record:
     def point(self) -> Variables:
         """Return the mean of x over the nodes, and that of y unless it is personal."""
         x, y = self.method.algorithm.solution(self.state)
-        return Variables(node_mean(x), y if self.method.personal else node_mean(y))
+        return Variables(common_mean(x), y if self.method.personal else common_mean(y))
 
     def run(self, end: End, advice: str) -> Run:
         """Return the run up to the kept state; the traffic counts later steps, too."""

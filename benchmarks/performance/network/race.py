@@ -49,6 +49,13 @@ def seconds(runs: list[dict], rate: int = 10) -> list[float]:
     return [r["seconds"][-1] if r["accuracy"][-1] >= TARGET else np.inf for r in own]
 
 
+def shown(runs: list[dict], rate: int) -> str:
+    if np.isfinite(times := seconds(runs, rate)).all():
+        return spread(times)
+    least = min(run["accuracy"][-1] for run in runs if run["rate"] == rate)
+    return f"ends at {100 * least:.1f} %"
+
+
 def step_bytes(runs: list[dict]) -> float:
     return runs[1]["sent"] / runs[1]["steps"]
 
@@ -59,7 +66,7 @@ def results(found: Found) -> Iterator[dict]:
             "method": name,
             "steps": spread([run["steps"] for run in runs[:3]]),
             "kernel's MB per step": number(step_bytes(runs) / 1e6),
-            **{f"s at {r} Mbit/s": spread(seconds(runs, r)) for r in (10, 100, 1000)},
+            **{f"s at {r} Mbit/s": shown(runs, r) for r in (10, 100, 1000)},
             "compilation, s": f"{runs[0]['compilation']:.0f}",
         }
 
@@ -76,6 +83,8 @@ def ratios(found: Found) -> Iterator[dict]:
     for name, rival in *methods.PAIRS.items(), *(("CD-Adam+", hook) for hook in HOOKS):
         ours, theirs = found[name], found[rival]
         totals = [np.mean(seconds(r)) + r[0]["compilation"] for r in (ours, theirs)]
+        if not np.isfinite(totals).all():
+            continue
         yield {
             "ratio at 10 Mbit/s": f"{name} / {rival}",
             "seconds": f"{np.mean(seconds(ours)) / np.mean(seconds(theirs)):.2f}",
