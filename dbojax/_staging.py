@@ -47,7 +47,7 @@ def staged(generator: Callable[P, Stages[T]]) -> Callable[P, T]:
 
 def stages(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Stages[T]:
     """Call any function, and yield its parcels if it is `staged`."""
-    if type(function) is functools.partial:
+    if isinstance(function, functools.partial):
         args, kwargs = function.args + args, function.keywords | kwargs
         function = function.func
     if own("generator", type(function).__call__):
