@@ -10,6 +10,7 @@ import numpy as np
 import optax
 
 from dbojax import _trees, nodes
+from dbojax._staging import Stages, staged, stages
 from dbojax.base import Channel, Participation, Payload, State, Tree
 from dbojax.compressors.direct import for_joined
 from dbojax.federated._clients import Client, Round
@@ -38,9 +39,10 @@ def submodel(round_: Round, name: str, kept: Kept) -> Tree:
     return take(getattr(round_.labels, name), units, kept, getattr(round_.server, name))
 
 
+@staged
 def average(
     round_: Round, name: str, key: jax.Array, parts: list[Payload], memory: State = ()
-) -> tuple[Tree, State, np.ndarray]:
+) -> Stages[tuple[Tree, State, np.ndarray]]:
     r"""Average each entry over the clients that hold it.
 
     .. math:: \bar D_j = \frac1{|N_j|} \sum_{i \in N_j} D_{i,j}
@@ -57,9 +59,11 @@ def average(
         uplink; and the bytes that a client of each level sends.
     """
     if isinstance(round_.channel.uplink, Channel):
-        total, memory, sizes = _sum_of_whole(round_, name, key, parts, memory)
+        total, memory, sizes = yield from _sum_of_whole(
+            round_, name, key, parts, memory
+        )
     else:
-        total = _sum_of_parts(round_, name, parts)
+        total = yield from _sum_of_parts(round_, name, parts)
         sizes = part_bytes(round_, name)
 
     def divided(total, holders):
@@ -70,7 +74,7 @@ def average(
     return optax.tree.cast_like(mean, getattr(round_.server, name)), memory, sizes
 
 
-def _sum_of_parts(round_, name, parts) -> Tree:
+def _sum_of_parts(round_, name, parts) -> Stages[Tree]:
     """Sum the clients' parts, each compressed separately, in at least float32."""
     units = round_.channel.fleet.layout.units
     labels = getattr(round_.labels, name)
@@ -114,7 +118,9 @@ def _sum_of_whole(round_, name, key, parts, memory):
     rows, present = on_devices(round_.mesh, at_device, round_.slots, parts, nobody)
     count = fleet.participants
     mask = None if count == fleet.clients else Participation(present, count)
-    mean, memory, traffic = round_.channel.uplink.exchange(key, rows, memory, mask)
+    mean, memory, traffic = yield from stages(
+        round_.channel.uplink.exchange, key, rows, memory, mask
+    )
     total = jax.tree.map(lambda row: count * row[0], _trees.widened(mean))
     return total, memory, np.full(len(parts), traffic.message)
 

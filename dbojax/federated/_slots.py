@@ -13,9 +13,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import nodes
+from dbojax import _trees, nodes
+from dbojax._staging import Parcel, Stages
 from dbojax.base import Tree
 from dbojax.federated.submodels import Drawn, Kept, Level
+from dbojax.nodes import routes
 
 
 class Slots(NamedTuple):
@@ -70,13 +72,22 @@ def on_devices(mesh: Any, f: Callable, *args: Tree, **shared: Tree) -> Tree:
         return nodes.on_blocks(f)(*args, **shared)
 
 
-def sum_over_devices(mesh: Any, f: Callable, *args: Tree) -> Tree:
+def sum_over_devices(mesh: Any, f: Callable, *args: Tree) -> Stages[Tree]:
     """Apply a function like :func:`on_devices`, and add up its results."""
     if mesh is None:
         return f(*args)
+    rows = on_devices(mesh, lambda *args: _trees.as_row(f(*args)), *args)
+    return (yield Parcel(_Sum(mesh), rows))
 
-    def summed(*args):
-        return jax.lax.psum(f(*args), "nodes")
 
-    with nodes.along("nodes", mesh):
-        return nodes.on_blocks(summed, equal=True)(*args)
+class _Sum(NamedTuple):
+    """The route of values with a row for each device."""
+
+    mesh: Any
+
+    def __call__(self, rows: Tree) -> Tree:
+        def summed(row: Tree) -> Tree:
+            return routes.summed(_trees.first(row), "nodes")
+
+        with nodes.along("nodes", self.mesh):
+            return nodes.on_blocks(summed, equal=True)(rows)

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from dbojax._staging import Stages, finish, stages, together
 from dbojax.base import Oracle, Payload, State, Tree, Variables
 from dbojax.federated._clients import Client, Local, Round, checking_client
 from dbojax.federated._exchange import average, decode, encode, submodel, uplink_memory
@@ -133,12 +134,17 @@ def aggregate(
         The new state, the mean move of x, and the bytes that a client of each level
         sends.
     """
+
+    def averaged(name: str) -> Stages[tuple]:
+        key, parts = _key(round_, name), [level[name] for level in payloads]
+        return stages(average, round_, name, key, parts, shared.uplink[name])
+
     new, means, sent = Shared({}, {}, {}), {}, []
-    for name, optimizer in method.optimizers.items():
-        parts, old = [level[name] for level in payloads], shared.values[name]
-        means[name], new.uplink[name], size = average(
-            round_, name, _key(round_, name), parts, shared.uplink[name]
-        )
+    results = finish(together(map(averaged, method.optimizers)))
+    for (name, optimizer), result in zip(
+        method.optimizers.items(), results, strict=True
+    ):
+        (means[name], new.uplink[name], size), old = result, shared.values[name]
         updates, new.optimizers[name] = optimizer.update(
             means[name], shared.optimizers[name], old
         )

@@ -9,10 +9,12 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _trees
-from dbojax._staging import Stages
+from dbojax._staging import Parcel, Stages
 from dbojax.base import Tree
 from dbojax.nodes import axis
 from dbojax.nodes._parcels import to_all
+
+_MEAN = axis.on_blocks(axis.node_mean, equal=True)
 
 
 def averaging(
@@ -29,9 +31,6 @@ def averaging(
             lambda t, a: t + a.astype(t.dtype) / n, total, read(message)
         )
 
-    def summed(message: Tree) -> Tree:
-        return axis.node_mean(axis.vmap(read)(message))
-
     # Decoding all messages at once would take the memory of n models.
     def next_one(total: Tree, message: Tree) -> tuple[Tree, None]:
         # A TPU would read the rows of the other messages, too.
@@ -47,12 +46,12 @@ def averaging(
         return optax.tree.cast_like(jax.lax.scan(next_one, zeros, messages)[0], shares)
 
     if axis.mesh_of(message) is None:
-        return summed(message)
+        return axis.node_mean(axis.vmap(read)(message))
     # Devices exchange either all messages, or sums of decoded values. Sums cost about
     # twice the bytes of the mean.
     decoded = jax.eval_shape(read, axis.one(message))
     small = n * _trees.nbytes(axis.one(message)) <= 2 * _trees.nbytes(decoded)
     if not (gathers or small or axis.is_forwarding()):
-        return axis.on_blocks(summed, equal=True)(message)
+        return (yield Parcel(_MEAN, axis.vmap(read)(message)))
     messages = yield to_all(message)
     return axis.on_blocks(in_turn, equal=True)(message, messages=messages)

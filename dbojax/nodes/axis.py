@@ -344,7 +344,7 @@ def node_mean(tree: Tree) -> Tree:
     # `pmean` divides after the sum, which may overflow.
     devices = jax.lax.axis_size(axis)
     shares = jax.tree.map(lambda leaf: leaf / devices, mean)
-    return optax.tree.cast_like(jax.lax.psum(shares, axis), like)
+    return optax.tree.cast_like(routes.summed(shares, axis), like)
 
 
 def zeros(tree: Tree) -> Tree:

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from dbojax import _trees
 from dbojax.base import Tree
 
 
@@ -142,6 +143,15 @@ def gather_all(tree: Tree, axis: str) -> Tree:
 
     # Between CPUs, `all_gather` goes around a ring, and waits for each of its links.
     return _linear(directly if jax.default_backend() == "cpu" else gather, tree)
+
+
+def summed(tree: Tree, axis: str) -> Tree:
+    """Return ``psum``. Between CPUs, each leaf would take round trips of its own."""
+    mesh, leaves = jax.sharding.get_abstract_mesh(), jax.tree.leaves(tree)
+    joins = spans_processes(mesh) and jax.default_backend() == "cpu"
+    if not joins or len(mesh.axis_names) > 1 or len({a.dtype for a in leaves}) != 1:
+        return jax.lax.psum(tree, axis)
+    return _trees.unravel(jax.lax.psum(_trees.ravel(tree), axis), tree)
 
 
 def spans_processes(mesh: Any) -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.experimental import multihost_utils
 
 from dbojax._tracing.fingerprint import named
 from dbojax.base import Metrics, State, Tree
@@ -35,15 +36,24 @@ class DivergedError(FloatingPointError):
 def faults(tree: Tree) -> np.ndarray:
     """Count the NaNs and the infinities of each floating-point leaf: (leaves, 2)."""
     leaves = [a for a in jax.tree.leaves(tree) if jnp.issubdtype(a.dtype, jnp.inexact)]
+    if not all(leaf.is_fully_addressable for leaf in leaves):
+        return _faults_of_processes(leaves)
     if all(map(_is_on_host, leaves)):  # NumPy reads them in place, without compiling
         return np.reshape([_faults_on_host(leaf) for leaf in leaves], (-1, 2))
     return np.asarray(_faults(leaves))
 
 
 def _is_on_host(leaf: jax.Array) -> bool:
-    return leaf.is_fully_addressable and all(
-        d.platform == "cpu" for d in leaf.devices()
-    )
+    return all(d.platform == "cpu" for d in leaf.devices())
+
+
+def _faults_of_processes(leaves: list[jax.Array]) -> np.ndarray:
+    """Count on each device; a sum for each leaf would cost as many round trips."""
+    by_device = zip(*(leaf.addressable_shards for leaf in leaves), strict=False)
+    own = np.sum([faults([shard.data for shard in each]) for each in by_device], 0)
+    if all(leaf.is_fully_replicated for leaf in leaves):
+        return own
+    return multihost_utils.process_allgather(own.astype(np.int32)).sum(0)
 
 
 def _faults_on_host(leaf: jax.Array) -> tuple[int, int]:
@@ -77,12 +87,18 @@ def magnitudes(state: State, metrics: Tree, by_row: bool = False) -> dict[str, T
     return {n: largest(getattr(state, n)) for n in names if hasattr(state, n)}
 
 
-def over_rows(sizes: dict[str, Tree]) -> dict[str, jax.Array]:
-    """Return the `magnitudes` of several steps, given those by row."""
-    return {
-        name: jnp.stack([a.reshape(len(a), -1).max(1, initial=0) for a in each]).max(0)
-        for name, each in sizes.items()
-    }
+def over_own_rows(sizes: dict[str, Tree], axes: int) -> dict[str, np.ndarray]:
+    """Return the `magnitudes` of this process's nodes; the first ``axes`` are kept."""
+
+    def largest(each: list[jax.Array]) -> np.ndarray:
+        own = (
+            np.asarray(shard.data, float)
+            for a in each
+            for shard in a.addressable_shards
+        )
+        return np.max([a.max(tuple(range(axes, a.ndim)), initial=0) for a in own], 0)
+
+    return {name: largest(each) for name, each in sizes.items()}
 
 
 class Growth:

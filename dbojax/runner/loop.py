@@ -27,7 +27,7 @@ from dbojax.runner.divergence import (
     faults,
     is_stuck,
     magnitudes,
-    over_rows,
+    over_own_rows,
 )
 from dbojax.runner.history import History, columns_of
 from dbojax.runner.sweeps import SweepStep
@@ -258,6 +258,8 @@ class _Steps:
         results = jax.block_until_ready(self.chunks[length](*given))
         seconds = time.perf_counter() - begin
         leaves, metrics, (before, sizes) = results
+        if self.replicated and not self.replicated.is_fully_addressable:
+            before, sizes = over_own_rows(before, 0), over_own_rows(sizes, 1)
         self.faults = found = faults(leaves)
         is_worse = found[:, 0].any() or (found[:, 1] > infinities).any()
         finite = not (is_worse or faults(metrics).any())
@@ -305,7 +307,7 @@ def _jitted(replicated, placement) -> Any:
         functools.partial(_chunk, placement=placement),
         static_argnums=range(5),
         donate_argnums=5,
-        out_shardings=(placement and list(placement), replicated, replicated),
+        out_shardings=(placement and list(placement), replicated, None),
     )
 
 
@@ -353,5 +355,4 @@ def _chunk(
     steps = first + jnp.arange(length, dtype=jnp.int32)
     before = jax.tree.unflatten(structure, leaves)
     state, (metrics, sizes) = jax.lax.scan(body, before, steps)
-    sizes = over_rows(sizes) if by_row else sizes
-    return jax.tree.leaves(state), metrics, (magnitudes(before, metrics), sizes)
+    return jax.tree.leaves(state), metrics, (magnitudes(before, metrics, by_row), sizes)

@@ -46,6 +46,9 @@ result = dbo.minimize(problem, 1.0, 0.0, dbo.place(data, mesh), bounds=(0, None)
 assert abs(float(result.x) - 2) < 0.05
 with pytest.raises(AssertionError, match="same in all processes"):
     dbo.place(np.full(3, me), mesh, 4)
+rows = dbo.place(np.float32([1, 1, 1, 0]), mesh)  # a NaN in one process stops all
+with pytest.raises(dbo.DivergedError):
+    dbo.run(lambda key, v, _: (v / v, {}), jax.random.key(0), rows, (), 2)
 last = (history[name][-1].item() for name in ("total_bytes", "accuracy"))
 print(json.dumps([rest, size, *last]))
 """

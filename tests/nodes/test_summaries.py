@@ -69,3 +69,19 @@ def test_sketches_change_the_metrics_a_little_and_no_iterate(key):
     assert exact.progress.travel[-1] > 0.01
     # Six sketches in float64; a single dense mean would be ten times the traffic.
     assert sum(dbo.testing.wire(compiled).values()) < 1.7 * 6 * exact.traffic.total
+
+
+@pytest.mark.usefixtures("_apart")
+@pytest.mark.parametrize("name", ["soba", "rafbo"])
+def test_dense_variables_are_summed_in_one_buffer(name, key):
+    task, mesh = dbo.tasks.quadratic(n=4, dx=3, dy=5), dbo.mesh(4)
+    sizes = {"upper_step": 0.1, "lower_step": 0.1}
+    method = dbo.algorithms.soba(task.problem, channel=dbo.channels.server(), **sizes)
+    if name == "rafbo":
+        method = dbo.federated.rafbo(task.problem, capacities=[1] * 4, **sizes)
+    step = jax.jit(lambda *given: method.step(key, *given)[0][:3])
+    start = task.x0 + 1, task.y0 + 1
+    given = dbo.start(method, *start, mesh, n=4), dbo.place(task.batch, mesh)
+    assert step.lower(*given).as_text().count("all_reduce") == 1
+    alone = step(method.init(*dbo.replicate(start, 4)), task.batch)
+    chex.assert_trees_all_close(step(*given), alone, rtol=1e-12)
