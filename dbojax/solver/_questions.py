@@ -64,7 +64,7 @@ class Nodes:
         self.node, self.data, self.count = node, data, count or nodes.count(data)
         self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
         self.programs = {
-            name: programs.jit(_precision.highest(_mean_of(getattr(node, name), True)))
+            name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
             for name in QUESTIONS
         }
 
@@ -123,7 +123,11 @@ class Nodes:
         """The program of both objectives, and the arrays that they close over."""
         node = self.node
         sent = self.message(Question("values", flat(node.x), flat(node.y)))
-        both = _mean_of(lambda batch, *at: (node.f(*at, batch), node.g(*at, batch)))
+
+        def both(data, x, y):  # checkpoints hold the digest of these equations
+            of_one = jax.vmap(lambda batch: (node.f(x, y, batch), node.g(x, y, batch)))
+            return nodes.node_mean(of_one(data))
+
         return programs.trace(both, self.data, *sent)
 
     def message(self, question: Question) -> list:
@@ -154,11 +158,11 @@ def in_turn(function: Callable, own: tuple, message: tuple) -> Tree:
     return nodes.on_blocks(at_device)(own, message=message)
 
 
-def _mean_of(answer: Callable, large: bool = False) -> Callable:
+def _mean_of(answer: Callable) -> Callable:
     """Turn ``answer(batch, *message)`` of one node into the mean over stacked data."""
 
     def mean(data, *message):
-        if large and len(message) == 2:  # without a scale, the answer has a Hessian
+        if len(message) == 2:  # only x and y: the answer may have a whole Hessian
             return nodes.node_mean(in_turn(answer, (data,), message))
         return nodes.node_mean(jax.vmap(lambda batch: answer(batch, *message))(data))
 

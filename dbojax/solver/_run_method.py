@@ -13,7 +13,7 @@ import numpy as np
 from dbojax import _check, _joined, runner
 from dbojax._attached import attach
 from dbojax.base import State, Traffic, Tree, Variables
-from dbojax.nodes import node_mean
+from dbojax.nodes._summaries import common_mean
 from dbojax.runner import History, batches
 from dbojax.runner.callbacks import Watcher, call
 from dbojax.runner.loop import take_step
@@ -99,7 +99,7 @@ class _Record:
     def point(self) -> Variables:
         """Return the mean of x over the nodes, and that of y unless it is personal."""
         x, y = self.method.algorithm.solution(self.state)
-        return Variables(node_mean(x), y if self.method.personal else node_mean(y))
+        return Variables(common_mean(x), y if self.method.personal else common_mean(y))
 
     def run(self, end: End, advice: str) -> Run:
         """Return the run up to the kept state; the traffic counts later steps, too."""
@@ -109,14 +109,14 @@ class _Record:
         losses = history.get("hyperobjective", history.get("upper"))
         loss = math.nan if losses is None or not self.done else float(losses[-1])
         if end == End.BUDGET:
-            advice = _advice(np.ravel(losses), self.method.planned)
+            advice = _advice(losses, self.method.planned)
         x, y, _ = self.point()
         return Run(x, y, loss, history, traffic, end, self.state, advice)
 
 
-def _advice(losses: np.ndarray, planned: bool) -> str:
-    """Advise more steps only if the last quarter of these has lowered the loss."""
-    if len(losses) >= 20 and not planned:
+def _advice(losses: np.ndarray | None, planned: bool) -> str:
+    """Advise more steps if they change the schedule, or if the loss still falls."""
+    if losses is not None and len(losses) >= 20 and not planned:
         *_, before, last = np.array_split(losses.astype(float), 4)
         noise = np.diff(last).std() / len(last) ** 0.5
         if before.mean() - last.mean() <= 2 * noise + 1e-3 * np.ptp(losses):
