@@ -48,7 +48,9 @@ def minimize(case, **options):
 
 
 def newton(case, hessian):
-    return minimize(case, bounds=case.bounds, hessian=hessian)
+    *result, sent = minimize(case, bounds=case.bounds, hessian=hessian)
+    # Newton's method counts a mean as one round, and a channel as two.
+    return *result, sent._replace(rounds=2 * sent.rounds)
 
 
 def stepping(case, method, **options):
