@@ -28,15 +28,15 @@ def saves(comparisons: Iterable[Comparison], name: str) -> Claim:
     return Claim("", least >= _FEWER, evidence)
 
 
-def tally(criterion: str, claims: Iterable[Claim]) -> Claim:
-    """Claim that all claims hold; the evidence names the others."""
+def tally(criterion: str, claims: Iterable[Claim], misses: int = 0) -> Claim:
+    """Claim that all but ``misses`` claims hold; the evidence names the others."""
     verdicts = {claim.statement: claim.held for claim in claims}
     failed, undecided = (
         [name for name, held in verdicts.items() if held is kind]
         for kind in (False, None)
     )
     count = len(verdicts) - len(failed) - len(undecided)
-    required = len(verdicts)
+    required = max(1, len(verdicts) - misses)
     evidence = f"{criterion} on {count} of {len(verdicts)} tasks; {required} must be."
     for label, names in ("Missed", failed), ("Undecided", undecided):
         evidence += f" {label}: {'; '.join(names)}." * bool(names)
