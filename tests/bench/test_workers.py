@@ -221,6 +221,7 @@ def losses(jobs):
 hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 resource.setrlimit(resource.RLIMIT_NOFILE, (psutil.Process().num_fds() + 12, hard))
 exact = losses(2)
+assert abs(losses(1) - exact).max() < 1e-6  # this process now has exact programs
 with rounding_of("tpu"):
     here = losses(1)
     assert abs(losses(2) - here).max() < 1e-6 < 1e-5 < abs(exact - here).max()

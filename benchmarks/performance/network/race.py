@@ -2,7 +2,7 @@
 
     python -m benchmarks.performance.network.race results/link
 
-It takes 45 minutes, in most of which the baselines wait for the link. It needs what
+It takes an hour, in most of which the baselines wait for the link. It needs what
 `hosts` needs, and PyTorch.
 """
 
@@ -44,16 +44,28 @@ def simulated(name: str, out: Path) -> float:
     return dbo.run(method, jax.random.key(0), state, draw, 50)[1]["seconds"][-1] / 50
 
 
+def arrived(runs: list[dict], rate: int = 10) -> list[dict]:
+    return [r for r in runs if r["rate"] == rate and r["accuracy"][-1] >= TARGET]
+
+
 def seconds(runs: list[dict], rate: int = 10) -> list[float]:
-    own = (run for run in runs if run["rate"] == rate)
-    return [r["seconds"][-1] if r["accuracy"][-1] >= TARGET else np.inf for r in own]
+    return [run["seconds"][-1] for run in arrived(runs, rate)]
 
 
 def shown(runs: list[dict], rate: int) -> str:
-    if np.isfinite(times := seconds(runs, rate)).all():
+    if times := seconds(runs, rate):
         return spread(times)
-    least = min(run["accuracy"][-1] for run in runs if run["rate"] == rate)
-    return f"ends at {100 * least:.1f} %"
+    best = max(run["accuracy"][-1] for run in runs if run["rate"] == rate)
+    return f"ends at {100 * best:.1f} %"
+
+
+def all_runs(name: str, out: Path) -> list[dict]:
+    """Race all seeds, and on the fast links the first one that arrives."""
+    runs = record.once(out, f"race {name}", raced, name, out)
+    if not arrived(runs) or not (seed := runs.index(arrived(runs)[0])):
+        return runs
+    fast = (100, seed), (1000, seed)
+    return runs[:3] + record.once(out, f"again {name}", raced, name, out, fast)
 
 
 def step_bytes(runs: list[dict]) -> float:
@@ -64,7 +76,8 @@ def results(found: Found) -> Iterator[dict]:
     for name, runs in found.items():
         yield {
             "method": name,
-            "steps": spread([run["steps"] for run in runs[:3]]),
+            "seeds that arrive": f"{len(arrived(runs))} of 3",
+            "steps": spread([run["steps"] for run in arrived(runs) or runs[:3]]),
             "kernel's MB per step": number(step_bytes(runs) / 1e6),
             **{f"s at {r} Mbit/s": shown(runs, r) for r in (10, 100, 1000)},
             "compilation, s": f"{runs[0]['compilation']:.0f}",
@@ -82,9 +95,9 @@ def crossing(ours: list[dict], theirs: list[dict]) -> str:
 def ratios(found: Found) -> Iterator[dict]:
     for name, rival in *methods.PAIRS.items(), *(("CD-Adam+", hook) for hook in HOOKS):
         ours, theirs = found[name], found[rival]
-        totals = [np.mean(seconds(r)) + r[0]["compilation"] for r in (ours, theirs)]
-        if not np.isfinite(totals).all():
+        if len(arrived(ours)) < 3 or not arrived(theirs):
             continue
+        totals = [np.mean(seconds(r)) + r[0]["compilation"] for r in (ours, theirs)]
         yield {
             "ratio at 10 Mbit/s": f"{name} / {rival}",
             "seconds": f"{np.mean(seconds(ours)) / np.mean(seconds(theirs)):.2f}",
@@ -134,7 +147,8 @@ def draw(found: Found) -> None:
                 scores = 100 * np.array(run["accuracy"])
                 [line] = ax.plot(run["seconds"], scores, color=f"C{color}", lw=1)
             line.set_label(name + ", bfloat16" * (color == 1))
-        ax.set(xlabel="seconds on 10 Mbit/s", xlim=0, ylim=(80, 96))
+        last = 1.05 * max(seconds(found[pair[1]]))
+        ax.set(xlabel="seconds on 10 Mbit/s", xlim=(0, last), ylim=(80, 96))
         ax.legend(frameon=False, loc="lower right", fontsize=8)
         ax.grid(alpha=0.25)
     axes[0].set_ylabel("test accuracy (%)")
@@ -142,11 +156,11 @@ def draw(found: Found) -> None:
 
 
 def main(out: Path) -> None:
-    found = {n: record.once(out, f"race {n}", raced, n, out) for n in [*BEST, *HOOKS]}
+    found = {n: all_runs(n, out) for n in [*BEST, *HOOKS]}
     record.write("race", list(results(found)), list(ratios(found)))
     draw(found)
     steps = {n: record.once(out, f"step {n}", simulated, n, out) for n in BEST}
-    rows = [checked(n, "10mbit,0ms", found[n][:3], steps[n]) for n in BEST]
+    rows = [checked(n, "10mbit,0ms", arrived(found[n]), steps[n]) for n in BEST]
     late = record.once(out, "delay", raced, "EF-SOBA+", out, RUNS[:1], DELAY)
     rows.append(checked("EF-SOBA+", f"10mbit,{DELAY}ms", late, steps["EF-SOBA+"]))
     record.write("estimates", rows, [at_scale(n, steps[n]) for n in BEST])
