@@ -25,7 +25,7 @@ _MOST_BYTES = 2**24  # of a store; a program holds the arrays that it closes ove
 
 
 @contextlib.contextmanager
-def keeping(store: Store) -> Iterator[None]:
+def keeping(store: Store | None) -> Iterator[None]:
     """Use a store that only this run's processes on this host have written."""
     token = _STORE.set(store)
     try:

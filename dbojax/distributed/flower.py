@@ -220,6 +220,8 @@ def _traces(context: Any, request: Packet) -> Any:
 
     Its context outlives a run, and the next one may have other code.
     """
+    if not hasattr(context, "run_id"):  # a stand-in, e.g. of a user's test
+        return None
     run = f"{context.run_id} {request.header.get('job')} {jax.__version__}".encode()
     if context.state.get("dbojax", {}).get("run") != run:
         context.state["dbojax"] = _flwr("app").ConfigRecord({"run": run})
