@@ -70,8 +70,25 @@ def test_a_system_resumes(name, recorded):
         return
     # It normalizes small directions, which amplifies rounding errors.
     tolerances = (1e-7, 1e-8) if name == "ef_soba_plus" else ()
+    if name == "fg2u_plus":
+        # Its four guesses have rank two here, so rounding errors choose half of the
+        # basis: one ulp in x moves the end by 1e-5. The next test has full rank.
+        tolerances = 1e-4, 1e-4
     assert_agrees(systems.arrays(end), without_restarts(whole), *tolerances)
     assert_agrees(dict(history), columns | {"seconds": None}, *tolerances)
+
+
+def test_fg2u_plus_keeps_its_iterates():
+    options = {"inner_steps": 4, "windows": 1, "depth": 2} | systems.SMALL
+    method = systems.A.fg2u_plus(systems.PROBLEM, **options)
+    end, _ = systems.solve(method, systems.start("fg2u_plus")[1])
+    released = [
+        [0.738021767139505, 0.767603661069106, 0.415374844522231, 0.634140703577437],
+        [1.682706271525669, 0.879553629919965, 2.070480427738067, 1.149243860305621],
+        [1.288602350554584, 1.273960066715836, 1.943735259011696, 2.196102566439705],
+    ]
+    found = np.vstack([end.x["shift"][0], end.x["prior"]["mean"][0]])
+    assert_agrees(found, np.array(released))
 
 
 @pytest.mark.parametrize("name", ["c2dfb_plus", "ef_soba_plus"])
