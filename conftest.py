@@ -38,7 +38,7 @@ import pytest
 from jax._src.interpreters import mlir
 
 import dbojax
-from dbojax import _vectors
+from dbojax._helpers import _vectors
 from dbojax.compressors import _kernels, sparse
 
 jax.config.update("jax_enable_x64", True)

@@ -2,7 +2,7 @@
 
 __version__ = "0.6.0"
 
-from dbojax import _thread_pool
+from dbojax._helpers import _thread_pool
 
 _thread_pool.protect()
 
@@ -27,7 +27,7 @@ from dbojax import (
     testing,
     topology,
 )
-from dbojax._citing import cite
+from dbojax._helpers._citing import cite
 from dbojax.base import (
     Algorithm,
     Batch,

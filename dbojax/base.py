@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax._staging import staged, stages
+from dbojax._helpers._staging import staged, stages
 
 __all__ = [
     "Algorithm",

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 import dbojax as dbo
-from dbojax._text import for_terminal, print_any_character
+from dbojax._helpers._text import for_terminal, print_any_character
 from dbojax.bench import command
 from dbojax.bench.papers import command as papers_command
 

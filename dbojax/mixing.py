@@ -13,8 +13,9 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _graphs, _trees, nodes
-from dbojax._staging import Stages, staged, stages
+from dbojax import nodes
+from dbojax._helpers import _check, _graphs, _trees
+from dbojax._helpers._staging import Stages, staged, stages
 from dbojax.base import Traffic, Tree
 from dbojax.nodes._parcels import to_neighbors
 

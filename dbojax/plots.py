@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from dbojax._text import for_figure
+from dbojax._helpers._text import for_figure
 
 __all__ = ["Columns", "curves", "panels"]
 

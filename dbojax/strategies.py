@@ -21,8 +21,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _joined, _trees, mixing, nodes
-from dbojax._staging import staged, stages, together
+from dbojax import _joined, mixing, nodes
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._staging import staged, stages, together
 from dbojax.base import Channel, State, Strategy, Tree
 from dbojax.mixing import Mix
 from dbojax.nodes.axis import once

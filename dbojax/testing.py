@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, nodes
+from dbojax import nodes
+from dbojax._helpers import _check
 from dbojax._tracing.collectives import wire
 from dbojax.base import Channel, Compressor, Hypergradient, Problem
 

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 import scipy
 
-from dbojax import _check, _graphs
-from dbojax._graphs import Csr, Matrix
+from dbojax._helpers import _check, _graphs
+from dbojax._helpers._graphs import Csr, Matrix
 
 __all__ = [
     "complete",

@@ -7,7 +7,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 
 import dbojax as dbo
-from dbojax import _text
+from dbojax._helpers import _text
 
 
 def test_the_terminal_gets_no_control_characters():

@@ -12,13 +12,13 @@ import pytest
 from jax.lax import linalg
 
 import dbojax as dbo
-from dbojax import _private_jax, _thread_pool
+from dbojax._helpers import _private_jax, _thread_pool
 
 STEPS = """
 import os
 os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])
 import jax, jax.numpy as jnp, numpy as np, dbojax as dbo
-assert ("PJRT_NPROC" in os.environ) == ("fft" in dbo._thread_pool.KERNELS)
+assert ("PJRT_NPROC" in os.environ) == ("fft" in dbo._helpers._thread_pool.KERNELS)
 
 def node(v, r):
     solved = jnp.linalg.solve(r @ r.T + jnp.eye(96), v) + jnp.linalg.qr(r * v)[0][0]

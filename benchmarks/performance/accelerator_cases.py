@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 
 import dbojax as dbo
-from dbojax import _derivatives, _trees
+from dbojax._helpers import _derivatives, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import Tree
 from dbojax.metagradients import replay

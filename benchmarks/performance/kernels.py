@@ -13,7 +13,8 @@ import numpy as np
 
 from benchmarks.common.report import header, quartiles, table
 from benchmarks.common.timing import called, in_turns, prepare
-from dbojax import _trees, mixing
+from dbojax import mixing
+from dbojax._helpers import _trees
 from dbojax.compressors import _bits, _kernels
 
 prepare()

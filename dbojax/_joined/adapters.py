@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _trees
-from dbojax._attached import attach, own
+from dbojax._helpers import _trees
+from dbojax._helpers._attached import attach, own
+from dbojax._helpers._staging import staged, stages
 from dbojax._joined.variables import (
     holds_joined,
     is_joined,
@@ -22,7 +23,6 @@ from dbojax._joined.variables import (
     like,
     split,
 )
-from dbojax._staging import staged, stages
 from dbojax.base import Algorithm, Oracle, State, Tree
 from dbojax.nodes._served import differ_in_form
 

@@ -7,7 +7,7 @@ import functools
 import jax
 import numpy as np
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 
 FEW = 8  # pieces or leaves that may each have their own kernels
 

@@ -11,6 +11,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 MOVED = {
+    "dbojax._derivatives": "dbojax._helpers._derivatives",  # in pickled states
     "dbojax.bench.clients": "dbojax.bench.report.clients",
     "dbojax.bench.components": "dbojax.bench.registry.components",
     "dbojax.bench.entries": "dbojax.bench.registry.entries",
@@ -32,7 +33,7 @@ MOVED = {
     "dbojax.bench.training": "dbojax.bench.engine.training",
     "dbojax.bench.unfinished": "dbojax.bench.engine.checkpoints",
     "dbojax.bench.workers": "dbojax.bench.engine.executors",
-    "dbojax.citing": "dbojax._citing",
+    "dbojax.citing": "dbojax._helpers._citing",
     "dbojax.demos.language_model": "dbojax.models.causal_lm",
     "dbojax.demos.reading": "dbojax.data.text_files",
     "dbojax.machines": "dbojax.distributed.supervisor",

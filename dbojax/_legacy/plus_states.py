@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Algorithm, State
 
 # The leaves of a strategy's state that only the earlier rule had.

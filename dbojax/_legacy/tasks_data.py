@@ -1,6 +1,6 @@
 """The names of ``dbojax.tasks.data``."""
 
-from dbojax._check import require as require
+from dbojax._helpers._check import require as require
 from dbojax.data.datasets import Dataset as Dataset
 from dbojax.data.datasets import Samples as Samples
 from dbojax.data.datasets import Shards as Shards

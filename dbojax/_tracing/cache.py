@@ -19,7 +19,7 @@ from jax.core import ShapedArray
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from dbojax import _check, _thread_pool, _trees
+from dbojax._helpers import _check, _thread_pool, _trees
 from dbojax._tracing import jaxprs
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import Tree

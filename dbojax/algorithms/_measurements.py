@@ -16,9 +16,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _joined, _trees, _vectors
-from dbojax._derivatives import hessian_in_y
-from dbojax._hashing import hashed
+from dbojax import _joined
+from dbojax._helpers import _trees, _vectors
+from dbojax._helpers._derivatives import hessian_in_y
+from dbojax._helpers._hashing import hashed
 from dbojax.base import Calls, Compressor, Problem, Tree, by_level
 from dbojax.compressors import direct
 from dbojax.compressors._kernels import seed, uniform

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from dbojax import _joined, _trees, nodes
+from dbojax import _joined, nodes
+from dbojax._helpers import _trees
 from dbojax.base import (
     Calls,
     InnerBatches,

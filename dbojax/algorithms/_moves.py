@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax._legacy import plus_states
 from dbojax.algorithms.compose import size_at
 from dbojax.algorithms.settings import StepSize

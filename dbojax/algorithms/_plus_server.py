@@ -9,18 +9,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import (
-    _check,
-    _joined,
-    _precision,
-    _trees,
-    _vectors,
-    channels,
-    nodes,
-    oracles,
-)
+from dbojax import _joined, channels, nodes, oracles
+from dbojax._helpers import _check, _precision, _trees, _vectors
+from dbojax._helpers._staging import finish, stages, together
 from dbojax._legacy import plus_states
-from dbojax._staging import finish, stages, together
 from dbojax.algorithms import _measurements, _rule
 from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured

@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _trees
 from dbojax._legacy import plus_states
 from dbojax.algorithms._measurements import Curvatures, Values, direction_of
 from dbojax.base import Progress, State, Tree

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import jax
 
-from dbojax._attached import attach
+from dbojax._helpers._attached import attach
 from dbojax.base import Algorithm, Channel, State, Tree, Variables
 
 Signals = Mapping[str, Tree]  # by the name of their channel

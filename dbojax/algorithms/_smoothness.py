@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees
-from dbojax._derivatives import Curvature, measure, products, unmeasured
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._derivatives import Curvature, measure, products, unmeasured
 from dbojax.algorithms.compose import Phase, Shared, compose
 from dbojax.base import Algorithm, Calls, Oracle, Problem, State, by_level
 

@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, nodes, oracles
+from dbojax import nodes, oracles
+from dbojax._helpers import _check
 from dbojax.algorithms import _moves, _smoothness
 from dbojax.algorithms._moves import floored_adam, warm_up
 from dbojax.algorithms._smoothness import normalized

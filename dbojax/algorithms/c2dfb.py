@@ -9,7 +9,8 @@ import math
 
 import numpy as np
 
-from dbojax import _check, channels, mixing, oracles, topology
+from dbojax import channels, mixing, oracles, topology
+from dbojax._helpers import _check
 from dbojax.algorithms.adaptive import under_rule
 from dbojax.algorithms.compose import Phase, as_optimizers, clipped
 from dbojax.algorithms.settings import Step

@@ -14,8 +14,9 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _joined, _trees, channels, nodes
-from dbojax._staging import finish, staged, stages, together
+from dbojax import _joined, channels, nodes
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._staging import finish, staged, stages, together
 from dbojax.algorithms._lower_level import moved_by, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._server_step import ServerStep, with_server_step

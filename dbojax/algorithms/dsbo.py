@@ -8,7 +8,8 @@ from typing import NamedTuple, Unpack
 import jax
 import optax
 
-from dbojax import _check, _trees, nodes, oracles
+from dbojax import nodes, oracles
+from dbojax._helpers import _check, _trees
 from dbojax.algorithms.adaptive import under_rule
 from dbojax.algorithms.compose import Phase, as_optimizers, clipped, local_update
 from dbojax.algorithms.settings import LocalInverse, Step

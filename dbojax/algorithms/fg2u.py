@@ -14,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _joined, _trees, channels, mixing, nodes, oracles, strategies
+from dbojax import _joined, channels, mixing, nodes, oracles, strategies
+from dbojax._helpers import _check, _trees
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms.compose import (

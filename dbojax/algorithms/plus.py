@@ -6,7 +6,8 @@ from typing import Literal
 
 import numpy as np
 
-from dbojax import _check, compressors
+from dbojax import compressors
+from dbojax._helpers import _check
 from dbojax.algorithms._plus_graph import on_graph
 from dbojax.algorithms._plus_server import server_step, simulated
 from dbojax.algorithms._rule import Constants, Plan

@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees, channels, nodes
+from dbojax import channels, nodes
+from dbojax._helpers import _check, _trees
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer
 from dbojax.algorithms.settings import Step

@@ -11,7 +11,8 @@ from typing import Unpack
 
 import optax
 
-from dbojax import _check, oracles
+from dbojax import oracles
+from dbojax._helpers import _check
 from dbojax.algorithms.compose import Phase, as_optimizers, clipped, compose
 from dbojax.algorithms.settings import Averaged, Step
 from dbojax.base import Algorithm, Channel, Oracle, Problem, Strategy

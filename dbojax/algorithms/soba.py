@@ -15,7 +15,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees, channels, compressors, oracles
+from dbojax import _joined, channels, compressors, oracles
+from dbojax._helpers import _check, _trees
 from dbojax.algorithms.compose import as_optimizer, as_optimizers
 from dbojax.algorithms.settings import Step, Steps, WithOracle
 from dbojax.algorithms.single_loop import single_loop, sparkle

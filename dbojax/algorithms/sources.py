@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _graphs, _trees, compressors, nodes
+from dbojax import compressors, nodes
+from dbojax._helpers import _check, _graphs, _trees
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer, by_node
 from dbojax.algorithms.settings import Step

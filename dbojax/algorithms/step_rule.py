@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 __all__ = ["AdaptiveSteps"]
 

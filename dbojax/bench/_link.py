@@ -6,7 +6,7 @@ import math
 import re
 from typing import Any, NamedTuple
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 _NUMBER = r"(\d+\.?\d*(?:e-?\d+)?|\.\d+)\s*"
 _BANDWIDTH = re.compile(_NUMBER + r"([kKmMgG]?)((?i:bit)(?:/s)?|bps|b/s|B/s)")

@@ -11,12 +11,8 @@ import jax
 import numpy as np
 import optax
 
-from dbojax import (
-    _check,
-    channels,
-    compressors,
-    hypergradients,
-)
+from dbojax import channels, compressors, hypergradients
+from dbojax._helpers import _check
 from dbojax.base import (
     Algorithm,
     Channel,

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax import _check
-from dbojax._text import for_terminal
+from dbojax._helpers import _check
+from dbojax._helpers._text import for_terminal
 from dbojax.data import _spellings
 from dbojax.data._columns import Column
 from dbojax.data._encoder import Encoder

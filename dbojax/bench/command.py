@@ -10,7 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from dbojax import _check, data
+from dbojax import data
+from dbojax._helpers import _check
 from dbojax.bench import _names, presets, report, running
 from dbojax.bench.engine.compilation_cache import cache_compilations
 from dbojax.bench.experiment import Experiment, options

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.bench import presets, tuning
 from dbojax.bench._method import STEPS
 from dbojax.bench._outcomes import Comparison, Outcome, Trial

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from etils import epath
 
-from dbojax import _check
-from dbojax._text import for_terminal
+from dbojax._helpers import _check
+from dbojax._helpers._text import for_terminal
 from dbojax.checkpoint import lock
 
 RUNS = "finished"  # also holds the lock, and the list of our files

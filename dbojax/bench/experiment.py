@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Algorithm, Compressor
 from dbojax.bench import _names
 from dbojax.bench._method import SCHEDULES, Method

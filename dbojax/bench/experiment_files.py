@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.bench.experiment import Experiment
 
 # What `record` holds. Any other key there is a line that was meant for the experiment.

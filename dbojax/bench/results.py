@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.bench import report
 from dbojax.bench._outcomes import (
     COSTS,

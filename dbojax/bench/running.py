@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import jax
 
-from dbojax import _check, _progress
+from dbojax._helpers import _check, _progress
 from dbojax.bench import _link, directory, report, statistics, sweeps
 from dbojax.bench._outcomes import on_link
 from dbojax.bench.comparing import Job, groups_of, precision

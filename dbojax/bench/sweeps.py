@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.bench import _names
 from dbojax.bench.experiment import Experiment, options
 

@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _joined, _trees, _vectors, nodes
+from dbojax import _joined, nodes
+from dbojax._helpers import _trees, _vectors
 from dbojax.base import Compressor, Tree
 from dbojax.compressors import direct
 from dbojax.compressors._chunking import entrywise

@@ -10,8 +10,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees, nodes
-from dbojax._staging import Stages, finish, staged
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._staging import Stages, finish, staged
 from dbojax.base import Channel, Compressor, Payload, State, Traffic, Tree
 from dbojax.channels import _codec, _serving
 from dbojax.channels._codec import DENSE, Link, ServerState

@@ -8,7 +8,8 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from dbojax import _trees, nodes
+from dbojax import nodes
+from dbojax._helpers import _trees
 from dbojax.base import State, Tree
 
 # Entries per node above which a CPU takes one node after the other: their arrays then

@@ -17,8 +17,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _trees, nodes
-from dbojax._staging import Stages
+from dbojax import nodes
+from dbojax._helpers import _trees
+from dbojax._helpers._staging import Stages
 from dbojax.base import Participation, Tree
 from dbojax.channels import _codec
 from dbojax.channels._codec import Link, ServerState

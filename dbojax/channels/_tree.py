@@ -9,9 +9,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _graphs, _joined, _trees, nodes
-from dbojax._attached import own
-from dbojax._staging import Parcel, staged
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _graphs, _trees
+from dbojax._helpers._attached import own
+from dbojax._helpers._staging import Parcel, staged
 from dbojax.base import Channel, Compressor, Participation, Traffic, Tree
 from dbojax.channels import _codec, _links
 from dbojax.channels._codec import Link

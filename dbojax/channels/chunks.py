@@ -7,8 +7,9 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _joined, _trees, _vectors, nodes
-from dbojax._staging import Stages, staged
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _trees, _vectors
+from dbojax._helpers._staging import Stages, staged
 from dbojax.base import Compressor, Participation, Traffic, Tree
 from dbojax.nodes._parcels import to_all, to_each
 

@@ -10,8 +10,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _joined, _trees, mixing, nodes
-from dbojax._staging import staged, stages
+from dbojax import _joined, mixing, nodes
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._staging import staged, stages
 from dbojax.base import Channel, Compressor, Traffic, Tree
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from dbojax import _check, _graphs, _joined, nodes
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _graphs
 from dbojax.base import Channel, Compressor
 from dbojax.channels.server import ef14, server
 from dbojax.mixing import Mix

@@ -11,9 +11,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _joined, _trees, nodes
-from dbojax._attached import attached
-from dbojax._staging import staged, stages
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._attached import attached
+from dbojax._helpers._staging import staged, stages
 from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.channels._codec import DENSE, Link, ServerState
 from dbojax.channels._links import Ends, linked, over_server

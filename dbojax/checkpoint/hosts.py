@@ -9,7 +9,7 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 
 
 def gather(value: Any) -> list[Any]:

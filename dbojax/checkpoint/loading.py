@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Tree
 from dbojax.checkpoint import hosts, plan, trees
 from dbojax.checkpoint.manifest import (

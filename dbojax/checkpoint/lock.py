@@ -13,7 +13,7 @@ from typing import IO
 import jax
 from etils import epath
 
-from dbojax import _check, _files
+from dbojax._helpers import _check, _files
 from dbojax.checkpoint import hosts, paths
 
 NAME = "dbojax.lock"  # stays after the run, and marks `history.csv` as ours

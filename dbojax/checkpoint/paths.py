@@ -11,7 +11,7 @@ from urllib.request import url2pathname
 from etils import epath
 from etils.epath import backend
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 # `pathlib` reduces "://" to ":/". A single letter is a Windows drive.
 _URL = re.compile(r"([a-zA-Z][\w+.-]+):/+(.*)")

@@ -14,7 +14,7 @@ import numpy as np
 from etils import epath
 from jax.core import Tracer
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax._legacy import formats, training_states
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import State, Tree

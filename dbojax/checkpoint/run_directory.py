@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from etils import epath
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import State, Tree
 from dbojax.checkpoint import hosts, listing, loading, lock, paths, plan, trees

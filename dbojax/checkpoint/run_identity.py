@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax._legacy import plus_states
 from dbojax._tracing.fingerprint import digest, named
 from dbojax.base import State, Tree

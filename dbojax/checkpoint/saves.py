@@ -7,7 +7,7 @@ import os
 import jax
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax._legacy import formats
 from dbojax.base import Tree
 from dbojax.checkpoint import hosts, listing, loading, paths, trees

@@ -13,7 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax._legacy import newton_states, plus_states
 from dbojax.base import Tree
 from dbojax.checkpoint.manifest import (

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 
 # For `.at[]`. On CPU, the check for negative indices costs as much as the access.
 UNSIGNED: Any = {"wrap_negative_indices": False}

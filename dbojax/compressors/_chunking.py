@@ -9,8 +9,9 @@ from typing import NamedTuple, TypeVar
 import jax
 import jax.numpy as jnp
 
-from dbojax import _joined, _trees, _vectors
-from dbojax._attached import attach, own
+from dbojax import _joined
+from dbojax._helpers import _trees, _vectors
+from dbojax._helpers._attached import attach, own
 from dbojax.base import Compressor, Payload, Tree
 
 C = TypeVar("C", bound=Compressor)

@@ -15,8 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
-from dbojax import _trees
-from dbojax._hashing import hashed
+from dbojax._helpers import _trees
+from dbojax._helpers._hashing import hashed
 from dbojax.compressors import _bits
 
 _SHORT = 4096  # entries up to which `lax.top_k` is faster than counting

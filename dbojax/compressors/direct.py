@@ -8,7 +8,8 @@ from typing import Any, TypeVar
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _check, _trees
 from dbojax.base import Compressor, Tree
 from dbojax.compressors._chunking import Chunked, Cut, wrapping
 

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Compressor, Payload
 from dbojax.compressors import _kernels
 from dbojax.compressors._codes import from_codes

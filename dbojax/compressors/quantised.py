@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _check, _trees
 from dbojax.base import Compressor
 from dbojax.compressors import _kernels
 from dbojax.compressors._chunking import entrywise

@@ -13,8 +13,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
-from dbojax import _check, _joined, _trees, _vectors
-from dbojax._hashing import hashed
+from dbojax import _joined
+from dbojax._helpers import _check, _trees, _vectors
+from dbojax._helpers._hashing import hashed
 from dbojax.base import Compressor, Tree
 from dbojax.compressors import _bits, _kernels, direct
 

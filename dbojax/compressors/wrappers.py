@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _check, _trees
 from dbojax.base import Compressor, Tree
 from dbojax.compressors.direct import derived, roundtrip
 from dbojax.compressors.sparse import cached, from_vectors, on_vectors

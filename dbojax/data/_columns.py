@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import _cells
 from dbojax.data._cells import AmbiguityError, Cells, matches, pc
 

@@ -7,7 +7,7 @@ import contextlib
 import re
 import warnings
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 # Byte-order marks; that of UTF-32 begins like that of UTF-16.
 _MARKS = {

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Batch, Tree
 from dbojax.data.samplers import _mask, _take, _with_mask
 

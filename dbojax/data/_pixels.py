@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 
 class Pixels(NamedTuple):

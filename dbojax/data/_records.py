@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeGuard
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import _delimited
 from dbojax.data._arrow import pa, pq
 from dbojax.data._decoding import decoded

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dbojax import _check
-from dbojax._text import for_terminal
+from dbojax._helpers import _check
+from dbojax._helpers._text import for_terminal
 from dbojax.data._contents import Contents, coded, listed
 from dbojax.data._encoder import Origin
 from dbojax.data.datasets import Dataset

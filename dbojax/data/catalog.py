@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import datasets, downloads, features, formats, image_files, table_files
 from dbojax.data.downloads import Remote
 from dbojax.data.formats import Labeled

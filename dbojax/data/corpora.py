@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import text_files
 from dbojax.data._decoding import decoded
 from dbojax.data._records import MOST_BYTES

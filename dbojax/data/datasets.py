@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import _scaling, tables
 from dbojax.data.padding import pad, weigh
 from dbojax.data.partitions import (

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar
 
-from dbojax import _check, _files, _progress
+from dbojax._helpers import _check, _files, _progress
 
 __all__ = ["Remote", "cache", "local", "locate"]
 

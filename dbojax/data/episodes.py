@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Batch
 from dbojax.data import samplers
 from dbojax.data.datasets import Dataset, Samples, stack

@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import _cells, _columns, _spellings
 from dbojax.data._cells import AmbiguityError, Cells
 from dbojax.data._columns import Column

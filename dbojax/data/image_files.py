@@ -8,7 +8,7 @@ from pathlib import Path, PurePosixPath
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import _directories, _pixels
 from dbojax.data._contents import Contents, listed
 from dbojax.data._directories import Place

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dbojax import _check
-from dbojax._text import for_terminal
+from dbojax._helpers import _check
+from dbojax._helpers._text import for_terminal
 from dbojax.data import (
     _directories,
     catalog,

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.tree_util import keystr, tree_flatten_with_path
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax._tracing.cache import jit
 from dbojax.base import Batch, Problem, Tree, by_level
 from dbojax.data import tables

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 __all__ = ["Partition", "split", "split_by_label", "split_dirichlet", "split_evenly"]
 

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _hashing, _trees
+from dbojax._helpers import _check, _hashing, _trees
 from dbojax.base import Batch, IndexedBatch, InnerBatches, Tree
 from dbojax.data.sparse import SparseRows
 

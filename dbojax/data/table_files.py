@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import _cells, _delimited, formats
 from dbojax.data._arrow import pa, pq
 from dbojax.data._cells import Cells, clean

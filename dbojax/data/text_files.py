@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dbojax import _check
-from dbojax._text import for_terminal
+from dbojax._helpers import _check
+from dbojax._helpers._text import for_terminal
 from dbojax.data import _records
 from dbojax.data._records import Records, is_conversation
 from dbojax.data.texts import Text, conversation, pair, split_answer, whole

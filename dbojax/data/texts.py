@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 __all__ = ["Text", "conversation", "pair", "split_answer", "whole"]
 

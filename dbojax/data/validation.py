@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax.data.tables import Part, sentence
 
 __all__ = ["Loss", "check_labels", "check_values"]

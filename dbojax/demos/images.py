@@ -16,7 +16,7 @@ import numpy as np
 import optax
 
 import dbojax as dbo
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import formats
 from dbojax.metagradients import Check
 from dbojax.plots import _COLOURS as COLORS

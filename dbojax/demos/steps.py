@@ -16,7 +16,7 @@ import numpy as np
 
 import dbojax as dbo
 from dbojax import data
-from dbojax._check import require
+from dbojax._helpers._check import require
 from dbojax.plots import _COLOURS as COLORS
 from dbojax.plots import _subplots
 from dbojax.solver import at_solution

@@ -20,8 +20,8 @@ import numpy as np
 import optax
 
 import dbojax as dbo
-from dbojax import _check
-from dbojax._text import for_figure, for_terminal, write_csv
+from dbojax._helpers import _check
+from dbojax._helpers._text import for_figure, for_terminal, write_csv
 from dbojax._tracing.fingerprint import digest
 from dbojax.data import text_files
 from dbojax.data.texts import Text, pair, split_answer

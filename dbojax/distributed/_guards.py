@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax.base import RoundProtocol, State, Tree
 
 TOO_LARGE = "not finite, or too large to be squared"

@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import optax
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache, fingerprint, kept
 from dbojax.base import RoundProtocol
 

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 import optax
 
-from dbojax import _check, _precision, _trees
+from dbojax._helpers import _check, _precision, _trees
 from dbojax._tracing import cache
 from dbojax.base import Problem, Tree
 from dbojax.checkpoint import trees

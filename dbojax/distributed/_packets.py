@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Payload, Tree
 from dbojax.checkpoint import trees
 from dbojax.checkpoint.manifest import as_bytes, checksum

@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 
-from dbojax import _check, _thread_pool
+from dbojax._helpers import _check, _thread_pool
 
 
 def spare_accelerators(*, for_good: bool = False) -> None:

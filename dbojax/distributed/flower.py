@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax._tracing import kept
 from dbojax.base import RoundProtocol, Tree
 from dbojax.checkpoint import listing, lock, paths

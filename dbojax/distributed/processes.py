@@ -23,7 +23,7 @@ import jax
 from jax.experimental import multihost_utils
 from jax.extend.backend import register_backend_factory
 
-from dbojax import _check, _private_jax
+from dbojax._helpers import _check, _private_jax
 
 __all__ = ["launch", "start"]
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 __all__ = ["trainer"]
 

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from etils import epath
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Payload, RoundProtocol, State, Tree
 from dbojax.checkpoint import listing, paths, restore, save
 from dbojax.distributed import _guards, _identity, _tagged

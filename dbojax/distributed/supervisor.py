@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 __all__ = ["keep_running", "main"]
 

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _joined
+from dbojax import _joined
+from dbojax._helpers import _check
 from dbojax.base import Compressor, Problem, Tree, Variables
 from dbojax.federated._slots import Slots, assign, on_devices
 from dbojax.federated.coverage import counts, unit_marks

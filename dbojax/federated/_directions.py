@@ -8,7 +8,8 @@ from typing import Any
 import jax
 import optax
 
-from dbojax import _check, _trees, nodes
+from dbojax import nodes
+from dbojax._helpers import _check, _trees
 from dbojax.algorithms._server_step import ServerStep
 from dbojax.channels._links import Ends, ServerState
 from dbojax.optim._protocol import Exchange, ends_of

@@ -9,8 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _trees, nodes
-from dbojax._staging import Stages, staged, stages
+from dbojax import nodes
+from dbojax._helpers import _trees
+from dbojax._helpers._staging import Stages, staged, stages
 from dbojax.base import Channel, Participation, Payload, State, Tree
 from dbojax.compressors.direct import for_joined
 from dbojax.federated._clients import Client, Round

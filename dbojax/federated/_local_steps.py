@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _derivatives, _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _derivatives, _trees
 from dbojax.algorithms.compose import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Oracle, Problem, State, Tree, Variables, by_level

@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees
-from dbojax._attached import attached
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._attached import attached
 from dbojax._tracing import kept as traces
 from dbojax.base import (
     Algorithm,

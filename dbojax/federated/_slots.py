@@ -13,8 +13,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees, nodes
-from dbojax._staging import Parcel, Stages
+from dbojax import nodes
+from dbojax._helpers import _trees
+from dbojax._helpers._staging import Parcel, Stages
 from dbojax.base import Tree
 from dbojax.federated.submodels import Drawn, Kept, Level
 from dbojax.nodes import routes

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax._staging import Stages, finish, stages, together
+from dbojax._helpers._staging import Stages, finish, stages, together
 from dbojax.base import Oracle, Payload, State, Tree, Variables
 from dbojax.federated._clients import Client, Local, Round, checking_client
 from dbojax.federated._exchange import average, decode, encode, submodel, uplink_memory

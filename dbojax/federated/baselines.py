@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.algorithms.compose import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Algorithm, Calls, Channel, Problem, Tree, by_level

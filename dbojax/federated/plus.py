@@ -9,7 +9,7 @@ from typing import Unpack
 import jax
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Algorithm, Compressor, Problem, Tree
 from dbojax.federated import rules

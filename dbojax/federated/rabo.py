@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _joined, _trees, nodes
-from dbojax._attached import attach
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._attached import attach
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import Step, StepSize

@@ -13,8 +13,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _joined, _trees, nodes
-from dbojax._attached import attach
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._attached import attach
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer, is_transform, size_at, solution_of
 from dbojax.algorithms.settings import Step, StepSize

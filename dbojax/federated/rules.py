@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 
 __all__ = ["Group", "Rule", "magnitude", "random_units", "staggered", "static"]
 

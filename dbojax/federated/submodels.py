@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _check, _trees
 from dbojax.base import Channel, Compressor, Tree
 from dbojax.federated import rules
 from dbojax.federated.labels import WHOLE as WHOLE

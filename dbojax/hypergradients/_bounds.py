@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 
 Bounds = tuple[Any, Any]  # (low, high), each None, a number, or a tree or prefix like x

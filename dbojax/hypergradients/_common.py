@@ -7,7 +7,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax._tracing import rules
 from dbojax.base import Calls, Cost, Info, Problem, State, Tree
 from dbojax.hypergradients import linear

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Calls, Hypergradient, Problem, State, Tree
 from dbojax.hypergradients import _common
 from dbojax.hypergradients._steps import Unroll

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees, _vectors
+from dbojax._helpers import _check, _trees, _vectors
 from dbojax.base import Tree
 
 __all__ = [

@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _precision, _trees, oracles
+from dbojax import oracles
+from dbojax._helpers import _check, _precision, _trees
 from dbojax.base import Calls, Hypergradient, InnerBatches, Problem, Tree
 from dbojax.hypergradients import _common
 from dbojax.hypergradients.inner import levels, schedule

@@ -8,7 +8,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _joined, _trees, _vectors
+from dbojax import _joined
+from dbojax._helpers import _trees, _vectors
 from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem, Tree
 from dbojax.hypergradients import _common

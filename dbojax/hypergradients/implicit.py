@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _derivatives, _precision, _trees
+from dbojax._helpers import _check, _derivatives, _precision, _trees
 from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem
 from dbojax.hypergradients import _common, linear

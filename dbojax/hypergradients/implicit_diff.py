@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from dbojax import _check, _derivatives, _precision, _trees
+from dbojax._helpers import _check, _derivatives, _precision, _trees
 from dbojax._tracing import jaxprs, rules
 from dbojax.base import Tree
 from dbojax.hypergradients import linear

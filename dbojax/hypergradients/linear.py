@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _precision, _trees
+from dbojax._helpers import _check, _precision, _trees
 from dbojax._tracing import rules
 from dbojax.base import Tree
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _trees
-from dbojax._derivatives import split
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._derivatives import split
 from dbojax.base import Hypergradient, Problem, State
 from dbojax.hypergradients import _common
 from dbojax.hypergradients import directions as sampling

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _precision, _trees
+from dbojax._helpers import _check, _precision, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import Problem, Tree, by_level
 from dbojax.hypergradients._bounds import Bounds, blocked, box

@@ -6,7 +6,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _derivatives, _joined, _trees, _vectors
+from dbojax import _joined
+from dbojax._helpers import _check, _derivatives, _trees, _vectors
 from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem, Tree
 from dbojax.hypergradients import _common

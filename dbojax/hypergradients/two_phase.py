@@ -7,7 +7,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Calls, Hypergradient, Info, State
 from dbojax.hypergradients import _common
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _derivatives, _trees
+from dbojax._helpers import _check, _derivatives, _trees
 from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem, State
 from dbojax.hypergradients import _common

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import jax
 
-from dbojax import _check, _precision, _trees
+from dbojax._helpers import _check, _precision, _trees
 from dbojax.base import Hypergradient, Problem
 from dbojax.hypergradients import _common
 from dbojax.hypergradients import directions as sampling

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from dbojax import _derivatives
+from dbojax._helpers import _derivatives
 from dbojax.base import Tree
 from dbojax.metagradients.replay import Run
 

@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _derivatives, _trees, nodes
+from dbojax import nodes
+from dbojax._helpers import _check, _derivatives, _trees
 from dbojax._tracing.cache import jit
 from dbojax.base import Channel, Traffic, Tree
 from dbojax.channels import server

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 from dbojax.metagradients import replay
 from dbojax.metagradients.cost import tests_at_once

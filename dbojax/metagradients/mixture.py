@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _text
+from dbojax._helpers import _check, _text
 from dbojax.base import Tree
 from dbojax.data import tables
 from dbojax.data.epochs import Sampled, weighted

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 from etils import epath
 
-from dbojax import _check, _derivatives, _progress, _trees
+from dbojax._helpers import _check, _derivatives, _progress, _trees
 from dbojax._tracing import rules
 from dbojax._tracing.cache import Jitted, differentiable, jit, trace
 from dbojax._tracing.fingerprint import digest, of_program

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax._tracing.cache import jit
 from dbojax.base import Tree
 from dbojax.data import tables

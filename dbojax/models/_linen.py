@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 from flax.core import unfreeze
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Tree
 from dbojax.models import _layers
 from dbojax.models._layers import Adapter, Call, Intercept

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Tree
 from dbojax.data.texts import Text, split_answer
 from dbojax.models import _pretrained

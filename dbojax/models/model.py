@@ -7,7 +7,7 @@ from typing import Any
 
 import jax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Tree
 from dbojax.models._layers import Adapter, unchanged
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import jax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.models.convolution import conv_by_patches
 
 if TYPE_CHECKING:

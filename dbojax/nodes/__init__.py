@@ -4,7 +4,7 @@ To write a channel, apply functions of one node with :func:`vmap`, and draw rand
 numbers with one key per node from :func:`keys`.
 """
 
-from dbojax._trees import threefry
+from dbojax._helpers._trees import threefry
 from dbojax.nodes.axis import (
     along,
     common,

@@ -8,8 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _trees
-from dbojax._staging import Parcel, Stages
+from dbojax._helpers import _trees
+from dbojax._helpers._staging import Parcel, Stages
 from dbojax.base import Tree
 from dbojax.nodes import axis
 from dbojax.nodes._parcels import to_all

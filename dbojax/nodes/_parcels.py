@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
-from dbojax._staging import Parcel
+from dbojax._helpers import _trees
+from dbojax._helpers._staging import Parcel
 from dbojax.base import Tree
 from dbojax.nodes.axis import count, exchange, gather, own, transpose
 

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Payload, Tree
 from dbojax.nodes import axis
 from dbojax.nodes.flooding import Flooding

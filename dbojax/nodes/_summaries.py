@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _trees
-from dbojax._hashing import hashed
+from dbojax._helpers import _trees
+from dbojax._helpers._hashing import hashed
 from dbojax.base import Tree
 from dbojax.nodes import axis, routes
 

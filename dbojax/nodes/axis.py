@@ -21,8 +21,8 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _trees
-from dbojax._staging import finish
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._staging import finish
 from dbojax.base import Participation, Tree
 from dbojax.nodes import routes
 from dbojax.nodes.flooding import Flooding

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import scipy
 
-from dbojax import _check, _graphs
+from dbojax._helpers import _check, _graphs
 from dbojax.base import Traffic, Tree
 from dbojax.nodes import routes
 

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Algorithm, InnerBatches, Participation, State, Tree
 from dbojax.nodes.axis import along, count, node_mean, one
 

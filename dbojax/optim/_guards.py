@@ -10,7 +10,7 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 
 
 def positive_rate(learning_rate: optax.ScalarOrSchedule) -> optax.ScalarOrSchedule:

@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import optax
 from jax.core import Tracer
 
-from dbojax import _trees
 from dbojax import nodes as node_axis
+from dbojax._helpers import _trees
 from dbojax._tracing.in_place import if_likely, if_unlikely
 from dbojax.base import Tree
 from dbojax.optim.per_node import repeat_numbers, split_extra

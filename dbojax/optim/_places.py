@@ -10,8 +10,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees
+from dbojax import _joined
 from dbojax import nodes as node_axis
+from dbojax._helpers import _check, _trees
 from dbojax.base import Participation, Traffic, Tree
 from dbojax.channels import server
 

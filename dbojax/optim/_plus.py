@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees, nodes
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _trees
 from dbojax.base import Compressor
 from dbojax.channels._codec import Link
 from dbojax.channels._links import linked

@@ -11,8 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees
-from dbojax._attached import attached
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._attached import attached
 from dbojax._tracing import kept
 from dbojax.base import Channel, Payload, RoundProtocol, State, Tree
 from dbojax.channels._links import Ends, ServerState

@@ -9,7 +9,7 @@ import jax
 import optax
 
 from dbojax import _joined
-from dbojax._attached import attach, attached
+from dbojax._helpers._attached import attach, attached
 from dbojax.base import Channel, State, Tree
 
 

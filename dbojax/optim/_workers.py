@@ -10,8 +10,8 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check
 from dbojax import nodes as node_axis
+from dbojax._helpers import _check
 from dbojax.base import State, Traffic, Tree
 from dbojax.channels import SmoothedState
 from dbojax.channels.server import ServerState

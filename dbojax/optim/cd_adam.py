@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Compressor, Tree
 from dbojax.channels import ef21, smoothed
 from dbojax.optim._guards import check_decays, guarded, positive_rate

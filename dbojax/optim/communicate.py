@@ -12,8 +12,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _joined, _trees
+from dbojax import _joined
 from dbojax import nodes as node_axis
+from dbojax._helpers import _check, _trees
 from dbojax.base import Channel, State, Traffic, Tree
 from dbojax.optim._places import find_mesh, is_apart, leave_out
 from dbojax.optim._sides import Sides, with_sides

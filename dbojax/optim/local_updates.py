@@ -13,8 +13,9 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _trees, strategies
 from dbojax import nodes as node_axis
+from dbojax import strategies
+from dbojax._helpers import _check, _trees
 from dbojax.base import Channel, Traffic, Tree
 from dbojax.channels.server import ErrorFeedback
 from dbojax.optim._inner import inner_step, inner_steps

@@ -8,7 +8,7 @@ import jax
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 from dbojax.optim.local_updates import _LocalState
 

@@ -10,8 +10,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees
 from dbojax import nodes as node_axis
+from dbojax._helpers import _check, _trees
 from dbojax.base import Compressor, State, Traffic, Tree
 from dbojax.channels import Link, over_server
 from dbojax.compressors import sign

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import State, Tree
 
 __all__ = ["per_node"]

@@ -12,8 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees
 from dbojax import nodes as node_axis
+from dbojax._helpers import _check, _trees
 from dbojax.base import Traffic, Tree
 from dbojax.optim._guards import check_decays, guarded, positive_rate
 from dbojax.optim._places import dense_mean

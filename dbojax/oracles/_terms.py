@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _derivatives, _precision, _trees
+from dbojax._helpers import _derivatives, _precision, _trees
 from dbojax.base import (
     Calls,
     Problem,

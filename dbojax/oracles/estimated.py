@@ -7,7 +7,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _trees
 from dbojax.base import (
     Calls,
     Hypergradient,

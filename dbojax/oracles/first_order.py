@@ -8,7 +8,8 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import _check, _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _check, _trees
 from dbojax.base import (
     Calls,
     Oracle,

@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _derivatives, _joined, _precision, _trees
+from dbojax import _joined
+from dbojax._helpers import _check, _derivatives, _precision, _trees
 from dbojax.base import (
     Calls,
     Oracle,

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check, _precision, _trees
+from dbojax._helpers import _check, _precision, _trees
 from dbojax.base import (
     Batch,
     IndexedBatch,

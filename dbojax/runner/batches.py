@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import checkify
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import State, Tree
 

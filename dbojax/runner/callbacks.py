@@ -13,7 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from dbojax import _check, _progress
+from dbojax._helpers import _check, _progress
 from dbojax.base import State
 from dbojax.runner.history import History, Stop, mean_and_std, name_of
 

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from dbojax import _check, _text
+from dbojax._helpers import _check, _text
 from dbojax.base import Calls, Traffic, Tree
 from dbojax.runner.diagnostics import problems_of
 

@@ -13,7 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from dbojax import _check, _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache as programs
 from dbojax._tracing import fingerprint
 from dbojax.base import Algorithm, State, Tree

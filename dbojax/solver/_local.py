@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _derivatives, _trees
+from dbojax._helpers import _derivatives, _trees
 from dbojax.base import Tree
 from dbojax.solver import _lower
 from dbojax.solver._node import Node, row_norms

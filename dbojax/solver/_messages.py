@@ -6,7 +6,7 @@ import math
 
 import jax
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax.base import Tree
 from dbojax.solver import _lower
 from dbojax.solver._newton import Settings

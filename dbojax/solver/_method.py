@@ -11,7 +11,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _check, _trees, algorithms, nodes
+from dbojax import algorithms, nodes
+from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache as programs
 from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, Batch, State, Tree, by_level

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import jax
 import numpy as np
 
-from dbojax import _check, _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Algorithm, Problem, Tree, by_level
 from dbojax.data import _holdout
 from dbojax.data.padding import check_padding

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _derivatives, _trees
+from dbojax._helpers import _derivatives, _trees
 from dbojax.base import Problem, Tree, by_level
 
 # A flat vector at the server: short ones in NumPy's float64, long ones on the devices.

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from dbojax import _precision, _trees, nodes
+from dbojax import nodes
+from dbojax._helpers import _precision, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import Tree
 from dbojax.runner.batches import replicated_like

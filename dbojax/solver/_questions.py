@@ -10,7 +10,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _precision, _trees, nodes
+from dbojax import nodes
+from dbojax._helpers import _precision, _trees
 from dbojax._tracing import cache as programs
 from dbojax._tracing import fingerprint
 from dbojax.base import Traffic, Tree

@@ -10,8 +10,9 @@ from collections.abc import Callable
 import jax
 import numpy as np
 
-from dbojax import _check, _joined, runner
-from dbojax._attached import attach
+from dbojax import _joined, runner
+from dbojax._helpers import _check
+from dbojax._helpers._attached import attach
 from dbojax.base import State, Traffic, Tree, Variables
 from dbojax.nodes._summaries import common_mean
 from dbojax.runner import History, batches

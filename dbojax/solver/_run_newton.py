@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from dbojax import _check, _progress, _trees
+from dbojax._helpers import _check, _progress, _trees
 from dbojax._tracing import fingerprint
 from dbojax.base import Traffic, Variables
 from dbojax.checkpoint.run_directory import opened

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax.base import Tree
 from dbojax.hypergradients._bounds import blocked
 from dbojax.solver import _lower, _newton

@@ -6,8 +6,9 @@ from typing import NamedTuple
 
 import jax
 
-from dbojax import _trees, nodes
-from dbojax._derivatives import measure, products, unmeasured
+from dbojax import nodes
+from dbojax._helpers import _trees
+from dbojax._helpers._derivatives import measure, products, unmeasured
 from dbojax.base import Problem, Tree, by_level
 
 

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from dbojax import _check, _graphs, _progress, _trees, nodes, topology
+from dbojax import nodes, topology
+from dbojax._helpers import _check, _graphs, _progress, _trees
 from dbojax.base import Compressor, Problem, Tree
 from dbojax.data.padding import check_padding
 from dbojax.hypergradients.optimality import optimality

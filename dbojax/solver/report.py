@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax import _trees, plots
+from dbojax import plots
+from dbojax._helpers import _trees
 from dbojax.base import Traffic, Tree
 from dbojax.hypergradients.optimality import Optimality
 from dbojax.runner import History

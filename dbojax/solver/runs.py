@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _trees, channels, compressors, mixing, nodes
-from dbojax._graphs import Csr
+from dbojax import channels, compressors, mixing, nodes
+from dbojax._helpers import _trees
+from dbojax._helpers._graphs import Csr
 from dbojax._tracing import cache as programs
 from dbojax.algorithms import adaptive
 from dbojax.base import Calls, Channel, Compressor, Problem, Traffic, Tree, by_level

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 _TRIES = 14  # short runs of a search, at most
 

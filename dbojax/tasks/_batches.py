@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from dbojax._trees import ceil_div
+from dbojax._helpers._trees import ceil_div
 
 BATCH = 1024  # examples
 

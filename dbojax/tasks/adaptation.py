@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Batch, InnerBatches, Problem, Tree
 from dbojax.hypergradients.inner import Inner, descent
 from dbojax.tasks import _biographies

@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, data
+from dbojax import data
+from dbojax._helpers import _check
 from dbojax.base import Batch, Problem, Tree
 from dbojax.data.datasets import Samples, Shards
 from dbojax.data.padding import masked_mean

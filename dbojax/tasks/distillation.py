@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.data import Samples, Shards
 from dbojax.tasks.classification import _distributed, _network, _task, cross_entropy
 from dbojax.tasks.task import Task

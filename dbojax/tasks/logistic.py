@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, data
+from dbojax import data
+from dbojax._helpers import _check
 from dbojax.base import Problem, Tree
 from dbojax.tasks.task import Task, at_mean
 

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Batch, Problem
 from dbojax.data import Samples, Shards, masked_mean, samplers
 from dbojax.tasks._batches import in_batches

@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Batch, Problem, Tree
 from dbojax.data import Samples, episodes, masked_mean
 from dbojax.tasks._batches import BATCH, in_batches

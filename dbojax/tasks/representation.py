@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax._check import require
+from dbojax._helpers._check import require
 from dbojax.base import Tree
 from dbojax.models import Model, from_flax
 

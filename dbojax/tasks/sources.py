@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax._tracing.cache import jit
 from dbojax.base import Problem, Tree
 from dbojax.data import samplers

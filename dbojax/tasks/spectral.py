@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 __all__ = ["Equation", "allen_cahn", "burgers", "grid", "kdv", "solve"]
 

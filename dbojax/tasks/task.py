@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Batch, Problem, Tree, by_level
 from dbojax.data.padding import Shard
 from dbojax.data.samplers import Sampler, minibatches

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Batch, Calls, InnerBatches, Tree
 from dbojax.data import Shards
 from dbojax.hypergradients.inner import Inner, descent

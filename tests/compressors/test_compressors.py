@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 from jax.flatten_util import ravel_pytree
 
-from dbojax import _trees, channels
+from dbojax import channels
 from dbojax import compressors as C
+from dbojax._helpers import _trees
 from dbojax.compressors import _kernels, quantised, sparse
 from dbojax.testing import check_law
 

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from dbojax import _trees
-from dbojax._hashing import hashed
+from dbojax._helpers import _trees
+from dbojax._helpers._hashing import hashed
 from dbojax.compressors import _kernels
 
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax import _trees
 from dbojax import compressors as C
+from dbojax._helpers import _trees
 from dbojax.testing import wire
 
 D = 98_304

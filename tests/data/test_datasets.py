@@ -10,7 +10,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax import data
-from dbojax._check import require
+from dbojax._helpers._check import require
 
 DEALS = {
     "evenly": data.split_evenly,

@@ -11,7 +11,8 @@ import threading
 import numpy as np
 import pytest
 
-from dbojax import _files, data
+from dbojax import data
+from dbojax._helpers import _files
 from dbojax.checkpoint.manifest import checksum
 from dbojax.data import catalog, downloads
 from dbojax.data.downloads import Remote

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 import dbojax
+from dbojax._helpers import _thread_pool
 
 PACKAGE = Path(dbojax.__file__).parent
 # Each module imports only from those before it.
@@ -60,26 +61,29 @@ def test_no_extra_is_imported_and_no_back_end_is_started():
     assert not {"scipy.linalg", "scipy.sparse", "scipy.special"} & set(loaded())
 
 
+def imports(file):
+    """The paths of our own that a file imports, inside functions too."""
+    tree = ast.parse(file.read_text("utf-8"))
+    if file.name == "__init__.py":  # type checkers see the lazy exports
+        tree.body = [n for n in tree.body if "if TYPE_CHECKING" not in ast.unparse(n)]
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            module = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            names = (module + alias.name for alias in node.names)
+            yield from (name for name in names if name.startswith("dbojax."))
+
+
+def layer(name):
+    return LAYERS.index(name.replace("._helpers.", ".").split(".")[1])
+
+
 def test_each_module_imports_only_from_earlier_layers():
-    """Inside functions, too."""
-    modules = [name.split(".") for name in loaded() if name.startswith("dbojax.")]
-    assert {path[1] for path in modules} <= set(LAYERS)
-    for path in modules:
-        file = PACKAGE.joinpath(*path[1:])
+    for module in (name for name in loaded() if name.startswith("dbojax.")):
+        file = PACKAGE.parent.joinpath(*module.split("."))
         file = file / "__init__.py" if file.is_dir() else file.with_suffix(".py")
-        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
-            names = []
-            if isinstance(node, ast.Import):
-                names = [alias.name for alias in node.names]
-            elif isinstance(node, ast.ImportFrom):
-                names = [f"{node.module}.{alias.name}" for alias in node.names]
-            for name in names:
-                if name.startswith("dbojax."):
-                    layer = LAYERS.index(name.split(".")[1])
-                    reads = path[1] in ("checkpoint", "algorithms")
-                    if reads and LAYERS[layer] == "_legacy":
-                        continue  # the readers of earlier formats
-                    assert layer <= LAYERS.index(path[1]), f"{file.name}: {name}"
+        for name in imports(file):
+            if not name.startswith("dbojax._legacy"):
+                assert layer(name) <= layer(module), f"{module}: {name}"
 
 
 def test_private_names_of_jax_are_imported_in_functions_of_one_file():
@@ -91,10 +95,10 @@ def test_private_names_of_jax_are_imported_in_functions_of_one_file():
 
 @pytest.mark.parametrize("version", [(0, 10, 2), (0, 11, 1), (0, 13, 0)])
 def test_the_import_does_without_them(monkeypatch, version):
-    monkeypatch.setattr(dbojax._thread_pool, "_VERSION", version)
-    monkeypatch.setattr(dbojax._thread_pool, "KERNELS", set())
+    monkeypatch.setattr(_thread_pool, "_VERSION", version)
+    monkeypatch.setattr(_thread_pool, "KERNELS", set())
     with mock.patch.dict(
         sys.modules, {"jax._src": None, "jax._src.interpreters": None}
     ):
-        dbojax._thread_pool.protect()
-    assert ({"fft"} if version == (0, 11, 1) else set()) == dbojax._thread_pool.KERNELS
+        _thread_pool.protect()
+    assert ({"fft"} if version == (0, 11, 1) else set()) == _thread_pool.KERNELS

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax import _trees, nodes
+from dbojax import nodes
+from dbojax._helpers import _trees
 from dbojax.nodes import routes
 from tests.helpers import toys
 

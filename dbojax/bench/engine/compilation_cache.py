@@ -9,7 +9,7 @@ from pathlib import Path
 
 import jax
 
-from dbojax import _private_jax
+from dbojax._helpers import _private_jax
 from dbojax.data import downloads
 
 _MOST_BYTES = 2**30

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import jaxlib.version
 
-from dbojax import _thread_pool
+from dbojax._helpers import _thread_pool
 
 _MOST = 96  # executables of a process; a row has two to four
 _SPARE_MAPPINGS = 2500  # of Linux's limit; an executable can take several hundred

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import jax
 import numpy as np
 
-from dbojax import _text, _trees
+from dbojax._helpers import _text, _trees
 from dbojax.bench.engine import batches
 from dbojax.bench.engine.dispatch import Call, Dispatcher, Unsendable
 from dbojax.bench.engine.executors import Worker

@@ -18,7 +18,7 @@ from typing import Any
 
 import jax
 
-from dbojax import _thread_pool
+from dbojax._helpers import _thread_pool
 from dbojax.bench.engine import layout, parcels, serving
 
 STALLED = 180.0  # seconds without a step or the processor, after which a worker is dead

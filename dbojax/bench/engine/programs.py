@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from dbojax import _check, _joined, _trees, nodes
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache, fingerprint, jaxprs
 from dbojax.base import Algorithm, Calls, Problem, State, Tree
 from dbojax.bench._method import STEPS, Method, Setting

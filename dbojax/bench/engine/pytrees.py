@@ -10,7 +10,7 @@ from typing import Any
 
 from jax import tree_util
 
-from dbojax import _private_jax
+from dbojax._helpers import _private_jax
 
 
 def reduced(cls: type, usual: Any, own: Collection[str]) -> Any:

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, nodes
+from dbojax import nodes
+from dbojax._helpers import _check
 from dbojax._tracing import cache
 from dbojax.base import Tree
 from dbojax.bench._outcomes import SCORES, usual_score

@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh
 
-from dbojax import _trees, nodes
+from dbojax import nodes
+from dbojax._helpers import _trees
 from dbojax.base import Tree
 from dbojax.bench.engine import executables
 

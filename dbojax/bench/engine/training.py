@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _trees
+from dbojax._helpers import _trees
 from dbojax._tracing import fingerprint
 from dbojax.base import State, Tree
 from dbojax.bench._method import STEPS, Method, Setting

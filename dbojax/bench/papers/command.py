@@ -8,7 +8,7 @@ import json
 import sys
 from pathlib import Path
 
-from dbojax import _check, _text
+from dbojax._helpers import _check, _text
 from dbojax.bench import command
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import PAPERS, Paper, Table, reproducing

@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, get_args
 
-from dbojax import _check, data
+from dbojax import data
+from dbojax._helpers import _check
 from dbojax.bench import comparing, directory, report, running, sweeps
 from dbojax.bench.engine import store
 from dbojax.bench.experiment import Experiment

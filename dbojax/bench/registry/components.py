@@ -14,7 +14,8 @@ from typing import Any, NamedTuple, Unpack, get_args, get_origin
 
 import numpy as np
 
-from dbojax import _check, compressors, data, mixing, topology
+from dbojax import compressors, data, mixing, topology
+from dbojax._helpers import _check
 from dbojax.base import Compressor
 from dbojax.bench._names import IN_FILE, SPARSIFIERS, Named, name_of, value_of
 from dbojax.mixing import Mix

@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax import _check, data
+from dbojax import data
+from dbojax._helpers import _check
 from dbojax.bench._outcomes import Clients
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.registry import components

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Compressor
 from dbojax.bench import _names
 from dbojax.bench._method import STEPS, Method, contraction

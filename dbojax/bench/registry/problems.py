@@ -13,7 +13,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, data, models, nodes
+from dbojax import data, models, nodes
+from dbojax._helpers import _check
 from dbojax.base import Problem, Tree
 from dbojax.bench import tuning
 from dbojax.bench._outcomes import Clients

@@ -7,7 +7,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from dbojax import _check, models, tasks
+from dbojax import models, tasks
+from dbojax._helpers import _check
 from dbojax.base import Tree
 from dbojax.tasks import Task, logistic, unrolled
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.bench._method import Setting
 from dbojax.bench.engine.instances import Run
 from dbojax.bench.engine.training import Trainer

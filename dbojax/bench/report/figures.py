@@ -11,8 +11,9 @@ from typing import Any
 
 import numpy as np
 
-from dbojax import _check, _trees, plots
-from dbojax._text import for_figure
+from dbojax import plots
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._text import for_figure
 from dbojax.bench import _names, statistics
 from dbojax.bench._outcomes import ESTIMATE, Comparison, Outcome, Tables, costs_of
 from dbojax.bench.report import tables

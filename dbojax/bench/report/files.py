@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dbojax import _check, _text
+from dbojax._helpers import _check, _text
 from dbojax.bench import _predictor, experiment_files
 from dbojax.bench._outcomes import Comparison, Tables
 from dbojax.bench.directory import Directory

@@ -7,7 +7,7 @@ import re
 import string
 import textwrap
 
-from dbojax._text import for_terminal
+from dbojax._helpers._text import for_terminal
 from dbojax.bench.report.tables import NOTES, Cells
 
 _LATEX = {character: "\\" + character for character in "#$%&_{}"} | {

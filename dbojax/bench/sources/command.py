@@ -16,7 +16,8 @@ from typing import Any
 import jax
 import numpy as np
 
-from dbojax import _check, _text, nodes, runner, tasks
+from dbojax import nodes, runner, tasks
+from dbojax._helpers import _check, _text
 from dbojax.bench import directory, experiment
 from dbojax.bench.engine import store
 from dbojax.bench.registry import components

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 _FILES = 120  # of one source, at most
 

@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _check, _trees, channels, compressors, nodes, oracles
+from dbojax import channels, compressors, nodes, oracles
+from dbojax._helpers import _check, _trees
 from dbojax.algorithms import Phase, compose, source_weighting
 from dbojax.algorithms.compose import local_update
 from dbojax.base import Algorithm, Calls, Compressor, Oracle, Traffic, Tree, by_level

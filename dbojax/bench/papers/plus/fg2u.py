@@ -8,7 +8,8 @@ from typing import Any
 import jax
 import optax
 
-from dbojax import _trees, hypergradients
+from dbojax import hypergradients
+from dbojax._helpers import _trees
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table

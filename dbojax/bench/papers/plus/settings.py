@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _check, tasks
+from dbojax import tasks
+from dbojax._helpers import _check
 from dbojax.base import Batch, Problem, Tree
 from dbojax.bench.experiment import Experiment
 from dbojax.tasks import Task

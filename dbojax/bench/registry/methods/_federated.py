@@ -9,10 +9,8 @@ import jax
 import numpy as np
 import optax
 
-from dbojax import (
-    _check,
-    federated,
-)
+from dbojax import federated
+from dbojax._helpers import _check
 from dbojax.base import (
     Algorithm,
     Tree,

@@ -8,13 +8,8 @@ from typing import Any
 
 import optax
 
-from dbojax import (
-    _check,
-    algorithms,
-    channels,
-    compressors,
-    optim,
-)
+from dbojax import algorithms, channels, compressors, optim
+from dbojax._helpers import _check
 from dbojax.base import (
     Algorithm,
     Channel,

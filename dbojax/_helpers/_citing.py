@@ -6,7 +6,7 @@ import inspect
 import re
 from typing import Any
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 # The papers of the five systems, by arXiv identifier.
 _PAPERS = {

@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax import _joined, _trees
+from dbojax import _joined
+from dbojax._helpers import _trees
 from dbojax.base import Tree
 
 

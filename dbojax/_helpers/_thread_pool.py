@@ -29,7 +29,7 @@ from typing import Any
 import jax
 import jaxlib.version
 
-from dbojax import _private_jax
+from dbojax._helpers import _private_jax
 
 VARIABLE = "PJRT_NPROC"  # XLA reads the size of the pool from it when JAX starts
 _AT_ONCE = 5  # kernels of one device

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import scipy  # loads `scipy.sparse` at its first use
 
-from dbojax import _check
+from dbojax._helpers import _check
 
 Csr = Any  # `scipy.sparse.csr_array`, with sorted indices and no stored zeros
 Matrix = Any  # a NumPy array or a sparse array of SciPy, (n, n)

@@ -8,7 +8,8 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax import _joined, _precision, _trees
+from dbojax import _joined
+from dbojax._helpers import _precision, _trees
 from dbojax._tracing import jaxprs, rules
 from dbojax.base import Tree
 

@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Callable, Generator, Iterable
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from dbojax._attached import attach, own
+from dbojax._helpers._attached import attach, own
 
 P = ParamSpec("P")
 T = TypeVar("T")

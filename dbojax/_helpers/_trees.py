@@ -19,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from dbojax import _check
+from dbojax._helpers import _check
 from dbojax.base import Traffic, Tree
 
 

@@ -1,0 +1,1 @@
+"""Small private modules that the whole package uses."""
