@@ -2,6 +2,8 @@
 
 __version__ = "0.6.0"
 
+from typing import TYPE_CHECKING
+
 from dbojax._helpers import _thread_pool
 
 _thread_pool.protect()
@@ -49,17 +51,6 @@ from dbojax.checkpoint import restore, save
 from dbojax.distributed import processes
 from dbojax.hypergradients import implicit_diff
 from dbojax.hypergradients.optimality import optimality
-from dbojax.metagradients import (
-    Sampled,
-    epochs,
-    federated_training,
-    influence,
-    mixture,
-    retrain_check,
-    tracin,
-    training,
-    weighted,
-)
 from dbojax.mixing import Mix
 from dbojax.nodes import (
     consensus_error,
@@ -84,19 +75,24 @@ from dbojax.runner import (
     run,
 )
 from dbojax.runner.sweeps import sweep
-from dbojax.solver import (
-    Result,
-    Shard,
-    Solution,
-    minimize,
-    search,
-    shards,
-    smoothness,
-    solve,
-)
+from dbojax.solver import Shard, Solution, minimize, shards
 
 # isort: split
 from dbojax._legacy import paths as _paths
+
+if TYPE_CHECKING:  # `_legacy.paths` loads these on demand
+    from dbojax._applications.metagradients import (
+        Sampled,
+        epochs,
+        federated_training,
+        influence,
+        mixture,
+        retrain_check,
+        tracin,
+        training,
+        weighted,
+    )
+    from dbojax.solver import Result, search, smoothness, solve
 
 __all__ = [
     "Algorithm",

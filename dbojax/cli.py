@@ -120,7 +120,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _influence(options: argparse.Namespace) -> int:
     if options.ask or options.texts or options.model:
-        from dbojax.demos import texts  # needs matplotlib
+        from dbojax._applications.demos import texts  # needs matplotlib
 
         name = options.model or texts.language_model.DEFAULT
         asks = options.ask or ([] if options.texts else [texts.ASK])
@@ -141,14 +141,14 @@ def _influence(options: argparse.Namespace) -> int:
             learning_rate=options.learning_rate,
         )
         return 0
-    from dbojax.demos import images  # needs matplotlib
+    from dbojax._applications.demos import images  # needs matplotlib
 
     images.main(options.folder, options.data)
     return 0
 
 
 def _solve(options: argparse.Namespace) -> int:
-    from dbojax.demos import steps  # needs scikit-learn and matplotlib
+    from dbojax._applications.demos import steps  # needs scikit-learn and matplotlib
 
     steps.main(options.folder)
     return 0

@@ -15,7 +15,6 @@ import io
 import re
 import tokenize
 from pathlib import Path
-from types import ModuleType
 from typing import Any, NamedTuple
 
 ROOT = "dbojax"
@@ -31,10 +30,11 @@ class Name(NamedTuple):
     value: Any
 
 
-def names_of(module: ModuleType) -> list[Name]:
+def names_of(path: str) -> list[Name]:
     """Return the public names of a module in alphabetical order."""
+    module = importlib.import_module(path)
     found = {
-        name: Name(f"{module.__name__}.{name}", _kind(value), value)
+        name: Name(f"{path}.{name}", _kind(value), value)
         for name in _written(ast.parse(inspect.getsource(module)))
         if not name.startswith("_")
         for value in [getattr(module, name)]
@@ -45,12 +45,11 @@ def names_of(module: ModuleType) -> list[Name]:
 def modules() -> dict[str, list[Name]]:
     """Return all public modules with their names."""
     listed = re.findall(rf"^   ({ROOT}[\w.]*)$", INDEX.read_text("utf-8"), re.MULTILINE)
-    found, queue = {}, [importlib.import_module(name) for name in listed]
-    while queue:
-        module = queue.pop(0)
-        if module.__name__ not in found:
-            found[module.__name__] = names_of(module)
-            queue += [n.value for n in found[module.__name__] if n.kind == "module"]
+    found = {}
+    while listed:
+        if (path := listed.pop(0)) not in found:
+            found[path] = names_of(path)
+            listed += [_own(name) for name in found[path] if name.kind == "module"]
     return found
 
 
@@ -196,7 +195,8 @@ def _kind(value):
 
 
 def _own(name):
-    return name.value.__name__ if name.kind == "module" else name.path
+    is_public = name.kind == "module" and "._" not in name.value.__name__
+    return name.value.__name__ if is_public else name.path
 
 
 def _distance(path):

@@ -24,6 +24,7 @@ _PAPERS = {
     "Gradient Method for Distributed Nonconvex Optimization. AISTATS, "
     "PMLR 151:6292-6320.",
 }
+_EXPORTED = {"source_weighting": "algorithms", "source_weights": "tasks"}
 
 
 def cite(*parts: Any) -> None:
@@ -48,7 +49,9 @@ def cite(*parts: Any) -> None:
         message = "`cite` needs functions of dbojax, e.g. `dbo.algorithms.soba`; got "
         _check.that(known, f"{message}{type(part).__name__}.")
         assert module is not None
-        package = module.__name__.split(".")[1]
+        rooms = module.__name__.split(".")[1:]
+        package = next((room for room in rooms if room[0] != "_"), "dbojax")
+        package = _EXPORTED.get(str(name), package)
         references = _references(part)
         print(f"{package}.{name}\n    {references}")
         for identifier, paper in _PAPERS.items():

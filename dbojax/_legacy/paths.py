@@ -1,4 +1,4 @@
-"""Module paths of earlier releases, and the modules that they lead to."""
+"""Released paths of modules and names, and where they lead. They load on demand."""
 
 from __future__ import annotations
 
@@ -10,76 +10,131 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any
 
-MOVED = {
-    "dbojax._derivatives": "dbojax._helpers._derivatives",  # in pickled states
-    "dbojax.bench.clients": "dbojax.bench.report.clients",
-    "dbojax.bench.components": "dbojax.bench.registry.components",
-    "dbojax.bench.entries": "dbojax.bench.registry.entries",
-    "dbojax.bench.example_texts": "dbojax.bench.sources.example_texts",
-    "dbojax.bench.examples": "dbojax.bench.registry.datasets",
-    "dbojax.bench.families": "dbojax.bench.registry.tasks",
-    "dbojax.bench.figures": "dbojax.bench.report.figures",
-    "dbojax.bench.formats": "dbojax.bench.report.formats",
-    "dbojax.bench.methods": "dbojax.bench.registry.methods",
-    "dbojax.bench.page": "dbojax.bench.report.page",
-    "dbojax.bench.problems": "dbojax.bench.registry.problems",
-    "dbojax.bench.programs": "dbojax.bench.engine.programs",
-    "dbojax.bench.scheduling": "dbojax.bench.engine.execution",
-    "dbojax.bench.scoring": "dbojax.bench.engine.scoring",
-    "dbojax.bench.sources_command": "dbojax.bench.sources.command",
-    "dbojax.bench.stacking": "dbojax.bench.engine.stacking",
-    "dbojax.bench.store": "dbojax.bench.engine.store",
-    "dbojax.bench.tables": "dbojax.bench.report.tables",
-    "dbojax.bench.training": "dbojax.bench.engine.training",
-    "dbojax.bench.unfinished": "dbojax.bench.engine.checkpoints",
-    "dbojax.bench.workers": "dbojax.bench.engine.executors",
-    "dbojax.citing": "dbojax._helpers._citing",
-    "dbojax.demos.language_model": "dbojax.models.causal_lm",
-    "dbojax.demos.reading": "dbojax.data.text_files",
-    "dbojax.machines": "dbojax.distributed.supervisor",
-    "dbojax.processes": "dbojax.distributed.processes",
-    "dbojax.run": "dbojax._legacy.run",
-    "dbojax.run.batches": "dbojax.runner.batches",
-    "dbojax.run.callbacks": "dbojax.runner.callbacks",
-    "dbojax.run.disks": "dbojax.checkpoint.saves",
-    "dbojax.run.divergence": "dbojax.runner.divergence",
-    "dbojax.run.folder": "dbojax.checkpoint.run_directory",
-    "dbojax.run.history": "dbojax.runner.history",
-    "dbojax.run.loop": "dbojax.runner.loop",
-    "dbojax.run.problems": "dbojax.runner.diagnostics",
-    "dbojax.run.programs": "dbojax._tracing.cache",
-    "dbojax.run.sweeps": "dbojax.runner.sweeps",
-    "dbojax.saving": "dbojax.checkpoint.saves",
-    "dbojax.solve": "dbojax.solver",
-    "dbojax.solve.report": "dbojax.solver.report",
-    "dbojax.solve.runs": "dbojax.solver.runs",
-    "dbojax.solve.search": "dbojax.solver.step_search",
-    "dbojax.solve.shards": "dbojax.data.padding",
-    "dbojax.solve.smoothness": "dbojax.solver.curvature",
-    "dbojax.solve.solver": "dbojax.solver.driver",
-    "dbojax.sweeps": "dbojax._legacy.sweeps",
-    "dbojax.tasks.data": "dbojax._legacy.tasks_data",
-    "dbojax.tasks.faults": "dbojax.data.validation",
-    "dbojax.tasks.samplers": "dbojax.data.samplers",
-    "dbojax.tasks.tables": "dbojax.data.tables",
-    "dbojax.training": "dbojax.metagradients",
-    "dbojax.training.checked": "dbojax.metagradients.validation",
-    "dbojax.training.cost": "dbojax.metagradients.cost",
-    "dbojax.training.data": "dbojax.data.epochs",
-    "dbojax.training.influence": "dbojax.metagradients.influence",
-    "dbojax.training.loop": "dbojax.metagradients.training",
-    "dbojax.training.mixture": "dbojax.metagradients.mixture",
-    "dbojax.training.owners": "dbojax.metagradients.federated",
-    "dbojax.training.replay": "dbojax.metagradients.replay",
-    "dbojax.training.similarity": "dbojax.metagradients.tracin",
-    "dbojax.training.states": "dbojax.checkpoint.replay_store",
-    "dbojax.which_images": "dbojax._legacy.which_images",
-    "dbojax.which_step": "dbojax._legacy.which_step",
+from dbojax._helpers import _lazy
+
+_MODULES = {
+    "_derivatives": "_helpers._derivatives",  # in pickled states
+    "algorithms.sources": "_applications.sources.method",
+    "bench.clients": "bench.report.clients",
+    "bench.components": "bench.registry.components",
+    "bench.entries": "bench.registry.entries",
+    "bench.example_texts": "_applications.sources.bench.example_texts",
+    "bench.examples": "bench.registry.datasets",
+    "bench.families": "bench.registry.tasks",
+    "bench.figures": "bench.report.figures",
+    "bench.formats": "bench.report.formats",
+    "bench.methods": "bench.registry.methods",
+    "bench.page": "bench.report.page",
+    "bench.problems": "bench.registry.problems",
+    "bench.programs": "bench.engine.programs",
+    "bench.scheduling": "bench.engine.execution",
+    "bench.scoring": "bench.engine.scoring",
+    "bench.sources": "_applications.sources.bench",
+    "bench.sources.command": "_applications.sources.bench.command",
+    "bench.sources.example_texts": "_applications.sources.bench.example_texts",
+    "bench.sources.recipes": "_applications.sources.bench.recipes",
+    "bench.sources_command": "_applications.sources.bench.command",
+    "bench.stacking": "bench.engine.stacking",
+    "bench.store": "bench.engine.store",
+    "bench.tables": "bench.report.tables",
+    "bench.training": "bench.engine.training",
+    "bench.unfinished": "bench.engine.checkpoints",
+    "bench.workers": "bench.engine.executors",
+    "checkpoint.replay_store": "_applications.metagradients.replay_store",
+    "citing": "_helpers._citing",
+    "data.corpora": "_applications.language.corpora",
+    "data.epochs": "_applications.metagradients.batches",
+    "data.text_files": "_applications.language.text_files",
+    "data.texts": "_applications.language.texts",
+    "demos": "_applications.demos",
+    "demos.images": "_applications.demos.images",
+    "demos.language_model": "_applications.language.causal_lm",
+    "demos.reading": "_applications.language.text_files",
+    "demos.steps": "_applications.demos.steps",
+    "demos.texts": "_applications.demos.texts",
+    "distributed.supervisor": "_legacy.supervisor",
+    "machines": "_legacy.supervisor",
+    "metagradients": "_applications.metagradients",
+    "metagradients.cost": "_applications.metagradients.cost",
+    "metagradients.federated": "_applications.metagradients.federated",
+    "metagradients.influence": "_applications.metagradients.influence",
+    "metagradients.mixture": "_applications.metagradients.mixture",
+    "metagradients.replay": "_applications.metagradients.replay",
+    "metagradients.tracin": "_applications.metagradients.tracin",
+    "metagradients.training": "_applications.metagradients.training",
+    "metagradients.validation": "_applications.metagradients.validation",
+    "models.causal_lm": "_applications.language.causal_lm",
+    "processes": "distributed.processes",
+    "run": "_legacy.run",
+    "run.batches": "runner.batches",
+    "run.callbacks": "runner.callbacks",
+    "run.disks": "checkpoint.saves",
+    "run.divergence": "runner.divergence",
+    "run.folder": "checkpoint.run_directory",
+    "run.history": "runner.history",
+    "run.loop": "runner.loop",
+    "run.problems": "runner.diagnostics",
+    "run.programs": "_tracing.cache",
+    "run.sweeps": "runner.sweeps",
+    "saving": "checkpoint.saves",
+    "solve": "solver",
+    "solve.report": "_legacy.solve.report",
+    "solve.runs": "_legacy.solve.runs",
+    "solve.search": "_legacy.solve.step_search",
+    "solve.shards": "data.padding",
+    "solve.smoothness": "_legacy.solve.curvature",
+    "solve.solver": "_legacy.solve.driver",
+    "solver.curvature": "_legacy.solve.curvature",
+    "solver.driver": "_legacy.solve.driver",
+    "solver.report": "_legacy.solve.report",
+    "solver.runs": "_legacy.solve.runs",
+    "solver.step_search": "_legacy.solve.step_search",
+    "sweeps": "_legacy.sweeps",
+    "tasks.data": "_legacy.tasks_data",
+    "tasks.faults": "data.validation",
+    "tasks.samplers": "data.samplers",
+    "tasks.sources": "_applications.sources.task",
+    "tasks.tables": "data.tables",
+    "training": "_applications.metagradients",
+    "training.checked": "_applications.metagradients.validation",
+    "training.cost": "_applications.metagradients.cost",
+    "training.data": "_applications.metagradients.batches",
+    "training.influence": "_applications.metagradients.influence",
+    "training.loop": "_applications.metagradients.training",
+    "training.mixture": "_applications.metagradients.mixture",
+    "training.owners": "_applications.metagradients.federated",
+    "training.replay": "_applications.metagradients.replay",
+    "training.similarity": "_applications.metagradients.tracin",
+    "training.states": "_applications.metagradients.replay_store",
+    "which_images": "_legacy.which_images",
+    "which_step": "_legacy.which_step",
+}
+MOVED = {f"dbojax.{old}": f"dbojax.{new}" for old, new in _MODULES.items()}
+
+# The parents of these paths export a function of the same name. Python would replace it
+# by the module when it imports the path, unless the path is in `sys.modules` already.
+_SHADOWING = {
+    *("run", "solve.search", "solve.smoothness"),
+    *("training", "training.influence", "training.mixture"),
+    *(f"metagradients.{n}" for n in ("influence", "mixture", "tracin", "training")),
 }
 
-# `import dbojax` does not load these: they need extras, or run as scripts.
-_ON_DEMAND = "dbojax.demos.", "dbojax.machines", "dbojax.which_"
-_ON_DEMAND += "dbojax.bench.sources_command", "dbojax.bench.example_texts"
+# The exporting module, the defining module, and the names.
+_NAMES = (
+    ("", "_applications.metagradients", "Sampled epochs federated_training influence"),
+    (
+        "",
+        "_applications.metagradients",
+        "mixture retrain_check tracin training weighted",
+    ),
+    ("", "solver", "Result search smoothness solve"),
+    (".algorithms", "_applications.sources.method", "source_weighting"),
+    (".tasks", "_applications.sources.task", "source_weights"),
+    (".solver", "_legacy.solve.curvature", "Smoothness smoothness"),
+    (".solver", "_legacy.solve.driver", "solve"),
+    (".solver", "_legacy.solve.report", "Result"),
+    (".solver", "_legacy.solve.step_search", "Found search"),
+)
 
 
 class _Importer(importlib.abc.MetaPathFinder, importlib.abc.Loader):
@@ -99,15 +154,39 @@ class _Importer(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         return spec.loader.get_code(spec.name)
 
 
-def install() -> None:
-    """Make the old paths importable.
+def _forwarding(old: str) -> ModuleType:
+    """Return a module that imports the moved one when a name is looked up."""
 
-    Most are entered at once. An import of ``dbojax.run`` on demand would replace the
-    function ``dbojax.run`` by the module.
-    """
-    sys.meta_path.append(_Importer())
+    def look_up(name: str) -> Any:
+        if name.startswith("__") and name != "__all__":  # tools probe all modules
+            raise AttributeError(f"module {old!r} has no attribute {name!r}")
+        moved = importlib.import_module(MOVED[old])
+        if name == "__all__":
+            return getattr(moved, name, [n for n in vars(moved) if n[0] != "_"])
+        if not hasattr(moved, name) and f"{old}.{name}" in MOVED:
+            return importlib.import_module(f"{old}.{name}")
+        return getattr(moved, name)
+
+    is_package = any(path.startswith(f"{old}.") for path in MOVED)
+    spec = ModuleSpec(old, None, is_package=is_package)
+    module = importlib.util.module_from_spec(spec)
+    vars(module).update(__getattr__=look_up, __dir__=lambda: look_up("__all__"))
+    return module
+
+
+def install() -> None:
+    """Make the released paths importable, and attributes of their parents."""
+    # First, or Python would execute the files of a moved package a second time.
+    sys.meta_path.insert(0, _Importer())
+    for module, home, names in _NAMES:
+        _lazy.export(
+            f"dbojax{module}", {n: f"dbojax.{home}:{n}" for n in names.split()}
+        )
     for old, new in MOVED.items():
-        if not old.startswith(_ON_DEMAND):
-            parent, _, name = old.rpartition(".")
-            module = sys.modules[old] = importlib.import_module(new)
-            vars(sys.modules[parent]).setdefault(name, module)
+        parent, _, name = old.rpartition(".")
+        if new in sys.modules:
+            sys.modules[old] = sys.modules[new]
+        elif old.removeprefix("dbojax.") in _SHADOWING:
+            sys.modules[old] = _forwarding(old)
+        if MOVED.get(parent, parent) in sys.modules:
+            _lazy.export(parent, {name: f"{new}:"})

@@ -1,10 +1,10 @@
 """The former path of :mod:`dbojax.demos.steps`."""
 
-from dbojax.demos.steps import GRAPH as GRAPH
-from dbojax.demos.steps import LENGTH as LENGTH
-from dbojax.demos.steps import STEPS as STEPS
-from dbojax.demos.steps import Comparison as Comparison
-from dbojax.demos.steps import compare as compare
-from dbojax.demos.steps import main as main
-from dbojax.demos.steps import show as show
-from dbojax.demos.steps import tasks as tasks
+from dbojax._applications.demos.steps import GRAPH as GRAPH
+from dbojax._applications.demos.steps import LENGTH as LENGTH
+from dbojax._applications.demos.steps import STEPS as STEPS
+from dbojax._applications.demos.steps import Comparison as Comparison
+from dbojax._applications.demos.steps import compare as compare
+from dbojax._applications.demos.steps import main as main
+from dbojax._applications.demos.steps import show as show
+from dbojax._applications.demos.steps import tasks as tasks

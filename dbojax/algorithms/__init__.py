@@ -1,5 +1,7 @@
 """Published bilevel methods, and `compose`, which builds them from components."""
 
+from typing import TYPE_CHECKING
+
 from dbojax.algorithms.adaptive import adaptive
 from dbojax.algorithms.c2dfb import c2dfb
 from dbojax.algorithms.compose import Phase, Shared, compose
@@ -9,8 +11,10 @@ from dbojax.algorithms.plus import c2dfb_plus, ef_soba_plus
 from dbojax.algorithms.single_level import single_level
 from dbojax.algorithms.single_loop import d_soba, single_loop, sparkle
 from dbojax.algorithms.soba import c_soba, cm_soba, ef_soba, ma_soba, saba, soba
-from dbojax.algorithms.sources import source_weighting
 from dbojax.algorithms.step_rule import AdaptiveSteps
+
+if TYPE_CHECKING:  # `_legacy.paths` loads these on demand
+    from dbojax._applications.sources.method import source_weighting
 
 __all__ = [
     "AdaptiveSteps",

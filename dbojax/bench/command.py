@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dbojax import data
+from dbojax._applications.sources.bench import command as sources_command
 from dbojax._helpers import _check
 from dbojax.bench import _names, presets, report, running
 from dbojax.bench.engine.compilation_cache import cache_compilations
@@ -19,7 +20,6 @@ from dbojax.bench.experiment_files import read
 from dbojax.bench.registry import components, tasks
 from dbojax.bench.registry.methods import METHODS
 from dbojax.bench.report import formats
-from dbojax.bench.sources import command as sources_command
 from dbojax.distributed._ray_tasks import spare_accelerators
 
 DESCRIPTION = (

@@ -1,6 +1,8 @@
 """Data sets, their partitions over the nodes, padding and minibatches."""
 
-from dbojax.data import corpora, episodes, samplers, text_files, texts
+from typing import TYPE_CHECKING
+
+from dbojax.data import episodes, samplers
 from dbojax.data._source import Source
 from dbojax.data.datasets import Dataset, Samples, Shards, digits, distribute, stack
 from dbojax.data.loading import load, names, read
@@ -13,6 +15,9 @@ from dbojax.data.partitions import (
     split_evenly,
 )
 from dbojax.data.sparse import SparseRows
+
+if TYPE_CHECKING:  # `_legacy.paths` loads these on demand
+    from dbojax._applications.language import corpora, text_files, texts
 
 __all__ = [
     "Dataset",

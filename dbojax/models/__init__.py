@@ -1,8 +1,8 @@
 """Flax models as variables of a method, and small networks for the tasks."""
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from dbojax._helpers import _lazy
 from dbojax.models.convolution import conv_by_patches
 from dbojax.models.model import Model, from_flax, split
 
@@ -11,9 +11,7 @@ if TYPE_CHECKING:
 
 __all__ = ["CNN", "MLP", "Model", "ResNet", "conv_by_patches", "from_flax", "split"]
 
-
-def __getattr__(name: str) -> Any:
-    """Import the networks on first use, because they need flax."""
-    if name in ("CNN", "MLP", "ResNet"):
-        return getattr(importlib.import_module("dbojax.models.networks"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+# These need flax.
+_lazy.export(
+    __name__, {n: f"{__name__}.networks:{n}" for n in ("CNN", "MLP", "ResNet")}
+)

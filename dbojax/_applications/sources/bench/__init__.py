@@ -1,6 +1,6 @@
 """Source weighting at a budget of bytes, and its dense baselines."""
 
-from dbojax.bench.sources.recipes import (
+from dbojax._applications.sources.bench.recipes import (
     METHODS,
     Recipe,
     Trained,

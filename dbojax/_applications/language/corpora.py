@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
+from dbojax._applications.language import text_files
 from dbojax._helpers import _check
-from dbojax.data import text_files
 from dbojax.data._decoding import decoded
 from dbojax.data._records import MOST_BYTES
 

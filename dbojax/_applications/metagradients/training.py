@@ -13,12 +13,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from dbojax._applications.metagradients import replay
+from dbojax._applications.metagradients.cost import Cost, measure
+from dbojax._applications.metagradients.validation import Data
 from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 from dbojax.checkpoint import paths
-from dbojax.metagradients import replay
-from dbojax.metagradients.cost import Cost, measure
-from dbojax.metagradients.validation import Data
 from dbojax.runner import batches as batching
 
 # Bytes of the parameters of a segment, about a third of the states that the device

@@ -11,12 +11,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from dbojax._applications.metagradients import replay
+from dbojax._applications.metagradients.cost import tests_at_once
+from dbojax._applications.metagradients.replay import LOST, all_finite
+from dbojax._applications.metagradients.training import Training
 from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
-from dbojax.metagradients import replay
-from dbojax.metagradients.cost import tests_at_once
-from dbojax.metagradients.replay import LOST, all_finite
-from dbojax.metagradients.training import Training
 
 _GROWTH = 30  # healthy runs amplify changes of the initial parameters less than this
 

@@ -12,12 +12,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from dbojax._applications.metagradients.batches import Sampled, weighted
+from dbojax._applications.metagradients.influence import rank_correlation
+from dbojax._applications.metagradients.training import training
 from dbojax._helpers import _check, _text
 from dbojax.base import Tree
 from dbojax.data import tables
-from dbojax.data.epochs import Sampled, weighted
-from dbojax.metagradients.influence import rank_correlation
-from dbojax.metagradients.training import training
 
 _STEP = 0.5  # Kullback-Leibler divergence of the new weights from the old ones, in nats
 _REPEATS = 4  # maximum number of epochs over a source in a run of the search

@@ -17,15 +17,14 @@ import jax
 import numpy as np
 
 from dbojax import nodes, runner, tasks
+from dbojax._applications.language import causal_lm, corpora
+from dbojax._applications.sources.bench import example_texts, recipes
 from dbojax._helpers import _check, _text
 from dbojax.bench import directory, experiment
 from dbojax.bench.engine import store
 from dbojax.bench.registry import components
 from dbojax.bench.report import figures, formats, tables
-from dbojax.bench.sources import example_texts, recipes
 from dbojax.checkpoint import run_directory
-from dbojax.data import corpora
-from dbojax.models import causal_lm
 from dbojax.nodes.placing import largest_mesh
 
 NAME = "sources"

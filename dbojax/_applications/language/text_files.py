@@ -13,11 +13,17 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from dbojax._applications.language.texts import (
+    Text,
+    conversation,
+    pair,
+    split_answer,
+    whole,
+)
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_terminal
 from dbojax.data import _records
 from dbojax.data._records import Records, is_conversation
-from dbojax.data.texts import Text, conversation, pair, split_answer, whole
 
 __all__ = ["Corpus", "load", "read"]
 

@@ -13,12 +13,12 @@ import numpy as np
 import optax
 from etils import epath
 
+from dbojax._applications.metagradients.replay_store import Origin, Progress, States
 from dbojax._helpers import _check, _derivatives, _progress, _trees
 from dbojax._tracing import rules
 from dbojax._tracing.cache import Jitted, differentiable, jit, trace
 from dbojax._tracing.fingerprint import digest, of_program
 from dbojax.base import Problem, State, Tree
-from dbojax.checkpoint.replay_store import Origin, Progress, States
 from dbojax.hypergradients.inner import check_smooth, descent, nonzero
 from dbojax.hypergradients.unrolled import for_reverse
 from dbojax.runner import batches as batching

@@ -17,10 +17,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from dbojax._applications.language import _pretrained
+from dbojax._applications.language.texts import Text, split_answer
 from dbojax._helpers import _check
 from dbojax.base import Tree
-from dbojax.data.texts import Text, split_answer
-from dbojax.models import _pretrained
 
 __all__ = ["Config", "Model", "load"]
 

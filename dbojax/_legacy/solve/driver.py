@@ -12,12 +12,20 @@ import numpy as np
 
 from dbojax import nodes, topology
 from dbojax._helpers import _check, _graphs, _progress, _trees
+from dbojax._legacy.solve.report import Result, history_of, report_of, warnings_of
+from dbojax._legacy.solve.runs import (
+    LATER,
+    NEVER,
+    End,
+    Plan,
+    Setting,
+    channel_of,
+    compiled,
+)
+from dbojax._legacy.solve.step_search import Found, search, short_length
 from dbojax.base import Compressor, Problem, Tree
 from dbojax.data.padding import check_padding
 from dbojax.hypergradients.optimality import optimality
-from dbojax.solver.report import Result, history_of, report_of, warnings_of
-from dbojax.solver.runs import LATER, NEVER, End, Plan, Setting, channel_of, compiled
-from dbojax.solver.step_search import Found, search, short_length
 
 
 def solve(

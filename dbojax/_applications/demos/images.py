@@ -16,9 +16,9 @@ import numpy as np
 import optax
 
 import dbojax as dbo
+from dbojax._applications.metagradients import Check
 from dbojax._helpers import _check
 from dbojax.data import formats
-from dbojax.metagradients import Check
 from dbojax.plots import _COLOURS as COLORS
 from dbojax.plots import _subplots
 

@@ -12,13 +12,13 @@ import numpy as np
 import optax
 
 from dbojax import nodes
+from dbojax._applications.metagradients.replay import LOST, all_finite
+from dbojax._applications.metagradients.training import training
 from dbojax._helpers import _check, _derivatives, _trees
 from dbojax._tracing.cache import jit
 from dbojax.base import Channel, Traffic, Tree
 from dbojax.channels import server
 from dbojax.hypergradients.inner import follow
-from dbojax.metagradients.replay import LOST, all_finite
-from dbojax.metagradients.training import training
 from dbojax.nodes.placing import largest_mesh
 from dbojax.optim import communicate
 

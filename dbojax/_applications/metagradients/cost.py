@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 import jax
 
+from dbojax._applications.metagradients.replay import Run
 from dbojax._helpers import _derivatives
 from dbojax.base import Tree
-from dbojax.metagradients.replay import Run
 
 
 class Cost(NamedTuple):

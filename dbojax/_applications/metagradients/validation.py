@@ -9,12 +9,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from dbojax._applications.metagradients.batches import Sampled, Shuffled, Weighted
 from dbojax._helpers import _trees
 from dbojax._tracing.cache import jit
 from dbojax.base import Tree
 from dbojax.data import tables
 from dbojax.data import validation as faults
-from dbojax.data.epochs import Sampled, Shuffled, Weighted
 
 
 class _Samples(NamedTuple):

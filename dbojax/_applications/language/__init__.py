@@ -1,0 +1,1 @@
+"""Pretrained language models, and the texts that they read."""

@@ -1,0 +1,1 @@
+"""Source weighting: its method, its task and its benchmark."""
