@@ -121,12 +121,9 @@ _SHADOWING = {
 
 # The exporting module, the defining module, and the names.
 _NAMES = (
-    ("", "_applications.metagradients", "Sampled epochs federated_training influence"),
-    (
-        "",
-        "_applications.metagradients",
-        "mixture retrain_check tracin training weighted",
-    ),
+    ("", "_applications.metagradients", "training federated_training Sampled epochs"),
+    ("", "_applications.metagradients", "weighted influence retrain_check tracin"),
+    ("", "_applications.metagradients", "mixture"),
     ("", "solver", "Result search smoothness solve"),
     (".algorithms", "_applications.sources.method", "source_weighting"),
     (".tasks", "_applications.sources.task", "source_weights"),
@@ -134,6 +131,10 @@ _NAMES = (
     (".solver", "_legacy.solve.driver", "solve"),
     (".solver", "_legacy.solve.report", "Result"),
     (".solver", "_legacy.solve.step_search", "Found search"),
+    (".algorithms._moves", "_legacy.plus_pickles", "Upper Lower"),
+    (".algorithms._rule", "_legacy.plus_pickles", "Monitor"),
+    (".algorithms._plus_server", "_legacy.plus_pickles", "_Rule"),
+    (".algorithms._plus_graph", "_legacy.plus_pickles", "_Memory"),
 )
 
 
@@ -179,9 +180,8 @@ def install() -> None:
     # First, or Python would execute the files of a moved package a second time.
     sys.meta_path.insert(0, _Importer())
     for module, home, names in _NAMES:
-        _lazy.export(
-            f"dbojax{module}", {n: f"dbojax.{home}:{n}" for n in names.split()}
-        )
+        paths = {name: f"dbojax.{home}:{name}" for name in names.split()}
+        _lazy.export(f"dbojax{module}", paths)
     for old, new in MOVED.items():
         parent, _, name = old.rpartition(".")
         if new in sys.modules:

@@ -11,16 +11,9 @@ no error-feedback buffers, which start at zero.
 
 from __future__ import annotations
 
-import functools
 import re
-from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
-
-import jax
-import optax
-
-from dbojax._helpers import _check
-from dbojax.base import Algorithm, State
+from collections.abc import Collection
+from typing import Any
 
 # The leaves of a strategy's state that only the earlier rule had.
 _RETIRED = re.compile(
@@ -28,41 +21,6 @@ _RETIRED = re.compile(
     r"|\.strategies\['[xyz]'\]\.(optimizer|channel\.(workers|down))"
 )
 _OF_RESTARTS = re.compile(r"\.monitor\.(restarts|above)$|\.(rule|memory)\.settled\[")
-
-
-class Upper(NamedTuple):
-    """State of x's optimizer in pickles."""
-
-    adam: Any
-    course: Any
-    pace: Any
-    start: Any
-    bounds: Any
-    growth: Any
-    ease: Any
-
-
-class Lower(NamedTuple):
-    """State of the optimizer of y or z in pickles."""
-
-    mean: Any
-    square: Any
-    recent: Any
-
-
-def _read_as(build: Callable) -> type:
-    """Return a class whose pickled named tuples load as ``build(fields)``."""
-    return type("Pickled", (), {"__new__": lambda _, *fields: build(fields)})
-
-
-def without_fields(new: type, *gone: int) -> type:
-    """Return the class of pickles that also had fields at these positions."""
-    return _read_as(lambda old: new(*(a for i, a in enumerate(old) if i not in gone)))
-
-
-def with_dual(new: type) -> type:
-    """Return the class of C²DFB+'s pickles, whose last field served restarts."""
-    return _read_as(lambda old: new(*old[:-1], optax.tree.zeros_like(old[3])))
 
 
 def migrates(saved: Collection[Any], wanted: Collection[str]) -> bool:
@@ -81,22 +39,3 @@ def migrates(saved: Collection[Any], wanted: Collection[str]) -> bool:
             re.search(r"\.uplink\['[xyz]'\](?!\.(workers|server|down))", n) for n in new
         )
     )
-
-
-def upgraded(init: Callable, state: State, memory: type) -> State:
-    """Return a state whose ``memory`` has this type, also from an unpickled one."""
-    strategy = getattr(state, "strategies", {}).get("x")
-    if isinstance(getattr(strategy, "optimizer", None), Upper):
-        old = dict(jax.tree.leaves_with_path(state))
-        return jax.tree.map_with_path(old.get, init(state.x, state.y))
-    _check.that(
-        isinstance(getattr(state, "memory", None), memory),
-        "`state` is of another method. Write `method.init(x, y)`.",
-    )
-    return state
-
-
-def upgrading(init: Callable, step: Callable, memory: type) -> Algorithm:
-    """Return a method whose state ``run`` upgrades before it scans the steps."""
-    vars(step)["upgraded"] = functools.partial(upgraded, init, memory=memory)
-    return Algorithm(init, step)

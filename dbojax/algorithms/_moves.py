@@ -10,13 +10,9 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _trees
-from dbojax._legacy import plus_states
 from dbojax.algorithms.compose import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Tree
-
-# Pickled states of 0.4.0 look for their classes here.
-Upper, Lower = plus_states.Upper, plus_states.Lower
 
 
 class _Adam(NamedTuple):

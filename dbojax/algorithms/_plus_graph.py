@@ -13,8 +13,7 @@ import optax
 from dbojax import _joined, channels, nodes, oracles
 from dbojax._helpers import _check, _precision, _trees
 from dbojax._helpers._staging import finish, staged, stages, together
-from dbojax._legacy import plus_states
-from dbojax.algorithms import _measurements, _rule
+from dbojax.algorithms import _measurements, _rule, _states
 from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms.c2dfb import EXACT_GAMMA
@@ -63,9 +62,6 @@ class _RuleState(NamedTuple):
     channel: State  # of `log_norms`
     power: Tree  # (n, ...), the vectors of the power iterations
     dual: Tree  # (n, ...), what a node's probes add to `log_norms` beyond the mean
-
-
-_Memory = plus_states.with_dual(_RuleState)  # in pickles of 0.5.0
 
 
 def _differences(problem: Problem) -> Oracle:
@@ -265,7 +261,7 @@ def on_graph(
     @_precision.highest_unless_set
     def step(key: jax.Array, state: BilevelState, batch: Tree):
         _check.key(key)
-        state = plus_states.upgraded(init, state, _RuleState)
+        state = _states.checked(init, state, _RuleState)
         _check_batch(problem, [Phase(times=inner_steps)], state, batch)
         key_x, key_probe, key_norms, key = (
             jax.random.fold_in(key, i) for i in range(4)
@@ -325,4 +321,4 @@ def on_graph(
         at = monitor, origin, x, spread, new.step
         return new, metrics._replace(progress=_rule.progress(plan, *at))
 
-    return plus_states.upgrading(*_joined.algorithm(init, step, large=True), _RuleState)
+    return _states.checking(*_joined.algorithm(init, step, large=True), _RuleState)

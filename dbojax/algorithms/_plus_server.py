@@ -12,8 +12,7 @@ import optax
 from dbojax import _joined, channels, nodes, oracles
 from dbojax._helpers import _check, _precision, _trees, _vectors
 from dbojax._helpers._staging import finish, stages, together
-from dbojax._legacy import plus_states
-from dbojax.algorithms import _measurements, _rule
+from dbojax.algorithms import _measurements, _rule, _states
 from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._server_step import ServerStep, Signals, with_server_step
@@ -47,9 +46,6 @@ class _RuleState(NamedTuple):
     upper: _rule.Upper
     lower: tuple[_rule.Lower, ...]  # of y and z
     speed: jax.Array  # factor of all rates that error feedback delays
-
-
-_Rule = plus_states.without_fields(_RuleState, 4)  # in pickles of 0.5.0
 
 
 class _Replica(NamedTuple):
@@ -223,7 +219,7 @@ def simulated(
     @_precision.highest_unless_set
     def step(key: jax.Array, state: BilevelState, batch: Tree, mask: Any = None):
         _check.key(key)
-        state = plus_states.upgraded(init, state, _Memory)
+        state = _states.checked(init, state, _Memory)
         _check_batch(problem, [Phase()], state, batch)
         samples = batch.outer if isinstance(batch, InnerBatches) else batch
         keys, (rule, before) = sides.keys(key), state.memory
@@ -260,5 +256,5 @@ def simulated(
         at = rule.monitor, rule.upper.origin, variables.x, 0.0, done
         return state, metrics._replace(progress=_rule.progress(plan, *at))
 
-    method = plus_states.upgrading(*_joined.algorithm(init, step, large=True), _Memory)
+    method = _states.checking(*_joined.algorithm(init, step, large=True), _Memory)
     return method if tree else with_server_step(method, sides)

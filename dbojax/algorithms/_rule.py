@@ -14,7 +14,6 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _trees
-from dbojax._legacy import plus_states
 from dbojax.algorithms._measurements import Curvatures, Values, direction_of
 from dbojax.base import Progress, State, Tree
 from dbojax.hypergradients._bounds import Bounds, box
@@ -113,9 +112,6 @@ class MonitorState(NamedTuple):
         y = jax.nn.relu(2 * jnp.abs(means.y) - magnitudes.y)
         z = jax.nn.relu(2 * jnp.abs(means.z) - magnitudes.z)
         return y, _ratio(z, jnp.minimum(abs(means.z + means.slope), magnitudes.slope))
-
-
-Monitor = plus_states.without_fields(MonitorState, 1, 5)  # in pickles of 0.5.0
 
 
 def observe(

@@ -11,7 +11,5 @@ if TYPE_CHECKING:
 
 __all__ = ["CNN", "MLP", "Model", "ResNet", "conv_by_patches", "from_flax", "split"]
 
-# These need flax.
-_lazy.export(
-    __name__, {n: f"{__name__}.networks:{n}" for n in ("CNN", "MLP", "ResNet")}
-)
+_NEED_FLAX = "CNN", "MLP", "ResNet"
+_lazy.export(__name__, {name: f"{__name__}.networks:{name}" for name in _NEED_FLAX})

@@ -322,7 +322,7 @@ def test_sharded_parameters_stay_where_they_are():
 
     for limit in (0, 2**28):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sys.modules["dbojax.metagradients.training"], "_LARGE", limit)
+            patch.setattr(sys.modules[dbo.training.__module__], "_LARGE", limit)
             found = scores(placed)
         chex.assert_trees_all_close(found, scores(jnp.arange(8.0)), atol=1e-13)
         for leaf in (found[0], found[1][1]):

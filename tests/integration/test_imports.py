@@ -11,11 +11,13 @@ import pytest
 
 import dbojax
 from dbojax._helpers import _thread_pool
+from dbojax._legacy import paths
 
 PACKAGE = Path(dbojax.__file__).parent
 # Each module imports only from those before it.
 LAYERS = (
     *(
+        "_lazy",
         "_private_jax",
         "_thread_pool",
         "_files",
@@ -32,7 +34,7 @@ LAYERS = (
     *("data", "topology"),
     *("mixing", "compressors", "channels", "strategies", "_derivatives", "oracles"),
     *("hypergradients", "algorithms", "optim", "federated", "checkpoint", "runner"),
-    *("models", "tasks", "metagradients", "plots", "solver", "distributed", "testing"),
+    *("models", "tasks", "plots", "solver", "distributed", "testing"),
     *("bench", "_citing", "_legacy"),
 )
 EXTRAS = {"sklearn", "flax", "matplotlib", "networkx", "orbax", "tensorboardX"}
@@ -79,11 +81,53 @@ def layer(name):
 
 def test_each_module_imports_only_from_earlier_layers():
     for module in (name for name in loaded() if name.startswith("dbojax.")):
+        if module in paths.MOVED or module == "dbojax._helpers":
+            continue
         file = PACKAGE.parent.joinpath(*module.split("."))
         file = file / "__init__.py" if file.is_dir() else file.with_suffix(".py")
         for name in imports(file):
             if not name.startswith("dbojax._legacy"):
                 assert layer(name) <= layer(module), f"{module}: {name}"
+
+
+def test_the_mission_does_not_import_the_applications_or_the_legacy():
+    readers = "formats", "newton_states", "plus_states"  # of old checkpoints
+    readers = tuple(f"dbojax._legacy.{name}" for name in readers)
+    rooms = "dbojax._applications", "dbojax._legacy"
+    for file in PACKAGE.rglob("*.py"):
+        path = file.relative_to(PACKAGE).as_posix()
+        if path.startswith(
+            ("_applications/", "_legacy/", "cli.py", "bench/command.py")
+        ):
+            continue
+        allowed = readers * path.startswith("checkpoint/")
+        allowed += ("dbojax._legacy.paths",) * (path == "__init__.py")
+        for name in imports(file):
+            assert name in allowed or not name.startswith(rooms), f"{path}: {name}"
+            assert not paths.MOVED.keys() & {name, name.rpartition(".")[0]}, path
+    found = {name for name in loaded() if name.startswith(rooms)}
+    assert found == {"dbojax._legacy", "dbojax._legacy.paths", *readers}
+
+
+def test_old_paths_load_on_demand_and_replace_no_function():
+    code = """if True:
+        import importlib, inspect, pickle, sys, cloudpickle, dbojax as dbo
+        from dbojax._legacy.paths import MOVED
+        assert "training" in dir(dbo) and not hasattr(dbo, "nothing")
+        inspect.getmodule(inspect.currentframe())  # probes all modules
+        assert "dbojax._applications" not in sys.modules
+        for old in MOVED:
+            importlib.import_module(old)
+        from dbojax.training import influence, training
+        from dbojax.solve import search, shards, smoothness
+        from dbojax.metagradients import mixture, tracin
+        for f in influence, training, search, shards, smoothness, mixture, tracin:
+            assert f is getattr(dbo, f.__name__) is pickle.loads(pickle.dumps(f))
+        assert inspect.isfunction(dbo.run) and inspect.isfunction(dbo.solve)
+        assert dbo.metagradients.replay is sys.modules["dbojax.training.replay"]
+        assert pickle.loads(cloudpickle.dumps(dbo)) is dbo
+    """
+    subprocess.run([sys.executable, "-c", code], check=True, cwd=PACKAGE.parent)
 
 
 def test_private_names_of_jax_are_imported_in_functions_of_one_file():

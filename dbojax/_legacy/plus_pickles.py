@@ -1,0 +1,54 @@
+"""Classes that pickled states of the "+" forms name; see :mod:`plus_states`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import optax
+
+from dbojax.algorithms import _plus_graph, _plus_server, _rule
+from dbojax.base import State
+
+
+class Upper(NamedTuple):
+    """State of x's optimizer in 0.4."""
+
+    adam: Any
+    course: Any
+    pace: Any
+    start: Any
+    bounds: Any
+    growth: Any
+    ease: Any
+
+    def upgrade(self, state: State, init: Callable) -> State:
+        """Return today's form of the state around this one, which needs its method."""
+        old = dict(jax.tree.leaves_with_path(state))
+        return jax.tree.map_with_path(old.get, init(state.x, state.y))
+
+
+class Lower(NamedTuple):
+    """State of the optimizer of y or z in 0.4."""
+
+    mean: Any
+    square: Any
+    recent: Any
+
+
+def _read_as(build: Callable) -> type:
+    """Return a class whose pickled named tuples load as ``build(fields)``."""
+    return type("Pickled", (), {"__new__": lambda _, *fields: build(fields)})
+
+
+def _without_fields(new: type, *gone: int) -> type:
+    return _read_as(lambda old: new(*(a for i, a in enumerate(old) if i not in gone)))
+
+
+# The states of 0.5 lose the fields of restarts while they are unpickled.
+Monitor = _without_fields(_rule.MonitorState, 1, 5)
+_Rule = _without_fields(_plus_server._RuleState, 4)
+_Memory = _read_as(
+    lambda old: _plus_graph._RuleState._make([*old[:-1], optax.tree.zeros_like(old[3])])
+)
