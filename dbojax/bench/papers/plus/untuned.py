@@ -42,9 +42,7 @@ class _Form(NamedTuple):
         return {**self.rivals, **pair, **self.ours}
 
 
-# Searches with centering and early stopping, of 12 to 29 runs, found the step sizes of
-# SOBA with Adam. So they did for SOBA on the tasks of `_LARGE`, and for the ring on
-# "labels", "words" and "cifar". The others come from searches without both.
+# The baselines' step sizes come from searches of 12 to 33 runs on other seeds.
 _FORMS = (
     _Form(
         "server",
@@ -71,14 +69,14 @@ _FORMS = (
         "on a ring",
         {
             "labels": [(0.1, 0.316)],
-            "dirichlet": [(0.1, 0.316)],
+            "dirichlet": [(0.0316, 0.316)],
             "cleaning": [(0.316, 0.316)],
             "words": [(0.1, 1.0)],
             "ridge": [(0.0316, 0.316)],
             "quadratic": [(0.01, 1.0)],
             "cifar": [(0.01, 0.316)],
             "census": [(0.1, 0.316)],
-            "uncentered": [(0.00316, 0.316)],
+            "uncentered": [(0.000316, 0.316)],
         },
         {"words": 60}
         | dict.fromkeys(["cleaning", "cifar", "census", "uncentered"], 100),
