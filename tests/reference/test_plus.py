@@ -7,9 +7,16 @@ import pytest
 
 import dbojax as dbo
 from dbojax.algorithms import _measurements, plus
-from tests.reference import plus as reference
+from tests.reference import pages
 
 N, D, STEPS = 4, 6, 60
+
+
+class Worker:
+    def __init__(self, h, b, target):
+        self.upper = lambda x, y: (0 * x, y - target)
+        self.lower = lambda x, y: (-y @ b, h @ y - b @ x)
+        self.products = lambda x, y, z: (-z @ b, h @ z)
 
 
 @pytest.mark.parametrize(
@@ -34,9 +41,9 @@ def test_the_rule(graph, key):
         return state, (jnp.hstack(last), probes)
 
     _, (ours, probes) = jax.lax.scan(step, method.init(*dbo.replicate((x, y), N)), keys)
-    workers, leaves = list(zip(*data, strict=True)), [slice(3), slice(3, 5)]
-    given = plus.SERVER, workers, np.hstack(x), leaves, y, np.asarray(probes)
-    theirs = list(map(np.hstack, reference.ef_soba_plus(*given)))
+    workers, leaves = list(map(Worker, *data)), [slice(3), slice(3, 5)]
+    given = workers, np.hstack(x), y, leaves, np.asarray(probes)
+    theirs = list(map(np.hstack, pages.ef_soba_plus(*given)))
     # The weights of the headings are float32 in every precision.
     np.testing.assert_allclose(ours, theirs, atol=1e-5)
     assert np.abs(ours[-1, :5] - np.hstack(x)).max() > 0.1
