@@ -42,8 +42,10 @@ bench: $(ENVIRONMENT)
 # The pages in benchmarks/results; each keeps its section "Our interpretation".
 results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
+	$(RUN) benchmarks.performance.floors --save --plus
+	$(RUN) benchmarks.performance.floors --save --plus --hidden 1280
+	$(RUN) benchmarks.performance.floors --save --only steps --hidden 1280
 	$(RUN) benchmarks.performance.speed --save
-	$(RUN) benchmarks.performance.commands --save
 	$(RUN) benchmarks.performance.first_call --save
 	$(RUN) benchmarks.demo --save
 	$(RUN) benchmarks.performance.network.wire results/link
@@ -52,6 +54,9 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save
 	$(RUN) benchmarks.problems.large --save
+	$(RUN) benchmarks.problems.draws --save
+	$(RUN) benchmarks.problems.sizes --save
+	$(RUN) benchmarks.tree --save
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper || exit 1; \
 		{ echo; sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \
 		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done

@@ -15,11 +15,11 @@ from dbojax.bench.papers import command as papers_command
 __all__ = ["main"]
 
 _SHOWN = """in Python, after `import dbojax as dbo`:
-  dbo.algorithms           decentralized and distributed bilevel methods
-  dbo.run                  run such a method, or your own step
-  dbo.solve                hyperparameter optimization with automatic step sizes
-  dbo.influence            influence scores of training examples
-  dbo.optim.local_updates  low-bandwidth training with an optax optimizer
+  dbo.minimize    solve a bilevel problem, and check the result
+  dbo.algorithms  C2DFB, the C-SOBA family, FG2U, and their baselines
+  dbo.federated   RABO and RAFBO
+  dbo.optim       CD-Adam, and other optax transforms that communicate
+  dbo.run         run such a method, or your own step
 
 `help(dbo.run)` shows arguments and an example. The manual is in the directory docs/ of
 the repository."""

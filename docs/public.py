@@ -31,7 +31,7 @@ class Name(NamedTuple):
 
 
 def names_of(path: str) -> list[Name]:
-    """Return the public names of a module in alphabetical order."""
+    """Return the public names of a module in alphabetical order, frozen ones last."""
     module = importlib.import_module(path)
     found = {
         name: Name(f"{path}.{name}", _kind(value), value)
@@ -39,7 +39,7 @@ def names_of(path: str) -> list[Name]:
         if not name.startswith("_")
         for value in [getattr(module, name)]
     }
-    return [found[name] for name in sorted(found)]
+    return sorted(found.values(), key=lambda name: (_is_frozen(name.value), name.path))
 
 
 def modules() -> dict[str, list[Name]]:
@@ -182,6 +182,11 @@ def _written(tree: ast.Module):
         elif isinstance(node, ast.Assign | ast.AnnAssign):
             targets = list(_targets(node))
             yield from ast.literal_eval(node.value) if "__all__" in targets else targets
+
+
+def _is_frozen(value):
+    home = getattr(inspect.getmodule(value), "__name__", "")
+    return home.startswith((f"{ROOT}._applications", f"{ROOT}._legacy"))
 
 
 def _kind(value):

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 import psutil
 
-from benchmarks.common.report import ROOT, TIMINGS, header, insert, table
+from benchmarks.common.report import ROOT, header, table
 from benchmarks.performance.regression import checkout
 
 MNIST = "--task representation --data mnist --side 14 --model mlp:64 --batch-size 64"
@@ -99,7 +99,6 @@ def main() -> None:
     parts = ["empty", "warm", "tuned", "plain", "growth"]
     parser.add_argument("--against", default="6792300e", help="a commit")
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
-    parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         old = checkout(options.against, Path(directory))
@@ -108,8 +107,6 @@ def main() -> None:
         measured = list(rows(old, options.against, Path(directory), options.only))
     lines = [*table(measured, left=2), "", f"{header()}."]
     print(*lines, sep="\n")
-    if options.save:
-        insert(TIMINGS, "Timings", lines, "commands")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """The first call, a step and the peak memory of models with many leaves.
 
-    python -m benchmarks.performance.first_call --against 6792300e
+    python -m benchmarks.performance.first_call --save    # beside dense baselines
+    python -m benchmarks.performance.first_call --against COMMIT
 
 Each measurement is a new process without a compilation cache. Times are processor
 seconds of all its threads. The first call has `init`, tracing, compiling and the first
@@ -116,23 +117,24 @@ def main() -> None:
         "transformer": (transformer_rows, list(SYSTEMS)),
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--against", default="6792300e", help="a commit")
-    parser.add_argument("--only", nargs="+", choices=parts, default=parts)
+    parser.add_argument("--only", nargs="+", choices=parts)
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--against", help="a commit, which then runs the baselines")
+    choice.add_argument("--save", action="store_true", help="write the page")
     parser.add_argument("--repeats", type=int, default=3, help="of each measurement")
     parser.add_argument("--jobs", type=int, default=1, help="processes at once")
-    parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
     runs = "Single runs" if options.repeats == 1 else f"Medians of {options.repeats}"
     with (
         tempfile.TemporaryDirectory() as work,
         ThreadPoolExecutor(options.jobs) as pool,
     ):
-        old = checkout(options.against, Path(work))
+        old = checkout(options.against, Path(work)) if options.against else ROOT
         compileall.compile_dir(old / "dbojax", quiet=1)
-        for part in options.only:
+        for part in options.only or (parts if options.against else ["transformer"]):
             rows_of, cases = parts[part]
             found = pool.map(functools.partial(rows_of, old, options.repeats), cases)
-            footer = f"{runs}, compared with {options.against}. {header()}."
+            footer = f"{runs}. {header()}."
             lines = [*table([row for rows in found for row in rows]), "", footer]
             print(*lines, sep="\n")
             if options.save:

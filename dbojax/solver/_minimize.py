@@ -68,7 +68,8 @@ def minimize(
 
     The default is a distributed Newton method: y takes Newton steps, and x takes
     projected L-BFGS steps in units of each leaf's initial size. It needs full batches
-    and a server, which sees only means over the nodes. Each mean is one round.
+    and a server, which uses only means over the nodes. Each mean is one round. With
+    real clients, the server sees each client's answer.
 
     After any method, a check solves the lower level at x and at x0, and probes its
     curvature. It then descends from a perturbed x, and takes long steps across
@@ -110,7 +111,8 @@ def minimize(
             ``rtol * (F(x0) - F(x))``, and by at most ``10 * rtol * abs(F(x))`` where
             it moves x by over 5 %. After a start at the solution, it allows up to
             ``rtol / 200 * abs(F(x))``; rounding errors never count. Newton's method
-            runs until five iterations gain 200 times less than the tolerance.
+            runs until five iterations together lower F by less than 0.5 % of this
+            tolerance.
         max_rounds: budget of Newton's method; by default 3000.
         hessian: whether Newton's method and the check send whole Hessians in y, or
             Hessian-vector products in more rounds. By default they send Hessians if y

@@ -1,6 +1,6 @@
 """The server of Newton's method: projected L-BFGS in x, as a state machine.
 
-The server sees nothing but means over the nodes. `update` is a pure function from a
+The server uses nothing but means over the nodes. `update` is a pure function from a
 state and an answer to the next state and question, and `dbo.save` can store the state.
 So the same server runs on stacked data, on a mesh, and with real clients::
 

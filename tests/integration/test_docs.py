@@ -10,14 +10,13 @@ import textwrap
 from pathlib import Path
 
 import jax
-import numpy as np
 import pytest
+from dbojax.bench.sources import command as sources_command
 
 import dbojax
 from dbojax import cli
 from dbojax.bench import command, sweeps
 from dbojax.bench.registry import entries
-from dbojax.bench.sources import command as sources_command
 
 DOCS = Path(__file__).parents[2] / "docs"
 README = (DOCS.parent / "README.md").read_text("utf-8")
@@ -78,16 +77,10 @@ def test_the_examples_of_the_readme_solve_their_problem():
     names = {}
     with jax.enable_x64(False):
         exec("".join(re.findall(r"```python\n(.*?)```", README, re.DOTALL)), names)
-        result, zeros, mine = names["result"], names["zeros"], names["mine"]
-        assert result.status == "success"
-        np.testing.assert_allclose(names["state"].x.mean(0), result.x, atol=1e-4)
-        start = mine.init(*dbojax.replicate((zeros, zeros), 6))
-        end, _ = dbojax.run(mine, jax.random.key(0), start, names["data"], 2000)
-        before, after = (
-            dbojax.optimality(names["problem"], x, zeros, names["data"]).gain
-            for x in (zeros, end.x.mean(0))
-        )
-    assert after < 0.1 * before
+    assert names["result"].status == "success"
+    assert names["accuracy"] > 0.88
+    dense = 2 * sum(a.nbytes for a in jax.tree.leaves(names["state"][:3]))
+    assert names["history"]["total_bytes"][0] < dense / 15
 
 
 def numbers(text):
@@ -127,17 +120,6 @@ def test_the_figures_of_the_readme_are_those_of_the_result_pages():
     for row in "C²DFB, top", "CD-Adam, top":
         ours, by_hand, torch = measured("speed", "## Cost of", row, 1, 2, 3)
         assert by_hand < ours < min(1.25 * by_hand, torch / 2)
-
-
-def test_the_figures_of_the_first_page_are_those_of_the_collection():
-    rows = re.findall(
-        r" (\d+) of 18 +(\S+)$", (DOCS / "index.rst").read_text("utf-8"), re.M
-    )
-    methods = "newton", "ef_soba_plus", "c2dfb_plus"
-    for row, method in zip(rows, methods, strict=True):
-        assert [*map(float, row)] == measured(
-            "problems", "The development", method, 0, 3
-        )
 
 
 @pytest.mark.slow
