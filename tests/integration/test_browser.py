@@ -169,11 +169,13 @@ def next_figure(page, before=None):
 @pytest.mark.parametrize("name", sorted(p.name for p in ROOT.glob("notebooks/*.ipynb")))
 def test_sliders_redraw_the_figure(page, lab, name):
     page.goto(lab(name))
-    page.locator(".jp-RenderedImage img").wait_for(state="attached")  # the stored one
+    page.locator(".jp-RenderedImage img").first.wait_for(state="attached")  # stored
     page.wait_for_function(f"{SESSION}?.isReady && {SESSION}.session?.kernel != null")
     page.evaluate(f"{SESSION}.session.kernel.info")  # resolves once the kernel answers
     page.evaluate("void jupyterapp.commands.execute('notebook:run-all-cells')")
+    start = time.perf_counter()
     figure, sliders = next_figure(page), page.locator(".widget-interact .noUi-handle")
+    print(f"{name}, all cells: {time.perf_counter() - start:.0f} s")
     assert page.evaluate(COMPILATIONS, LISTEN) == 0
     assert sliders.count() == 2
     for number, slider in enumerate(sliders.all()):

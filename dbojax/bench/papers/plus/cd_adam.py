@@ -105,7 +105,9 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
         "CD-Adam+ ends as well as the uncompressed optimizer at its learning rate, and "
         "sends 15 times fewer bytes",
         [
-            summary.tally("Within the margin", map(_as_good, found, found.values())),
+            summary.tally(
+                "It is within the margin", map(_as_good, found, found.values())
+            ),
             summary.saves(found.values(), "cd_adam_plus"),
         ],
     )

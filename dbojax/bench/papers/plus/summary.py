@@ -37,9 +37,10 @@ def tally(criterion: str, claims: Iterable[Claim], misses: int = 0) -> Claim:
     )
     count = len(verdicts) - len(failed) - len(undecided)
     required = max(1, len(verdicts) - misses)
-    evidence = f"{criterion} on {count} of {len(verdicts)} tasks; {required} must be."
-    for label, names in ("Missed", failed), ("Undecided", undecided):
-        evidence += f" {label}: {'; '.join(names)}." * bool(names)
+    evidence = f"{criterion} on {count} of {len(verdicts)} tasks."
+    evidence += f" We required {required}." * (count < len(verdicts))
+    for verb, names in ("fails", failed), ("is undecided", undecided):
+        evidence += f" It {verb} on: {'; '.join(names)}." * bool(names)
     held = count >= required or (None if count + len(undecided) >= required else False)
     return Claim("", held, evidence)
 
@@ -73,8 +74,9 @@ def cells(
         scores = [_score(outcome, each.score) for outcome in each.outcomes]
         fewer = [statistics.number(_saving(each, ours))] if ours else []
         score = f" ({tables.score_title(each.score)})" * (each.score != "test_accuracy")
-        rows.append([each.heading + score, *scores, *fewer])
-    return [["task", *header, *["byte ratio"] * bool(ours)], *rows]
+        sent = (statistics.number(statistics.spent(o)) for o in each.outcomes)
+        rows.append([each.heading + score, *scores, " / ".join(sent), *fewer])
+    return [["task", *header, "MB of each", *["byte ratio"] * bool(ours)], *rows]
 
 
 def _score(outcome: Outcome, score: str) -> str:

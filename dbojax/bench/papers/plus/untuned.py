@@ -176,7 +176,8 @@ def _as_good(form: _Form, found: Mapping[str, Comparison]) -> Claim:
         f"{form.where}, and sends 15 times fewer bytes where x has 1,000 entries",
         [
             summary.tally(
-                "Within 1.5 points, or 2 % of the loss,", close(form.ours, form.rivals)
+                "It is at most 1.5 points, or 2 % of the loss, behind",
+                close(form.ours, form.rivals),
             ),
             summary.tally(
                 f"{form.label} is as close to its uncompressed form",
