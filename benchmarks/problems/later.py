@@ -1,4 +1,4 @@
-"""Six problems that were written after the rule of the "+" forms was frozen."""
+"""Six textbook problems for the rule of the "+" forms."""
 
 import jax
 import jax.numpy as jnp

@@ -201,7 +201,7 @@ DEFINITIONS = (
     *("All columns have", "RAFBO has its", "Gauss-Newton takes", "On ridge regression"),
 )
 # These list verdicts, or targets that were missed in both sets of runs.
-LISTS = re.compile(r"Missed:|Undecided:|Neither reaches|on 0 of \d tasks|never")
+LISTS = re.compile(r"fails on:|undecided on:|Neither reaches|on 0 of \d tasks|never")
 # Claims that compare no baseline's runs with ours.
 ALONE = "The memory", "(FG)²U+ stays", "A small client", "Token weights", "C-SOBA has"
 DATA = "phishing", "mushrooms", "a9a", "w8a", "CIFAR", "Newsgroups", "transformer"

@@ -83,43 +83,40 @@ def test_the_examples_of_the_readme_solve_their_problem():
     assert names["history"]["total_bytes"][0] < dense / 15
 
 
-def numbers(text):
-    """The first number of each cell of a table's row, or what follows a colon there."""
-    cells = (cell.rpartition(":")[2] for cell in text.split("|")[2:])
-    return [found[0] if (found := re.findall(r"\d[\d.]*", c)) else "" for c in cells]
+def cells(line):
+    return [cell.strip(" %") for cell in line.split("|")[2:-1]]
 
 
-def measured(page, heading, row, *columns):
-    """Numbers of the first row with this label after a heading of a result page."""
+def measured(page, heading, row):
+    """The cells of the first row with this label after a heading of a result page."""
     text = (DOCS.parent / f"benchmarks/results/{page}.md").read_text("utf-8")
-    line = re.search(rf"^\| {re.escape(row)}.*", text[text.index(heading) :], re.M)[0]
-    return [float(numbers(line)[column]) for column in columns]
+    rest = text[text.index(f"## {heading}") :]
+    return cells(re.search(rf"^\| {re.escape(row)}.*", rest, re.M)[0])
 
 
 def test_the_figures_of_the_readme_are_those_of_the_result_pages():
-    def plus(heading, row):
-        return measured("plus", f"## {heading}", row, 1, 0, 3)
-
-    def held_out(method):
-        return measured("problems", "The held-out problems", method, 0)
+    def plus(heading, row, ours, baselines):
+        *scores, sent = measured("plus", heading, row)[:5]
+        best = max(baselines, key=lambda i: float(scores[i].split()[0]))
+        return [a for i in (ours, best) for a in (scores[i], sent.split(" / ")[i])]
 
     tasks = "representation, label skew", "representation, CIFAR-10", "20 Newsgroups"
+    tasks += "coefficients, a9a", "representation, uncentered"
     wanted = [
-        held_out("newton") + held_out("jaxopt"),
-        *(plus("EF-SOBA+", task) for task in tasks),
-        *(plus("C²DFB+", task) for task in tasks[:2]),
-        measured("plus", "## CD-Adam+", "MLP", 2, 0, 4),
-        measured("plus", "## RAFBO+", "loss tuning", 0)
-        + measured("rabo", "## Loss tuning", "RAFBO", 0),
-        measured("fg2u", "## Coefficients", "Burgers", 0, 2),
+        *(plus("EF-SOBA+", task, 2, [0, 1]) for task in tasks),
+        *(plus("C²DFB+", task, 1, [0]) for task in tasks),
+        plus("CD-Adam+", "MLP", 2, [0, 1]),
+        plus("(FG)²U+", "data condensation", 0, [1, 2, 3]),
+        plus("RAFBO+", "loss tuning", 0, [2])[:2]
+        + measured("rabo", "Loss tuning", "RAFBO, full size")[:2],
     ]
-    rows = re.findall(r"^\| .*\| (?:yes|no) \|$", README, re.M)
-    for row, values in zip(rows, wanted, strict=True):
-        for shown, value in zip(filter(None, numbers(row)), values, strict=True):
-            assert shown == f"{value:.{len(shown.partition('.')[2])}f}", row
-    for row in "C²DFB, top", "CD-Adam, top":
-        ours, by_hand, torch = measured("speed", "## Cost of", row, 1, 2, 3)
-        assert by_hand < ours < min(1.25 * by_hand, torch / 2)
+    rows = map(cells, re.findall(r"^\| .*±.*", README, re.M))
+    assert [row[1:3] + row[4:] for row in rows] == wanted
+    races = [
+        measured("link", "The race", f"{n}+ /") for n in ("EF-SOBA", "C²DFB", "CD-Adam")
+    ]
+    for column in 0, 2:
+        assert "{}, {} and {}".format(*(race[column] for race in races)) in README
 
 
 @pytest.mark.slow

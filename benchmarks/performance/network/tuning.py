@@ -37,7 +37,7 @@ FIRST = {
 BEST = {
     "EF-SOBA+": {"reach": 0.5, "steps": 200},
     "SOBA": {"rate": 0.01, "steps": 400, "lower_step": 0.01},
-    "C²DFB+": {"reach": 0.5, "steps": 400},
+    "C²DFB+": {"reach": 0.5, "steps": 100},
     "C²DFB, dense": {"rate": 0.01, "steps": 400, "lower_step": 0.01, "penalty": 40.0},
     "CD-Adam+": {"rate": 0.01, "steps": 200},
     "Adam": {"rate": 0.01, "steps": 200},
