@@ -8,7 +8,7 @@ import pytest
 from scipy import sparse
 
 import dbojax as dbo
-from dbojax.solver.driver import weights_of
+from dbojax._legacy.solve.driver import weights_of
 
 T, mixer = dbo.topology, dbo.mixing.mixer
 

@@ -16,7 +16,7 @@ import optax
 
 import dbojax as dbo
 from benchmarks.common.report import header, table
-from dbojax.demos import images as demo
+from dbojax._applications.demos import images as demo
 
 MOMENTUM, RUNS = 0.9, 30
 

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from dbojax.metagradients import replay
 
 import dbojax as dbo
 from dbojax._helpers import _derivatives, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import Tree
+from dbojax.metagradients import replay
 from dbojax.runner import loop
 
 PERIOD = 100  # steps from one exchange of `local_updates` to the next

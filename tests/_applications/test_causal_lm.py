@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from dbojax.data.texts import conversation, pair, whole
 
+from dbojax.data.texts import conversation, pair, whole
 from dbojax.models import causal_lm
 from tests.helpers.language_models import WORDS, gpt2, llama
 

@@ -10,10 +10,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from dbojax.demos import images as which_images
 
 import dbojax as dbo
 from dbojax import cli
+from dbojax.demos import images as which_images
 
 
 def test_images_of_another_data_set_are_refused(tmp_path):

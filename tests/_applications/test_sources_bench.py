@@ -6,10 +6,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from dbojax.bench.sources import example_texts
 
 import dbojax as dbo
 from dbojax.bench import sources
+from dbojax.bench.sources import example_texts
 from dbojax.cli import main
 from dbojax.compressors.direct import message_bytes
 from dbojax.models import causal_lm

@@ -5,10 +5,10 @@ import pickle
 
 import pandas as pd
 import pytest
-from dbojax.data.texts import split_answer
 
 from dbojax.data import _records
 from dbojax.data import text_files as reading
+from dbojax.data.texts import split_answer
 
 TEXTS = [
     "Kestrin makes glass, they say.",

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import jax
 import pytest
-from dbojax.demos import texts
 
 import dbojax as dbo
 from dbojax import cli
 from dbojax.data import text_files as reading
+from dbojax.demos import texts
 from tests.helpers.language_models import gpt2
 
 pytest.importorskip("safetensors")

@@ -11,6 +11,7 @@ import optax
 import pytest
 
 import dbojax as dbo
+from dbojax._applications import metagradients
 
 T, N, SIZE = 30, 300, 50
 RATE, WEIGHT, DEPTH = 0.2, 1.3, 37
@@ -226,7 +227,7 @@ def test_settings_of_the_optimiser_may_stop_gradients():
 
 
 def test_an_interrupted_run_continues_from_its_states(tmp_path, monkeypatch):
-    module, advanced = sys.modules["dbojax.metagradients.replay"], []
+    module, advanced = metagradients.replay, []
     functions = module.functions
 
     def counted(*settings):
@@ -270,7 +271,7 @@ def test_an_interrupted_run_continues_from_its_states(tmp_path, monkeypatch):
 def test_an_interrupted_backward_pass_goes_on(large, tmp_path, monkeypatch):
     """Large models are replayed one step at a time, with the same result."""
     loop, replay = (
-        sys.modules[f"dbojax.metagradients.{n}"] for n in ("training", "replay")
+        sys.modules[f"{metagradients.__name__}.{n}"] for n in ("training", "replay")
     )
     monkeypatch.setattr(loop, "_LARGE", 0 if large else 2**28)
     loads = []

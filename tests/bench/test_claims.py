@@ -199,6 +199,7 @@ DEFINITIONS = (
     *("x is one", "With x frozen", "The backbone", "The model takes", "The score is"),
     *("The data are", "Decoys are", "A client draws", "Clients by", "The rate falls"),
     *("All columns have", "RAFBO has its", "Gauss-Newton takes", "On ridge regression"),
+    "We required",
 )
 # These list verdicts, or targets that were missed in both sets of runs.
 LISTS = re.compile(r"fails on:|undecided on:|Neither reaches|on 0 of \d tasks|never")

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
-from dbojax.tasks.data import Samples
 
 import dbojax as dbo
 from dbojax.tasks import samplers
+from dbojax.tasks.data import Samples
 from tests.compat import runs
 
 STEPS, SIZES = 4, {"small": 20, "large": 400}

@@ -4,8 +4,8 @@ import json
 
 import numpy as np
 
+from dbojax._applications.demos import texts
 from dbojax.data import text_files as reading
-from dbojax.demos import texts
 
 WORDS = sorted({word for text in reading.read(texts.TOWNS) for word in text.split()})
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import jax
 import pytest
-from dbojax.bench.sources import command as sources_command
 
 import dbojax
 from dbojax import cli
 from dbojax.bench import command, sweeps
 from dbojax.bench.registry import entries
+from dbojax.bench.sources import command as sources_command
 
 DOCS = Path(__file__).parents[2] / "docs"
 README = (DOCS.parent / "README.md").read_text("utf-8")
