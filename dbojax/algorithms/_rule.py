@@ -27,12 +27,12 @@ class Constants(NamedTuple):
     momentum: Any  # weight of a step in the velocity
     memory: Any  # number of updates over which the directions' agreement is measured
     boost: Any  # the velocity gets full steps from an agreement of 1 / this
+    trust: Any  # the same for the step; pure noise has an agreement of 1 / (2 memory)
     equilibration: Any  # weight of a probe in the preconditioner after 100 steps
     average: Any  # weight of the newest value in the moving averages of a step
     lag_y: Any  # x has half its speed if y lags behind by this many units of x
     wait: Any  # x starts when its step-size multipliers add up to this
     forget: Any  # Adam's squares remember the last 1 / this of the run so far
-    trust: Any = 25  # like `boost`, for the step itself
     rate: Any = 0.08  # learning rate of x in a run of 300 steps, in units
     short: Any = 100  # runs of fewer steps than this get no larger rate
     lag_z: Any = 2.0  # the relative residual of z that halves the speed of x
