@@ -8,12 +8,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from scipy.signal import max_len_seq
 
 import dbojax as dbo
 from benchmarks import problems
 from benchmarks.performance.accelerator_rounding import rounding_of
 from benchmarks.problems import plus as collection
-from dbojax.algorithms import _measurements
+from dbojax.algorithms import _measurements, plus
 from dbojax.algorithms._moves import floored_adam
 from dbojax.bench.papers.plus.settings import conditioned
 
@@ -147,13 +148,19 @@ def test_a_problem_of_the_collection(name, form):
 
 
 @pytest.mark.slow
-def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted():
+@pytest.mark.parametrize("damped", [False, True])
+def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatch):
     # F is constant. On a single batch b, y = b x and f = b y have the slope b² = 1.
     problem = dbo.Problem(lambda x, y, b: b * y, lambda x, y, b: (y - b * x) ** 2)
+    if damped:  # z remembers several batches, so signs must be uncorrelated at all lags
+        signs = 2.0 * max_len_seq(6)[0] - 1
+    else:
+        monkeypatch.setattr(plus, "GRAPH", plus.GRAPH._replace(trust=1e6))
+        signs = np.array([1.0, 1.0, -1.0, -1.0])  # successive ones are uncorrelated
+    signs = jnp.resize(signs, 100)
     options = {"graph": dbo.topology.ring(2), "compressor": None, "upper_step": 0.01}
     method = A.c2dfb_plus(problem, 100, **options)
-    signs = jnp.array([1.0, 1.0, -1.0, -1.0])  # successive ones are uncorrelated
-    x, *_ = reported(method, 100, lambda key, t: jnp.full(2, signs[t % 4]), 0.0, 1.0)
+    x, *_ = reported(method, 100, lambda key, t: jnp.full(2, signs[t]), 0.0, 1.0)
     assert np.abs(x).max() < 0.2
 
 
