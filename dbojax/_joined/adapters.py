@@ -24,7 +24,6 @@ from dbojax._joined.variables import (
     split,
 )
 from dbojax.base import Algorithm, Oracle, State, Tree
-from dbojax.nodes._served import differ_in_form
 
 T = TypeVar("T")
 
@@ -155,12 +154,15 @@ def algorithm(
 
 
 def fits(template: State, state: State) -> bool:
-    """Return whether a state has the structure and shapes of the split template."""
-    ours, structure = jax.tree.flatten_with_path(split(template))
+    """Return whether a state has the structure and shapes of the split template.
+
+    Either may have one more leading axis, as a server's state in chunks does.
+    """
+    ours, structure = jax.tree.flatten(split(template))
     leaves, other = jax.tree.flatten(state)
     return structure == other and all(
-        a.shape == shape or differ_in_form(jax.tree_util.keystr(path), a.shape, shape)
-        for (path, a), shape in zip(ours, map(np.shape, leaves), strict=True)
+        a.shape in (shape, shape[1:]) or a.shape[1:] == shape
+        for a, shape in zip(ours, map(np.shape, leaves), strict=True)
     )
 
 

@@ -28,7 +28,7 @@ from dbojax.base import (
     Variables,
 )
 from dbojax.channels._codec import DENSE, Link
-from dbojax.channels._links import linked
+from dbojax.channels._links import Server
 from dbojax.channels._tree import over_tree
 from dbojax.compressors.direct import in_units
 from dbojax.nodes import axis
@@ -80,6 +80,7 @@ def server_step(
     of_x: Compressor | None,
     of_y: Compressor | None,
     participants: int | None,
+    chunks: bool = False,
 ) -> ServerStep:
     """Return the two sides of EF-SOBA+, given the compressors of x, and of y and z."""
     c, oracle = plan.constants, oracles.soba(problem)
@@ -97,11 +98,13 @@ def server_step(
         if compressor is None:
             return channels.diana(DENSE, rate=1) if participants else channels.server()
         link = Link(in_units(compressor, units), lambda size: rate, True, gain=1.0)
-        return linked(link, link, chunks=True, backward=backward)
+        rows = chunks or "between processes"
+        return Server.of(link, link, chunks=rows, backward=backward).channel()
 
     def plain(compressor: Compressor | None = None, rate: Any = None) -> Channel:
         link = Link(compressor or DENSE)
-        return linked(link._replace(rate=rate), link, chunks=of_x is not None)
+        links = link._replace(rate=rate), link
+        return Server.of(*links, chunks=of_x is not None).channel()
 
     def channels_at(replica: _Replica | None) -> Mapping[str, Channel]:
         x, y, rate = None, None, c.shift

@@ -15,6 +15,7 @@ from dbojax.algorithms.c2dfb import mix_of
 from dbojax.algorithms.compose import as_optimizer
 from dbojax.algorithms.settings import Step
 from dbojax.base import Algorithm, Compressor, Problem
+from dbojax.channels._serving import check_compressors
 from dbojax.channels.relay import flooding
 from dbojax.hypergradients._bounds import Bounds
 from dbojax.mixing import Mix
@@ -63,6 +64,7 @@ def ef_soba_plus(
     participants: int | None = None,
     upper_step: Step | None = None,
     graph: np.ndarray | Mix | None = None,
+    chunks: bool = False,
 ) -> Algorithm:
     r"""EF-SOBA+: SOBA with a server, without step sizes, compressed in both directions.
 
@@ -100,6 +102,9 @@ def ef_soba_plus(
             z nor stops after ``steps``. Begin a schedule with a warm-up.
         graph: a fixed, undirected graph of the workers, in place of the server. The
             messages then follow a :func:`~dbojax.channels.spanning_tree`.
+        chunks: on a mesh within one process, let each worker serve one chunk, as in
+            :func:`~dbojax.channels.ef14`. The server's arrays in the state then have a
+            row for each worker. Workers in several processes always do this.
 
     Returns:
         An algorithm whose metrics have ``progress``. A step takes three Hessian-vector
@@ -118,7 +123,13 @@ def ef_soba_plus(
     plan = _plan(SERVER, problem, steps, reach, bounds, upper_step)
     if participants is not None:
         _check.count(participants, "participants", "workers")
-    sides = server_step(problem, plan, *_compressors(compressor), participants)
+    messages = _compressors(compressor)
+    if chunks:
+        _check.that(
+            graph is None, "A `graph` has no server to cut. Omit `chunks=True`."
+        )
+        check_compressors(*filter(None, messages))
+    sides = server_step(problem, plan, *messages, participants, chunks)
     tree = None if graph is None else SpanningTree(flooding(graph))
     return simulated(problem, plan, sides, tree)
 

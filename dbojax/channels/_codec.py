@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -39,6 +39,16 @@ class ServerState(NamedTuple):
     workers: Tree  # (n, ...), control variate or residual of each worker
     server: Tree  # the server's copy of the mean of their control variates
     down: Tree  # control variate or residual of the server's messages
+
+
+class Received(NamedTuple):
+    """An exchange between its uplink and its downlink."""
+
+    estimate: Tree  # of the workers' mean
+    state: ServerState  # whose `down` is still the old one
+    share: Any  # fraction of the workers whose messages count
+    # With chunks, a mask of each worker's entries. All fields then have rows.
+    own: Tree | None = None
 
 
 DENSE = Compressor(lambda key, v: v, lambda payload, like: payload, lambda d: 1.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -12,16 +12,24 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._staging import Stages, finish, staged
-from dbojax.base import Channel, Compressor, Payload, State, Traffic, Tree
+from dbojax._helpers._staging import Stages, finish, staged, stages
+from dbojax.base import (
+    Channel,
+    Compressor,
+    Participation,
+    Payload,
+    State,
+    Traffic,
+    Tree,
+)
 from dbojax.channels import _codec, _serving
-from dbojax.channels._codec import DENSE, Link, ServerState
+from dbojax.channels._codec import DENSE, Link, Received, ServerState
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
 from dbojax.compressors.sparse import on_vectors
 from dbojax.nodes import axis
 from dbojax.nodes._means import averaging
-from dbojax.nodes._summaries import unless_equal
+from dbojax.nodes._summaries import is_remote, unless_equal
 
 _FEW_NUMBERS = 8
 
@@ -51,7 +59,6 @@ class _Uploads(NamedTuple):
     mean: Tree  # the sum of the decoded messages, divided by n
     share: float | jax.Array  # of the workers whose messages count
     workers: Tree  # their new states
-    size: int  # bytes of one message
 
 
 def _upload(
@@ -66,7 +73,7 @@ def _upload(
         message, workers = jax.lax.optimization_barrier((message, workers))
     like = nodes.one(sent)
     mean, share = yield from _average(link, message, like, per_sender, some, gathers)
-    return _Uploads(mean, share, workers, _trees.nbytes(nodes.one(message)))
+    return _Uploads(mean, share, workers)
 
 
 def _simulate_upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Uploads:
@@ -85,8 +92,7 @@ def _simulate_upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Up
     (mean, senders, share), workers = visit(worker, keys, v, memory)
     if per_sender:
         mean = _codec.per_sender(mean, senders, len(keys))
-    size = _codec.message_bytes(link, *nodes.one((v, memory)))
-    return _Uploads(mean, share if some else 1.0, workers, size)
+    return _Uploads(mean, share if some else 1.0, workers)
 
 
 def _keys(key: jax.Array) -> jax.Array:
@@ -153,107 +159,148 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
         down: link from the server to all workers.
         per_sender: average each entry only over the workers that sent a nonzero value.
     """
-    return linked(up, down, per_sender)
+    return Server.of(up, down, per_sender=per_sender).channel()
 
 
-def linked(
-    up: Link,
-    down: Link,
-    per_sender: bool = False,
-    *,
-    chunks: bool = False,
-    backward: bool = False,
-) -> Channel:
-    """Return :func:`over_server`, whose workers may share the server's state.
+linked = over_server
 
-    Args:
-        up: link from each worker to the server.
-        down: link from the server to all workers.
-        per_sender: as in :func:`over_server`.
-        chunks: let ``init`` on a mesh give each worker a chunk of the server's state,
-            if that saves bytes. ``exchange`` follows the form of its state. With rows,
-            it calls ``serve(means, masks of the chunks)`` on stacked values.
-        backward: the last worker serves the first chunk. Two small variables with
-            opposite orders share their bytes.
-    """
-    for link in (up, down):
-        _check.kind(link.compressor, Compressor, "compressor", "dbo.compressors.int8()")
-    up, down = (
-        link._replace(compressor=direct.for_joined(link.compressor))
-        for link in (up, down)
-    )
 
-    is_dense = up.compressor is DENSE and down.compressor is DENSE
+class Server(NamedTuple):
+    """The two halves of :func:`over_server`, between which a server may compute."""
 
-    def init(known):
+    up: Link
+    down: Link
+    per_sender: bool = False
+    # Whether `init` on a mesh gives each worker a chunk of the server's state, if that
+    # saves bytes. The halves follow the form of their state.
+    chunks: bool | Literal["between processes"] = False
+    # The last worker serves the first chunk. Two small variables with opposite orders
+    # share their bytes.
+    backward: bool = False
+
+    @staticmethod
+    def of(*links: Link, **options: Any) -> Server:
+        """Return the server of two links, whose compressors may be a user's."""
+        for link in links:
+            example = "dbo.compressors.int8()"
+            _check.kind(link.compressor, Compressor, "compressor", example)
+        up, down = (
+            link._replace(compressor=direct.for_joined(link.compressor))
+            for link in links
+        )
+        return Server(up, down, **options)
+
+    def init(self, known: Tree) -> ServerState:
+        """Return the initial state, given stacked values that both ends know."""
+        up, down = self[:2]
         mean = unless_equal(nodes.mean, axis.first, _trees.floating(known, "v"))
         server = _codec.control(up, _codec.initial(up, mean))
         state = ServerState(
             _codec.initial(up, known), server, _codec.initial(down, mean)
         )
+        wanted = is_remote(known) if self.chunks == "between processes" else self.chunks
         # The specs of a user's `shard_map` say that all devices hold the same server.
-        may_cut = chunks and _serving.is_possible(known) and not axis.is_mapped()
+        may_cut = wanted and _serving.is_possible(known) and not axis.is_mapped()
         if may_cut and _serving.pays(up, down, known):
             return _serving.with_rows(down, state, known)
         return state
 
-    def in_chunks(v, state, serve) -> bool:
+    def _in_chunks(self, v: Tree, state: ServerState, whole: bool) -> bool:
+        up, down = self[:2]
         if jax.tree.leaves(own := _serving.private(down, state)):
             return _serving.has_rows(own, v)
-        if serve or is_dense or not _serving.is_possible(v):
+        is_dense = up.compressor is DENSE and down.compressor is DENSE
+        if whole or is_dense or not _serving.is_possible(v):
             return False
-        return _serving.pays(up, down, v, None if chunks else axis.devices(v))
-
-    def whole(keys, v, state, mask, serve):
-        # The workers send, and the server estimates the mean.
-        on_one_device = nodes.mesh_of((v, state)) is None
-        given = up, nodes.keys(keys[0], v), v, state.workers, per_sender, bool(mask)
-        if on_one_device and direct.is_direct(up.compressor):
-            mean, share, workers, size = _simulate_upload(*given)
-        else:  # a few numbers ride along with the chunks of other variables
-            few = chunks and _trees.size(nodes.one(v)) <= _FEW_NUMBERS
-            mean, share, workers, size = yield from _upload(*given, few)
-        divisor = 1.0 if per_sender else share
-        estimate, server = _codec.decode(up, mean, state.server, divisor)
-
-        # The server sends its estimate, and all workers decode the same message.
-        estimate = optax.tree.cast_like(estimate, v)
-        given = down, keys[1], serve(estimate) if serve else estimate, state.down
-        if on_one_device and direct.is_direct(down.compressor):
-            received, memory = _codec.simulate(*given)
-            back = _codec.message_bytes(down, *given[2:])
-        else:
-            answer, received, memory = _codec.encode(*given)
-            back = _trees.nbytes(answer)
-        result, _ = _codec.decode(down, received, _codec.control(down, state.down))
-        return result, ServerState(workers, server, memory), share, size, back
+        return _serving.pays(up, down, v, None if self.chunks else axis.devices(v))
 
     @staged
-    def exchange(key, v, state, mask=None, serve=None):
-        dtypes = map(jnp.result_type, jax.tree.leaves(v))
-        if not all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes):
-            _trees.floating(v, "v")  # raises; a mean of equal integers may round down
-        n, v = nodes.count(v), nodes.without_absent(mask, v)
-        given = tuple(_keys(key)), v, state, mask, serve
-        if in_chunks(v, state, serve):
-            served = _serving.exchange(up, down, *given, per_sender, backward)
-            result, new, share = yield from served
-            size, back = (_bytes(link, nodes.one(v)) for link in (up, down))
-        else:
-            result, new, share, size, back = yield from whole(*given)
-        if mask is not None:
-            good = n * share > mask.least - 0.5  # enough messages are finite
-            memory = jax.tree.map(partial(jnp.where, good), new.down, state.down)
-            new = new._replace(down=memory)
-            result = jax.tree.map(lambda r: jnp.where(good, r, jnp.nan), result)
-        rows = jax.tree.map(
-            lambda r, a: jnp.broadcast_to(r, a.shape).astype(a.dtype), result, v
-        )
-        return rows, new, _traffic(down, size, back, n, mask)
+    def uplink(
+        self,
+        key: jax.Array,
+        v: Tree,
+        state: ServerState,
+        mask: Participation | None,
+        whole: bool = False,
+    ) -> Stages[Received]:
+        """Send the workers' values, and estimate their mean.
 
-    vars(exchange)["ends"] = _ends(up, down, per_sender)
-    vars(exchange)["links"] = None if per_sender else (up, down)  # for a spanning tree
-    return _joined.marked(Channel(init, exchange, "server"))
+        With ``whole``, a server without a state is not cut into chunks.
+        """
+        up, down, per_sender, *_ = self
+        key, v, some = _keys(key)[0], nodes.without_absent(mask, v), mask is not None
+        if self._in_chunks(v, state, whole):
+            how = {"some": some, "per_sender": per_sender, "backward": self.backward}
+            return (yield from _serving.uplink(up, down, key, v, state, **how))
+        given = up, nodes.keys(key, v), v, state.workers, per_sender, some
+        if nodes.mesh_of((v, state)) is None and direct.is_direct(up.compressor):
+            mean, share, workers = _simulate_upload(*given)
+        else:  # a few numbers ride along with the chunks of other variables
+            few = bool(self.chunks) and _trees.size(nodes.one(v)) <= _FEW_NUMBERS
+            mean, share, workers = yield from _upload(*given, few)
+        divisor = 1.0 if per_sender else share
+        estimate, server = _codec.decode(up, mean, state.server, divisor)
+        state = ServerState(workers, server, state.down)
+        return Received(optax.tree.cast_like(estimate, v), state, share)
+
+    @staged
+    def downlink(
+        self, key: jax.Array, v: Tree, arrived: Received, least: float | None
+    ) -> Stages[tuple[Tree, ServerState]]:
+        """Send the server's answer v; return it as all workers decode it.
+
+        It is NaN unless more than the fraction ``least`` of the messages counted.
+        """
+        (up, down), key, (_, state, share, own) = self[:2], _keys(key)[1], arrived
+        if own is not None:
+            served = _serving.downlink(up, down, key, v, arrived, self.backward)
+            result, memory, share = yield from served
+        else:  # each device computes the server's message, so none is sent
+            if direct.is_direct(down.compressor):
+                sent, memory = _codec.simulate(down, key, v, state.down)
+            else:
+                _, sent, memory = _codec.encode(down, key, v, state.down)
+            result, _ = _codec.decode(down, sent, _codec.control(down, state.down))
+        if least is not None:
+            memory = optax.tree.where(share > least, memory, state.down)
+            result = jax.tree.map(
+                lambda r: jnp.where(share > least, r, jnp.nan), result
+            )
+        return result, state._replace(down=memory)
+
+    def channel(self) -> Channel:
+        """Return the channel whose server answers with the mean."""
+        up, down, per_sender, *_ = self
+
+        @staged
+        def exchange(key, v, state, mask=None, serve=None):
+            dtypes = map(jnp.result_type, jax.tree.leaves(v))
+            if not all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes):
+                _trees.floating(v, "v")  # raises; a mean of integers may round down
+            arrived = yield from stages(self.uplink, key, v, state, mask, bool(serve))
+            answer, like = arrived.estimate, nodes.one(v)
+            if serve and arrived.own is None:
+                like = answer = serve(answer)
+            elif serve:
+                answer = serve(answer, arrived.own)
+            given = key, answer, arrived, quorum(mask, v)
+            result, state = yield from stages(self.downlink, *given)
+            rows = jax.tree.map(
+                lambda r, a: jnp.broadcast_to(r, a.shape).astype(a.dtype), result, v
+            )
+            sizes = _bytes(up, nodes.one(v)), _bytes(down, like)
+            return rows, state, _traffic(down, *sizes, nodes.count(v), mask)
+
+        vars(exchange)["ends"] = _ends(up, down, per_sender)
+        vars(exchange)["links"] = (
+            None if per_sender else (up, down)
+        )  # for a spanning tree
+        return _joined.marked(Channel(partial(Server.init, self), exchange, "server"))
+
+
+def quorum(mask: Participation | None, v: Tree) -> float | None:
+    """Return the fraction of finite messages that an exchange has to exceed."""
+    return None if mask is None else (mask.least - 0.5) / nodes.count(v)
 
 
 def _bytes(link: Link, like: Tree) -> int:

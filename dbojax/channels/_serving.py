@@ -2,13 +2,15 @@
 
 The workers send chunk j of their messages to worker j, which sends its answer to all.
 So a device sends about two messages, however many devices there are. Worker j computes
-as the server does, on trees of which only its own chunk counts; see `nodes._served`.
+as the server does, on trees of which only its own chunk counts.
+
+What only the server knows then has a node axis, and row j is valid in the chunk of
+worker j. Its other entries are zero, or copies of the valid ones.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -18,11 +20,11 @@ import numpy as np
 import optax
 
 from dbojax import nodes
-from dbojax._helpers import _trees
+from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import Stages
-from dbojax.base import Participation, Tree
+from dbojax.base import Compressor, Tree
 from dbojax.channels import _codec
-from dbojax.channels._codec import Link, ServerState
+from dbojax.channels._codec import Link, Received, ServerState
 from dbojax.compressors._chunking import Chunked, Cut, chunking_of
 from dbojax.compressors.direct import message_bytes
 from dbojax.nodes import _parcels, axis
@@ -48,6 +50,15 @@ def plan_for(up: Link, down: Link, v: Tree) -> Plan | None:
     cut = Cut(like, n, block * _trees.ceil_div(size, n * block))
     plan = Plan(cut, of_up.at(cut), of_down.at(cut))
     return plan if plan.down.compress else None
+
+
+def check_compressors(*compressors: Compressor) -> None:
+    """Reject compressors that cannot follow a user's ``chunks=True``."""
+    _check.that(
+        all(map(chunking_of, compressors)),
+        "`chunks=True` needs compressors whose messages can be cut: "
+        "`dbo.compressors.blockwise()` or `cast`. For others, omit it.",
+    )
 
 
 def is_possible(v: Tree) -> bool:
@@ -98,30 +109,43 @@ def within(own: Tree, tree: Tree) -> Tree:
     return jax.tree.map(lambda mask, a: jnp.where(mask, a, 0), own, tree)
 
 
-def exchange(
-    up: Link,
-    down: Link,
-    keys: tuple[jax.Array, ...],
-    v: Tree,
-    state: ServerState,
-    mask: Participation | None,
-    serve: Callable | None,
-    per_sender: bool,
-    backward: bool,
-) -> Stages[tuple[Tree, ServerState, Any]]:
-    """Return the decoded answer, the state, and the fraction of finite messages."""
+class _Places(NamedTuple):
+    """The worker that serves each chunk."""
+
+    order: slice  # turns chunks into workers, and back
+    servers: range  # the workers whose chunks have entries
+    numbers: jax.Array  # stacked; the number of each worker's chunk
+
+
+def _planned(up: Link, down: Link, v: Tree, backward: bool) -> tuple[Plan, _Places]:
     if (plan := plan_for(up, down, v)) is None:
         raise ValueError("This state is of a channel with other compressors.")
     cut, order = plan.cut, slice(None, None, -1 if backward else 1)
     servers = range(cut.n)[order][: _trees.ceil_div(cut.size, cut.length)]
     numbers = nodes.own(np.arange(cut.n, dtype=np.int32)[order], v)
-    control, (server, residual) = _codec.control(down, state.down), private(down, state)
+    return plan, _Places(order, servers, numbers)
+
+
+def uplink(
+    up: Link,
+    down: Link,
+    key: jax.Array,
+    v: Tree,
+    state: ServerState,
+    *,
+    some: bool,
+    per_sender: bool,
+    backward: bool,
+) -> Stages[Received]:
+    """Reduce-scatter the messages; with ``some``, only finite ones count."""
+    plan, (order, servers, numbers) = _planned(up, down, v, backward)
+    cut = plan.cut
 
     def upload(key: jax.Array, v: Tree, before: Tree) -> tuple:
         link = up._replace(compressor=plan.up.whole)
         rows, sent, after = _codec.encode(link, key, v, before)
         rows = jax.tree.map(lambda a: a[order], rows)
-        if mask is None:
+        if not some:
             return (rows, None), after
         present = _trees.finite(sent)
         return (rows, jnp.full(cut.n, present)), _trees.where(present, after, before)
@@ -139,24 +163,33 @@ def exchange(
         own = cut.alone(jnp.ones_like(mean), number)
         return optax.tree.cast_like(estimate, v), within(own, server), own, share
 
+    message, workers = nodes.vmap(upload)(nodes.keys(key, v), v, state.workers)
+    arrived = yield _parcels.to_each(message, servers)
+    estimate, server, own, share = nodes.vmap(average)(numbers, arrived, state.server)
+    return Received(estimate, ServerState(workers, server, state.down), share, own)
+
+
+def downlink(
+    up: Link, down: Link, key: jax.Array, v: Tree, arrived: Received, backward: bool
+) -> Stages[tuple[Tree, Tree, Any]]:
+    """All-gather the chunks of v; return it decoded, the state, and the share."""
+    plan, (order, servers, numbers) = _planned(up, down, v, backward)
+    cut, (_, state, share, own) = plan.cut, arrived
+    control, (_, residual) = _codec.control(down, state.down), private(down, state)
+
     def answer(number: jax.Array, estimate: Tree, residual: Tree) -> tuple:
         memory = _codec.memory_of(down, control, residual)
         content = _codec.content(down, estimate, memory)
-        return plan.down.compress(keys[1], cut.chunks(content)[number], number), content
+        return plan.down.compress(key, cut.chunks(content)[number], number), content
 
     def error(received: Tree, own: Tree, content: Tree) -> Tree:
         return within(own, jax.tree.map(jnp.subtract, received, content))
 
-    message, workers = nodes.vmap(upload)(nodes.keys(keys[0], v), v, state.workers)
-    arrived = yield _parcels.to_each(message, servers)
-    estimate, server, own, share = nodes.vmap(average)(numbers, arrived, server)
-    estimate = serve(estimate, own) if serve else estimate
-    rows, content = nodes.vmap(answer)(numbers, estimate, residual)
+    rows, content = nodes.vmap(answer)(numbers, v, residual)
     answers = yield _parcels.to_all((rows, share), servers)
     rows, share = jax.tree.map(lambda a: a[order], answers)
     received = plan.down.whole.decompress(rows, cut.like)
     result, control = _codec.decode(down, received, control)
     if down.residual:
         residual = nodes.vmap(partial(error, received))(own, content)
-    memory = _codec.memory_of(down, control, residual)
-    return result, ServerState(workers, server, memory), _trees.first(share)
+    return result, _codec.memory_of(down, control, residual), _trees.first(share)

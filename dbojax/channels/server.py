@@ -17,9 +17,9 @@ from dbojax._helpers._attached import attached
 from dbojax._helpers._staging import staged, stages
 from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.channels._codec import DENSE, Link, ServerState
-from dbojax.channels._links import Ends, linked, over_server
+from dbojax.channels._links import Ends, Server, over_server
+from dbojax.channels._serving import check_compressors
 from dbojax.channels.chunks import exchange_dense_chunks, exchange_in_chunks
-from dbojax.compressors._chunking import chunking_of
 
 __all__ = [
     "ErrorFeedback",
@@ -239,12 +239,9 @@ def diana(
 
 
 def _stateful(up: Link, down: Link, chunks: bool, per_sender: bool = False) -> Channel:
-    _check.that(
-        not chunks or (chunking_of(up.compressor) and chunking_of(down.compressor)),
-        "`chunks=True` needs compressors whose messages can be cut: "
-        "`dbo.compressors.blockwise()` or `cast`. For others, omit it.",
-    )
-    channel = linked(up, down, per_sender, chunks=chunks)
+    if chunks:
+        check_compressors(up.compressor, down.compressor)
+    channel = Server.of(up, down, per_sender=per_sender, chunks=chunks).channel()
     vars(channel.exchange)["shares_state"] = chunks
     return channel
 

@@ -3,90 +3,138 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import nodes
-from dbojax._tracing.entrywise import is_entrywise
+from dbojax import _joined, nodes
+from dbojax._helpers import _trees
+from dbojax._tracing.entrywise import NORM, labels_of, read_by
 from dbojax.base import State, Tree
+from dbojax.channels._codec import Received
 from dbojax.nodes import axis
-from dbojax.nodes._served import MOMENTS
+from dbojax.nodes._summaries import pooled
 
 
-def _parameters(state: State) -> list[tuple | None]:
-    """Return for each leaf of a state the path of its parameter, if it is a moment."""
+class Split(NamedTuple):
+    """An optimizer that a worker can run for its chunk alone."""
 
-    def after_moment(path: tuple) -> tuple | None:
-        names = (getattr(key, "name", None) for key in path)
-        return next((path[i + 1 :] for i, n in enumerate(names) if n in MOMENTS), None)
+    optimizer: Any
+    moments: dict[int, int]  # number of a leaf of the state -> that of its parameter
+    reads_norms: bool  # of the leaves of the gradient
 
-    return [after_moment(path) for path, _ in jax.tree.leaves_with_path(state)]
+    def with_rows(self, state: State, stacked: Tree) -> State:
+        """Give each worker of a stacked tree its own moments."""
+        return _replaced(state, axis.repeated(stacked, value=self._moments(state)))
+
+    def at_workers(
+        self, update: Callable, state: State, arrived: Received
+    ) -> tuple[Tree, State]:
+        """Call ``update(optimizer, state, gradient, channel)`` at each worker."""
+
+        def at_worker(moments: dict, own: Tree, *rows: Tree) -> tuple[Tree, State]:
+            return update(self._confined(own), _replaced(state, moments), *rows)
+
+        gradient, channel, _, own = arrived
+        if self.reads_norms:
+            gradient = _with_whole_norms(gradient, own)
+        steps, new = nodes.vmap(at_worker)(self._moments(state), own, gradient, channel)
+        return steps, _replaced(axis.first(new), self._moments(new))
+
+    def _moments(self, state: State) -> dict[int, jax.Array]:
+        leaves = jax.tree.leaves(state)
+        return {i: leaves[i] for i in self.moments}
+
+    def _confined(self, own: Tree) -> optax.GradientTransformationExtraArgs:
+        """Return the optimizer with moments that are zero where ``own`` is."""
+        masks = jax.tree.leaves(_joined.split(own))
+
+        def update(*args: Tree, **extra: Any) -> Any:
+            steps, state = self.optimizer.update(*args, **extra)
+            moments = self._moments(state).items()
+            within = {i: jnp.where(masks[self.moments[i]], a, 0) for i, a in moments}
+            return steps, _replaced(state, within)
+
+        return optax.GradientTransformationExtraArgs(self.optimizer.init, update)
 
 
-def _mapped(of_moment: Callable, of_other: Callable, state: State) -> State:
-    leaves, structure = jax.tree.flatten(state)
-    return structure.unflatten(
-        of_other(leaf) if path is None else of_moment(path, leaf)
-        for path, leaf in zip(_parameters(state), leaves, strict=True)
-    )
+def _replaced(tree: Tree, new: dict[int, jax.Array]) -> Tree:
+    leaves, structure = jax.tree.flatten(tree)
+    return structure.unflatten(new.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
-def fits(optimizer: optax.GradientTransformation, params: Tree, **extra: Any) -> bool:
-    """Return whether an optimizer treats each entry by itself, and has only moments.
+def _with_whole_norms(gradient: Tree, own: Tree) -> Tree:
+    """Give each leaf of each worker the norm that it has over all chunks.
 
-    Other states that follow the gradients, such as averaged parameters, are there to
-    be read, so they must stay whole.
+    Outside its chunk a worker's entries do not count, so one of them can stand in for
+    the other chunks. The optimizer then finds the right norm by itself.
+    """
+
+    def squares(gradient: Tree, own: Tree) -> Tree:
+        def of_leaf(a: jax.Array, own: jax.Array) -> jax.Array:
+            return jnp.sum(jnp.where(own, _trees.widened(a), 0) ** 2)
+
+        return _joined.map_leaves(of_leaf, gradient, own)
+
+    def filled(a: jax.Array, own: jax.Array, missing: jax.Array) -> jax.Array:
+        if not a.size:
+            return a
+        first = (jnp.arange(a.size) == jnp.argmin(own)).reshape(a.shape)
+        others = jnp.sqrt(jnp.maximum(missing, 0)).astype(a.dtype)
+        return jnp.where(own, a, jnp.where(first, others, 0))
+
+    n, parts = nodes.count(own), nodes.vmap(squares)(gradient, own)
+    flat = nodes.node_mean(pooled(nodes.vmap(_trees.ravel)(parts)))
+    totals = _trees.unravel(n * flat, nodes.one(parts))
+    missing = optax.tree.sub(_trees.as_row(totals), parts)
+    fill = nodes.vmap(lambda *trees: _joined.map_leaves(filled, *trees))
+    return fill(gradient, own, missing)
+
+
+def split_of(
+    optimizer: optax.GradientTransformation, params: Tree, **extra: Any
+) -> Split | None:
+    """Return the `Split` of an optimizer that treats each entry by itself, or None.
+
+    Its moments are the arrays of its state that follow the gradient. Averages that are
+    there for the user must stay whole: those of ``optax.ema``, those that start at the
+    parameters, and those that no update reads.
     """
     like = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, a.dtype), params)
-    shapes = {path: a.shape for path, a in jax.tree.leaves_with_path(like)}
-    state = jax.eval_shape(optimizer.init, like)
-    paths = _parameters(state)
-    for path, leaf in zip(paths, jax.tree.leaves(state), strict=True):
-        if path is not None and shapes.get(path) != leaf.shape:
-            return False
+    start, state = jax.make_jaxpr(optimizer.init, return_shape=True)(like)
+    parts = jax.tree.leaves(state, is_leaf=_is_average)
+    if any(map(_is_average, parts)) or any(read_by(start.jaxpr, slice(None))):
+        return None
+    update = jax.make_jaxpr(lambda *a: optimizer.update(*a, **extra))
     try:
-        program = jax.make_jaxpr(lambda *a: optimizer.update(*a, **extra))
-        jaxpr = program(like, state, like).jaxpr
-    except (
-        Exception
-    ):  # it needs further arguments, or its update will say what is wrong
-        return False
-    return is_entrywise(jaxpr, [*shapes, *paths, *shapes], [*shapes, *paths])
-
-
-def with_rows(state: State, stacked: Tree) -> State:
-    """Give each worker of a stacked tree its own moments."""
-    rows = iter(axis.repeated(stacked, value=_moments(state)))
-    return _mapped(lambda path, leaf: next(rows), lambda leaf: leaf, state)
-
-
-def _moments(state: State) -> list[jax.Array]:
-    pairs = zip(_parameters(state), jax.tree.leaves(state), strict=True)
-    return [leaf for path, leaf in pairs if path is not None]
-
-
-def confined(optimizer: Any, own: Tree) -> optax.GradientTransformationExtraArgs:
-    """Return an optimizer whose moments are zero where ``own`` is."""
-    masks = dict(jax.tree.leaves_with_path(own))
-
-    def update(*args: Tree, **extra: Any) -> Any:
-        steps, state = optimizer.update(*args, **extra)
-        return steps, _mapped(
-            lambda path, a: jnp.where(masks[path], a, 0), lambda a: a, state
+        program = update(like, state, like).jaxpr
+    except Exception:  # it needs further arguments, or will say itself what is wrong
+        return None
+    leaves = jax.tree.leaves(like)
+    count, own = len(leaves), range(len(leaves))
+    kept: list[Any] = [None] * len(parts)
+    for _ in range(len(parts) + 1):  # a moment may follow another one
+        found = labels_of(program, [*own, *kept, *own], normed=count)
+        if found is None or len(found) != count + len(parts) or NORM in found[count:]:
+            return None
+        if found[count:] == kept:
+            break
+        kept = found[count:]
+    else:
+        return None
+    moments = {i: label for i, label in enumerate(kept) if label is not None}
+    read = read_by(program, slice(count))[count:]
+    if not (
+        all(found[k] in (k, NORM, None) for k in own)
+        and all(
+            read[i] and parts[i].shape == leaves[k].shape for i, k in moments.items()
         )
+    ):
+        return None
+    return Split(optimizer, moments, labels_of(program, [*own, *kept, *own]) is None)
 
-    return optax.GradientTransformationExtraArgs(optimizer.init, update)
 
-
-def at_workers(update: Callable, state: State, *stacked: Tree) -> tuple[Tree, State]:
-    """Call ``update(state, *rows)`` at each worker, with its row of the moments."""
-
-    def at_worker(moments: list[jax.Array], *rows: Tree) -> tuple[Tree, State]:
-        own = iter(moments)
-        return update(_mapped(lambda path, a: next(own), lambda a: a, state), *rows)
-
-    steps, new = nodes.vmap(at_worker)(_moments(state), *stacked)
-    return steps, _mapped(lambda path, a: a, axis.first, new)
+def _is_average(node: Any) -> bool:
+    return isinstance(node, optax.EmaState)

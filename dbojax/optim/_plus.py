@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import warnings
 from typing import Any, NamedTuple, Unpack
 
 import jax
@@ -10,25 +12,29 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
-from dbojax.base import Compressor
-from dbojax.channels._codec import Link
-from dbojax.channels._links import linked
-from dbojax.channels._serving import has_rows
+from dbojax.base import Compressor, State, Traffic, Tree
+from dbojax.channels._codec import Link, Received, ServerState
+from dbojax.channels._links import Server, quorum
+from dbojax.channels._serving import check_compressors, has_rows
 from dbojax.compressors import blockwise, identity
 from dbojax.compressors._balanced import balanced
+from dbojax.nodes.routes import spans_processes
 from dbojax.optim import _in_chunks
 from dbojax.optim._guards import guarded
 from dbojax.optim._places import entrywise, find_mesh
 from dbojax.optim._sides import chain, server_params, sides_of, with_sides
-from dbojax.optim.communicate import Place, communicate
+from dbojax.optim.communicate import Place, communicate, sending
 
+_OMITTED: Any = ...
 _RATE = 0.1  # of the control variates; a larger one fills them with sampling noise
 
 
 def cd_adam_plus(
     optimizer: optax.GradientTransformation,
-    compressor: Compressor | None = None,
-    downlink: Compressor | None = None,
+    compressor: Compressor | None = _OMITTED,
+    downlink: Compressor | None = _OMITTED,
+    *,
+    chunks: bool = False,
     **place: Unpack[Place],
 ) -> optax.GradientTransformationExtraArgs:
     r"""CD-Adam+: run an optimizer on two bits per entry to the server and one back.
@@ -55,18 +61,22 @@ def cd_adam_plus(
     Parameters without a gradient move by the noise of the downlink. To freeze them, put
     this transform and :func:`frozen` into ``optax.partition``.
 
-    On a mesh, each worker serves one chunk of a large model, if the optimizer treats
-    each entry by itself, as Adam and SGD do. Its moments then have a row for each
-    worker, and the rows add up to the whole. With other optimizers, such as one that
-    clips by the global norm, each device receives the messages of all others.
+    Between processes, each worker serves one chunk of a large model. The optimizer's
+    moments then have a row for each worker, and the rows add up to the whole. For this,
+    the optimizer must treat each entry by itself, as Adam and SGD do; it may first clip
+    the gradient by its norm. With others, such as LAMB, ``init`` warns that each device
+    receives the messages of all others.
 
     Args:
         optimizer: an optax transform with its learning rate, e.g. ``optax.adamw(...)``.
             It also gets the further keywords of ``update``. Its state, e.g. for
             ``schedule_free_eval_params``, is ``optax.tree.get(state, "optimizer")``.
         compressor: C; by default ``dbo.compressors.blockwise(4, 128, unbiased=True)``.
-            ``dbo.compressors.identity()`` sends everything.
+            ``dbo.compressors.identity()`` sends everything. None is the default with a
+            warning, since it means no compression in the other methods.
         downlink: C'; by default ``dbo.compressors.blockwise(2, unbiased=True)``.
+        chunks: serve chunks on a mesh within one process, too, as in
+            :func:`~dbojax.channels.ef14`.
         place: ``nodes``, ``mesh``, ``seed`` and ``axis_name`` of :func:`communicate`.
 
     Returns:
@@ -87,17 +97,30 @@ def cd_adam_plus(
     """
     optimizer = _check.optimizer(optimizer)
     _check.keywords(place, communicate)
-    up = blockwise(4, 128, unbiased=True) if compressor is None else compressor
-    down = blockwise(2, unbiased=True) if downlink is None else downlink
-    for given, name in ((up, "compressor"), (down, "downlink")):
-        _check.kind(given, Compressor, name, "dbo.compressors.blockwise(unbiased=True)")
-    links = (
+    up = _compressor(compressor, "compressor", blockwise(4, 128, unbiased=True))
+    down = _compressor(downlink, "downlink", blockwise(2, unbiased=True))
+    if chunks:
+        check_compressors(up, down)
+    server = Server.of(
         Link(up if up is identity() else balanced(up), lambda size: _RATE, gain=1.0),
         Link(down, residual=True),
     )
     guard = entrywise(guarded(optax.identity()), place)
     optimizer = optax.with_extra_args_support(optimizer)
-    return chain(_at_server(optimizer, links, place), guard)
+    return chain(_at_server(optimizer, server, chunks, place), guard)
+
+
+def _compressor(given: Any, name: str, default: Compressor) -> Compressor:
+    if given is None:
+        warnings.warn(
+            f"`cd_adam_plus({name}=None)` compresses with the default. To send "
+            "everything, pass `dbo.compressors.identity()`; otherwise omit it.",
+            stacklevel=3,
+        )
+    if given is None or given is _OMITTED:
+        return default
+    _check.kind(given, Compressor, name, "dbo.compressors.blockwise(unbiased=True)")
+    return given
 
 
 class _ServedState(NamedTuple):
@@ -106,60 +129,84 @@ class _ServedState(NamedTuple):
 
 
 def _at_server(
-    optimizer: optax.GradientTransformation, links: tuple[Link, Link], place: Place
+    optimizer: optax.GradientTransformation, server: Server, chunks: bool, place: Place
 ) -> optax.GradientTransformationExtraArgs:
     """Return :func:`communicate`, with an optimizer between the two links."""
-    exchange, name = (
-        communicate(linked(*links), **place),
-        place.get("axis_name", "nodes"),
-    )
-    chunked = communicate(linked(*links, chunks=True), **place)
+    name, warn_once = place.get("axis_name", "nodes"), functools.cache(_warn_of_cost)
+
+    def send(key, gradients, channel, mask, optimize):
+        arrived = server.uplink(key, gradients, channel, mask)
+        steps, inner = optimize(arrived)
+        steps, channel = server.downlink(key, steps, arrived, quorum(mask, gradients))
+        return (optax.tree.cast_like(steps, gradients), inner), channel
+
+    exchange = sending(server.channel(), send, place)
+    chunked = sending(server._replace(chunks=True).channel(), send, place)
 
     def init(params) -> Any:
-        mesh = jax.tree.leaves(params) and find_mesh(name, place.get("mesh"), params)
-        if not (mesh and _in_chunks.fits(optimizer, params)):
-            return _ServedState(exchange.init(params), optimizer.init(params))
-        memory: Any = chunked.init(params)
         inner = optimizer.init(params)
-        if has_rows(memory.channel.server, memory.channel.workers):
-            with nodes.along(name, mesh):
-                inner = _in_chunks.with_rows(inner, memory.skipped)
-        return _ServedState(memory, inner)
+        mesh = _trees.size(params) and find_mesh(name, place.get("mesh"), params)
+        if mesh and (chunks or spans_processes(mesh)):
+            memory: Any = chunked.init(params)
+            if not has_rows(memory.channel.server, memory.channel.workers):
+                return _ServedState(memory, inner)
+            if split := _in_chunks.split_of(optimizer, params):
+                with nodes.along(name, mesh):
+                    return _ServedState(memory, split.with_rows(inner, memory.skipped))
+            warn_once(memory.traffic, len(memory.skipped))
+        return _ServedState(exchange.init(params), inner)
 
     def update(updates, state, params=None, *, mask=None, key=None, **extra) -> Any:
-        inner = state.optimizer
-
-        def move(inner, mean, channel, own=None):
-            tx, exact = optimizer, params
-            if own is not None:
-                tx = _in_chunks.confined(optimizer, _joined.split(own))
-            if params is not None:
-                exact = server_params(_joined.like(mean, params), channel)
-            return _tolerant(tx).update(mean, inner, exact, **extra)
-
-        @_joined.marked
-        def serve(mean, own=None):
-            nonlocal inner
-            channel = state.exchange.channel
-            if own is None:
-                steps, inner = move(inner, mean, channel)
-                return steps
-            _check.that(
-                _in_chunks.fits(optimizer, _joined.split(nodes.one(mean)), **extra),
-                "The workers hold chunks of this state, but the optimizer now combines "
-                "different entries. Create the state on one device, and place it then.",
-            )
-            steps, inner = _in_chunks.at_workers(move, inner, mean, channel, own)
-            return steps
-
-        steps, memory = exchange.update(
-            updates, state.exchange, params, mask=mask, key=key, serve=serve
+        if not _trees.size(updates):
+            return exchange.update(updates, state.exchange, params)[0], state
+        optimize = functools.partial(_steps, optimizer, state.optimizer, params, extra)
+        result: Any = exchange.update(
+            updates, state.exchange, params, mask=mask, key=key, optimize=optimize
         )
+        (steps, inner), memory = result
         return steps, _ServedState(memory, inner)
 
     return with_sides(
         optax.GradientTransformationExtraArgs(init, update),
         lambda: sides_of(exchange)._replace(at_server=_tolerant(optimizer)),
+    )
+
+
+def _steps(
+    optimizer: optax.GradientTransformation,
+    state: State,
+    params: Tree,
+    extra: dict[str, Any],
+    arrived: Received,
+) -> tuple[Tree, State]:
+    """Return the optimizer's updates for the estimated gradient, and its new state."""
+
+    def update(tx: Any, state: State, gradient: Tree, channel: ServerState) -> Any:
+        exact = params
+        if params is not None:
+            exact = server_params(_joined.like(gradient, params), channel)
+        return _tolerant(tx).update(gradient, state, exact, **extra)
+
+    if arrived.own is None:
+        return update(optimizer, state, arrived.estimate, arrived.state)
+    like = _joined.split(nodes.one(arrived.estimate))
+    if (split := _in_chunks.split_of(optimizer, like, **extra)) is None:
+        raise ValueError(
+            "The workers hold chunks of this state, but the optimizer now combines "
+            "different entries. Create the state on one device, and place it then."
+        )
+    return split.at_workers(update, state, arrived)
+
+
+def _warn_of_cost(traffic: Traffic, n: int) -> None:
+    sent, reported = (n - 1) * traffic.message, traffic.message + traffic.down
+    warnings.warn(
+        "`cd_adam_plus` cannot split this optimizer among the workers, so each sends "
+        f"its message to all others: up to {sent} bytes per step, which is "
+        f"{sent / reported:.1f} times what `Traffic` reports. Use an optimizer that "
+        "treats each entry by itself, such as AdamW. Put `optax.clip_by_global_norm` "
+        "first in its chain, and chain other transforms after `cd_adam_plus`.",
+        stacklevel=4,
     )
 
 

@@ -16,6 +16,7 @@ from dbojax import _joined
 from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
 from dbojax.base import Channel, State, Traffic, Tree
+from dbojax.channels import ServerState
 from dbojax.optim._places import find_mesh, is_apart, leave_out
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
@@ -99,6 +100,30 @@ def communicate(
     _check.kind(channel, Channel, "communicate(channel)", "dbo.channels.server()")
     shared = channel.kind == "server"
 
+    def send(key, rows, memory, mask, serve=None, **extra):
+        del extra
+        options = {"mask": mask} if shared else {}
+        if serve is not None:  # see `over_server`
+            options["serve"] = _joined.on_trees(serve)
+        received, memory, _ = channel.send(key, rows, memory, **options)
+        return _trees.first(received) if shared else received, memory
+
+    if place is None:
+        place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
+    return sending(channel, send, place)
+
+
+def sending(
+    channel: Channel, send: Callable[..., tuple[Tree, State]], place: Place
+) -> optax.GradientTransformationExtraArgs:
+    """Return a transform with the state and the keywords of :func:`communicate`.
+
+    Args:
+        channel: gives the initial state and the traffic.
+        send: ``(key, rows, the channel's state, mask, **extra) -> (updates, state)``.
+        place: of the workers.
+    """
+
     def start(key, zeros):
         memory = channel.init(zeros)
         traffic = jax.eval_shape(channel.exchange, key, zeros, memory)[2]
@@ -109,25 +134,20 @@ def communicate(
             traffic=traffic,
         )
 
-    def step(rows, state, mask, key=None, serve=None, **extra):
-        del extra
+    def step(rows, state, mask, key=None, **extra):
         next_key, drawn = jax.random.split(jax.random.wrap_key_data(state.key))
         key = drawn if key is None else key
-        options = {"mask": mask} if shared else {}
-        if serve is not None:  # see `over_server`
-            options["serve"] = _joined.on_trees(serve)
-        received, memory, _ = channel.send(key, rows, state.channel, **options)
-        state = state._replace(key=jax.random.key_data(next_key), channel=memory)
-        return _trees.first(received) if shared else received, state
+        updates, memory = send(key, rows, state.channel, mask, **extra)
+        return updates, state._replace(
+            key=jax.random.key_data(next_key), channel=memory
+        )
 
     def like(placeholder) -> Any:
         memory = memory_like(channel, placeholder)
         return state_like(_CommunicateState, channel=memory)
 
-    if place is None:
-        place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
     _joined.marked((start, step), channel)
-    tx = over_workers(start, step, like, shared, **place)
+    tx = over_workers(start, step, like, channel.kind == "server", **place)
     return with_sides(tx, functools.partial(_sides, channel, place))
 
 
@@ -285,8 +305,15 @@ def _fitted(state, start, rows, updates):
     """Return a state in the form of the rows, after checking that it fits them."""
     wanted = jax.eval_shape(start, jax.random.key(0), rows)
     wanted = wanted._replace(skipped=state.skipped)
-    _check.that(_joined.fits(wanted, state), _misfit(state, updates))
+    same = _own_shapes(_joined.split(wanted)) == _own_shapes(state)
+    _check.that(same and _joined.fits(wanted, state), _misfit(state, updates))
     return _joined.like(wanted, state)
+
+
+def _own_shapes(state: State) -> list[tuple[int, ...]]:
+    """Return the shapes of a state without those of a server, which may have rows."""
+    parts = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, ServerState))
+    return _shapes([a.workers if isinstance(a, ServerState) else a for a in parts])
 
 
 def _misfit(state, updates):
@@ -314,7 +341,8 @@ def specs(
 
     Args:
         tx: a chain with :func:`communicate` over a server channel and ``nodes=n``.
-        params: the shared parameters; shapes and dtypes are enough.
+        params: the shared parameters; shapes and dtypes are enough. Between processes
+            or with ``chunks=True``, ``tx`` then needs its ``mesh``.
         axis_name: mesh axis of the workers.
 
     Returns:

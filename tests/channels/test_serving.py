@@ -1,5 +1,6 @@
 """A server whose chunks lie with the workers: its results, bytes and checkpoints."""
 
+import functools
 import re
 
 import chex
@@ -87,6 +88,15 @@ def test_chunks_are_refused_where_they_cannot_work():
         C.ef21(K.top_k(0.1), chunks=True)
     with pytest.raises(ValueError, match="can be cut"):
         C.ef14(K.blockwise()._replace(decompress=lambda p, like: like), chunks=True)
+    with pytest.raises(ValueError, match="can be cut"):
+        dbo.optim.cd_adam_plus(optax.adam(0.1), K.sign(), nodes=N, chunks=True)
+    plus = functools.partial(
+        dbo.algorithms.ef_soba_plus, regression()[0], 9, chunks=True
+    )
+    with pytest.raises(ValueError, match="can be cut"):
+        plus(compressor=K.sign())
+    with pytest.raises(ValueError, match="no server"):
+        plus(graph=dbo.topology.ring(N))
     channel = C.smoothed(CHANNELS["ef21"](), 0.5)
     with pytest.raises(ValueError, match="whole state"):
         dbo.optim.local_updates(optax.sgd(1.0), optax.sgd(1.0), channel, every=2)
@@ -101,9 +111,16 @@ def test_only_optimizers_that_keep_entries_apart_are_cut():
         optax.chain(optax.clip(1.0), optax.lion(rate), optax.keep_params_nonnegative()),
         optax.partition(groups, {"a": "a", "b": "b"}),
         *(make(rate) for make in (optax.sgd, optax.amsgrad, optax.adagrad)),
+        optax.adan(rate),
+        optax.chain(optax.clip_by_global_norm(1.0), optax.adam(rate)),
     ]
     others = [
-        optax.chain(optax.clip_by_global_norm(1.0), optax.adam(rate)),
+        optax.chain(optax.adam(rate), optax.clip_by_global_norm(1.0)),
+        optax.stateless_with_tree_map(lambda g, _: g / jnp.sum(g**4)),
+        optax.stateless_with_tree_map(lambda g, _: g / jnp.sum(g**2, 0)[None]),
+        optax.GradientTransformation(  # a sum that is there to be read
+            optax.tree.zeros_like, lambda g, total, p: (g, optax.tree.add(total, p))
+        ),
         optax.stateless(lambda g, _: {"a": g["a"] + g["b"], "b": g["b"]}),
         optax.stateless(lambda g, _: {"a": g["b"], "b": g["a"]}),
         optax.stateless_with_tree_map(lambda g, _: g.T),
@@ -111,8 +128,54 @@ def test_only_optimizers_that_keep_entries_apart_are_cut():
         optax.contrib.reduce_on_plateau(),
         *(make(rate) for make in (optax.lamb, optax.novograd, optax.ema)),
     ]
-    found = [_in_chunks.fits(tx, params) for tx in apart + others]
+    found = [bool(_in_chunks.split_of(tx, params)) for tx in apart + others]
     assert found == [True] * len(apart) + [False] * len(others)
+
+
+@pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
+def test_clipping_by_the_global_norm_costs_few_bytes_and_changes_no_result():
+    shapes = SHAPES | {"g": (200, 150)}
+    adam = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(0.1))
+    params, gradients = drawn(shapes=shapes), drawn(N, seed=1, shapes=shapes)
+    results = []
+    for mesh in None, dbo.mesh(N):
+        tx = dbo.optim.cd_adam_plus(adam, nodes=N, mesh=mesh, chunks=True)
+        given = gradients, tx.init(params), params
+        given = dbo.place(given, mesh) if mesh else given
+        update = jax.jit(tx.update).lower(*given).compile()
+        results.append(update(*given))
+    assert_same(results[1], results[0])
+    mu, traffic = (optax.tree.get(results[0][1], name) for name in ("mu", "traffic"))
+    np.testing.assert_allclose(optax.tree.norm(mu), 0.1)
+    assert sum(dbo.testing.wire(update).values()) < 1.15 * traffic.total
+
+
+def test_an_optimizer_that_cannot_be_split_gets_one_warning():
+    params, place = jnp.ones((64, 64)), {"nodes": N, "mesh": dbo.mesh(N)}
+    whole = jax.eval_shape(
+        dbo.optim.cd_adam_plus(optax.lamb(0.1), **place).init, params
+    )
+    tx = dbo.optim.cd_adam_plus(optax.lamb(0.1), chunks=True, **place)
+    with pytest.warns(UserWarning, match=r"4\.\d times what `Traffic`.*AdamW") as seen:
+        states = [jax.eval_shape(lambda: tx.init(params)) for _ in range(2)]
+    assert len(seen) == 1
+    chex.assert_trees_all_equal_shapes(whole, *states)
+
+
+@pytest.mark.parametrize("devices", [1, N])
+def test_within_one_process_a_state_has_the_shapes_of_one_device(devices):
+    problem, x, y, _ = regression()
+    mesh = dbo.mesh(N, devices=jax.devices()[:devices])
+    method = dbo.algorithms.ef_soba_plus(problem, 10)
+    alone, meshed = (
+        dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=N, mesh=m) for m in (None, mesh)
+    )
+    chex.assert_trees_all_equal_shapes(
+        jax.eval_shape(lambda: (alone.init(x), method.init(*dbo.replicate((x, y), N)))),
+        jax.eval_shape(lambda: (meshed.init(x), dbo.start(method, x, y, mesh, N))),
+    )
+    shapes, placed = jax.eval_shape(lambda: x), dbo.place(x, mesh, N)
+    assert dbo.optim.specs(alone, shapes) == dbo.optim.specs(alone, placed)
 
 
 def loss(x, y, batch):
@@ -124,7 +187,7 @@ def loss(x, y, batch):
 @pytest.mark.parametrize("shapes", [SHAPES, {"w": (130, 140), "v": (70,)}])
 def test_cd_adam_plus_continues_between_a_mesh_and_one_device(shapes, key, tmp_path):
     adam = optax.chain(optax.add_decayed_weights(0.1), optax.adam(0.1))
-    tx, mesh = dbo.optim.cd_adam_plus(adam, nodes=N), dbo.mesh(N)
+    tx, mesh = dbo.optim.cd_adam_plus(adam, nodes=N, chunks=True), dbo.mesh(N)
     method = dbo.algorithms.single_level(dbo.Problem(loss, loss), tx)
     y, data = drawn(shapes=shapes), drawn(N, seed=1, shapes=shapes)
     data = jax.tree.map(lambda a: a.at[3].set(jnp.nan), data)  # an absent worker
@@ -146,7 +209,10 @@ def test_cd_adam_plus_continues_between_a_mesh_and_one_device(shapes, key, tmp_p
 
 @pytest.mark.slow
 def test_the_specs_of_a_shard_map_follow_the_chunks():
-    tx, mesh = dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=N), dbo.mesh(N)
+    tx, mesh = (
+        dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=N, chunks=True),
+        dbo.mesh(N),
+    )
     params, gradients = (drawn(*n, shapes={0: (64, 64)})[0] for n in ((), (N,)))
     placed = dbo.place(params, mesh, N)
     specs = dbo.optim.specs(tx, placed)
@@ -181,7 +247,10 @@ def without_metrics(method, *given):
 @pytest.mark.slow
 def test_ef_soba_plus_has_two_collectives_and_the_iterates_of_one_device(key):
     problem, x, y, data = regression()
-    method, mesh = dbo.algorithms.ef_soba_plus(problem, 10, participants=5), dbo.mesh(N)
+    method, mesh = (
+        dbo.algorithms.ef_soba_plus(problem, 10, participants=5, chunks=True),
+        dbo.mesh(N),
+    )
     start = dbo.start(method, x, y, mesh, n=N), dbo.place(data, mesh)
     ends = []
     for state, batch in (method.init(*dbo.replicate((x, y), N)), data), start:
