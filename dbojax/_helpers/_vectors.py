@@ -71,6 +71,6 @@ def _split(flat: jax.Array, shapes: tuple[jax.ShapeDtypeStruct, ...]) -> tuple:
 
     def at_once(flat):
         sizes = tuple(shape.size for shape in shapes)
-        return _trees.shaped(_joined.cut(flat[: sum(sizes)], sizes), shapes)
+        return _trees.shaped(_joined.cut(flat, sizes), shapes)
 
     return jax.lax.platform_dependent(flat, tpu=in_turn, default=at_once)

@@ -13,14 +13,14 @@ FEW = 8  # pieces or leaves that may each have their own kernels
 
 
 def cut(vector: jax.Array, sizes: tuple[int, ...]) -> list[jax.Array]:
-    """Return consecutive pieces of the last axis, whose sizes add up to its length."""
+    """Return consecutive pieces of the last axis, which may go on after them."""
     if len(sizes) <= FEW or sum(sizes) >= 2**32:
         return _at_constants(sizes, vector)
     return _at_variables(sizes, vector)
 
 
 def _at_constants(sizes: tuple[int, ...], vector: jax.Array) -> list[jax.Array]:
-    return list(jax.lax.split(vector, sizes, vector.ndim - 1))
+    return list(jax.lax.split(vector[..., : sum(sizes)], sizes, vector.ndim - 1))
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))

@@ -12,6 +12,7 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _trees, _vectors
+from dbojax._helpers._memory import settled
 from dbojax.base import Compressor, Tree
 from dbojax.compressors import direct
 from dbojax.compressors._chunking import entrywise
@@ -53,6 +54,11 @@ class Received(NamedTuple):
 
 DENSE = Compressor(lambda key, v: v, lambda payload, like: payload, lambda d: 1.0)
 entrywise(_joined.marked(DENSE))
+
+
+def absent_as_nan(present: jax.Array | None, v: Tree) -> Tree:
+    """Return stacked values whose messages say which workers are absent."""
+    return v if present is None else _trees.where(present, v, optax.tree.full_like(v, jnp.nan))
 
 
 def content(link: Link, v: Tree, memory: Tree) -> Tree:
@@ -99,11 +105,29 @@ def encode(link: Link, key: jax.Array, v: Tree, memory: Tree) -> tuple:
     return message, sent, _remembered(link, given, sent, memory)
 
 
-def simulate(link: Link, key: jax.Array, v: Tree, memory: Tree) -> tuple:
-    """Like :func:`encode` on one device, where no message is needed."""
+def upload(link: Link, some: bool, key: jax.Array, v: Tree, before: Tree) -> tuple:
+    """Return a worker's message, whether it counts, and the worker's new state.
+
+    With ``some``, a message counts if it is finite; otherwise the flag is None.
+    """
+    v, before = settled(v, (v, before))
+    message, sent, after = encode(link, key, v, before)
+    present = _trees.finite(sent) if some else None
+    return settled(v, (message, present, _trees.where(present, after, before)))
+
+
+def simulate(
+    link: Link, key: jax.Array, v: Tree, memory: Tree, form: Tree = ()
+) -> tuple:
+    """Like :func:`encode` on one device, where no message is needed.
+
+    If ``form`` is joined, so is the decoded value. The state keeps the form of v.
+    """
     given = content(link, v, memory)
-    sent = direct.roundtrip(link.compressor)(key, given, _trees.wide_shapes(given))
-    return sent, _remembered(link, given, sent, memory)
+    flat = _joined.like(form, given)
+    sent = direct.roundtrip(link.compressor)(key, flat, _trees.wide_shapes(flat))
+    own = sent if _joined.is_joined(v) else _joined.split(sent)
+    return sent, _remembered(link, given, own, memory)
 
 
 def message_bytes(link: Link, v: Tree, memory: Tree) -> int:

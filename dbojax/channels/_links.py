@@ -8,10 +8,12 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import Stages, finish, staged, stages
 from dbojax.base import (
     Channel,
@@ -62,34 +64,36 @@ class _Uploads(NamedTuple):
 
 
 def _upload(
-    link, keys, v, memory, per_sender: bool, some: bool, gathers: bool
+    link, keys, v, state, present, per_sender: bool, gathers: bool
 ) -> Stages[_Uploads]:
-    """Send the workers' messages; with ``some``, only finite ones count."""
-    message, sent, workers = nodes.vmap(partial(_codec.encode, link))(keys, v, memory)
-    if some:
-        workers = _trees.where(nodes.vmap(_trees.finite)(sent), workers, memory)
+    """Send the workers' messages; with ``present``, only finite ones count."""
+    memory, some = state.workers, present is not None
+    send = nodes.vmap(partial(_codec.upload, link, some))
+    message, _, workers = send(keys, v, memory)
     if jax.tree.leaves(workers):
         # Otherwise the compiler may keep what the workers sent until the end.
         message, workers = jax.lax.optimization_barrier((message, workers))
-    like = nodes.one(sent)
+    like = jax.eval_shape(partial(_codec.content, link), *nodes.one((v, memory)))
+    like = _trees.wide_shapes(like)
     mean, share = yield from _average(link, message, like, per_sender, some, gathers)
     return _Uploads(mean, share, workers)
 
 
-def _simulate_upload(link, keys, v, memory, per_sender: bool, some: bool) -> _Uploads:
+def _simulate_upload(link, keys, v, state, present, per_sender: bool) -> _Uploads:
     """Like :func:`_upload` on one device."""
-    vectors = on_vectors(link.compressor)
+    vectors, some = on_vectors(link.compressor), present is not None
     is_finite = vectors.is_finite if vectors else _trees.finite
 
-    def worker(key, v, before):
-        sent, after = _codec.simulate(link, key, v, before)
-        present = is_finite(sent) if some else jnp.array(True)
+    def worker(key, given, before):
+        v, present = given
+        sent, after = _codec.simulate(link, key, v, before, state.server)
+        present = present & is_finite(sent) if some else jnp.array(True)
         sent = jax.tree.map(lambda c: jnp.where(present, c, 0), sent)
         senders = jax.tree.map(lambda c: (c != 0).astype(c.dtype), sent)
         shares = sent, senders if per_sender else (), present.astype(float)
         return shares, jax.tree.map(partial(jnp.where, present), after, before)
 
-    (mean, senders, share), workers = visit(worker, keys, v, memory)
+    (mean, senders, share), workers = visit(worker, keys, (v, present), state.workers)
     if per_sender:
         mean = _codec.per_sender(mean, senders, len(keys))
     return _Uploads(mean, share if some else 1.0, workers)
@@ -220,28 +224,39 @@ class Server(NamedTuple):
         key: jax.Array,
         v: Tree,
         state: ServerState,
-        mask: Participation | None,
+        present: jax.Array | None,
         whole: bool = False,
     ) -> Stages[Received]:
         """Send the workers' values, and estimate their mean.
 
-        With ``whole``, a server without a state is not cut into chunks.
+        With the stacked flags ``present``, only the finite messages of these workers
+        count. With ``whole``, a server without a state is not cut into chunks.
+        The server's control variate may be joined while v and those of the workers are
+        trees. On one device, each worker then joins only what it compresses.
         """
         up, down, per_sender, *_ = self
-        key, v, some = _keys(key)[0], nodes.without_absent(mask, v), mask is not None
-        if self._in_chunks(v, state, whole):
-            how = {"some": some, "per_sender": per_sender, "backward": self.backward}
+        key, form = _keys(key)[0], _joined.like(state.server, v)
+        in_chunks = self._in_chunks(form, state, whole)
+        alone = nodes.mesh_of((v, state)) is None and direct.is_direct(up.compressor)
+        if in_chunks or not alone:
+            if _joined.is_joined(form) and not _joined.is_joined(v):
+                state = state._replace(workers=_joined.like(form, state.workers))
+            v = _codec.absent_as_nan(present, form)
+        if in_chunks:
+            how = {"some": present is not None, "per_sender": per_sender, "backward": self.backward}
             return (yield from _serving.uplink(up, down, key, v, state, **how))
-        given = up, nodes.keys(key, v), v, state.workers, per_sender, some
-        if nodes.mesh_of((v, state)) is None and direct.is_direct(up.compressor):
+        given = up, nodes.keys(key, v), v, state, present, per_sender
+        if alone:
             mean, share, workers = _simulate_upload(*given)
         else:  # a few numbers ride along with the chunks of other variables
             few = bool(self.chunks) and _trees.size(nodes.one(v)) <= _FEW_NUMBERS
             mean, share, workers = yield from _upload(*given, few)
         divisor = 1.0 if per_sender else share
-        estimate, server = _codec.decode(up, mean, state.server, divisor)
+        mean, server = settled(mean, (mean, state.server))
+        estimate, server = _codec.decode(up, mean, server, divisor)
+        estimate, server = settled(mean, (estimate, server))
         state = ServerState(workers, server, state.down)
-        return Received(optax.tree.cast_like(estimate, v), state, share)
+        return Received(optax.tree.cast_like(estimate, form), state, share)
 
     @staged
     def downlink(
@@ -256,6 +271,8 @@ class Server(NamedTuple):
             served = _serving.downlink(up, down, key, v, arrived, self.backward)
             result, memory, share = yield from served
         else:  # each device computes the server's message, so none is sent
+            v, before = settled(v, (v, state.down))
+            state = state._replace(down=before)
             if direct.is_direct(down.compressor):
                 sent, memory = _codec.simulate(down, key, v, state.down)
             else:
@@ -277,13 +294,18 @@ class Server(NamedTuple):
             dtypes = map(jnp.result_type, jax.tree.leaves(v))
             if not all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes):
                 _trees.floating(v, "v")  # raises; a mean of integers may round down
-            arrived = yield from stages(self.uplink, key, v, state, mask, bool(serve))
+            v, present, least = nodes.without_absent(mask, v), None, None
+            if mask is not None:
+                present = nodes.own(np.ones(nodes.count(v), bool), v)
+                least = (mask.least - 0.5) / nodes.count(v)
+            given = key, v, state, present, bool(serve)
+            arrived = yield from stages(self.uplink, *given)
             answer, like = arrived.estimate, nodes.one(v)
             if serve and arrived.own is None:
                 like = answer = serve(answer)
             elif serve:
                 answer = serve(answer, arrived.own)
-            given = key, answer, arrived, quorum(mask, v)
+            given = key, answer, arrived, least
             result, state = yield from stages(self.downlink, *given)
             rows = jax.tree.map(
                 lambda r, a: jnp.broadcast_to(r, a.shape).astype(a.dtype), result, v
@@ -296,11 +318,6 @@ class Server(NamedTuple):
             None if per_sender else (up, down)
         )  # for a spanning tree
         return _joined.marked(Channel(partial(Server.init, self), exchange, "server"))
-
-
-def quorum(mask: Participation | None, v: Tree) -> float | None:
-    """Return the fraction of finite messages that an exchange has to exceed."""
-    return None if mask is None else (mask.least - 0.5) / nodes.count(v)
 
 
 def _bytes(link: Link, like: Tree) -> int:

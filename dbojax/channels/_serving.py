@@ -143,12 +143,9 @@ def uplink(
 
     def upload(key: jax.Array, v: Tree, before: Tree) -> tuple:
         link = up._replace(compressor=plan.up.whole)
-        rows, sent, after = _codec.encode(link, key, v, before)
-        rows = jax.tree.map(lambda a: a[order], rows)
-        if not some:
-            return (rows, None), after
-        present = _trees.finite(sent)
-        return (rows, jnp.full(cut.n, present)), _trees.where(present, after, before)
+        rows, present, after = _codec.upload(link, some, key, v, before)
+        flags = jnp.full(cut.n, present) if some else None
+        return (jax.tree.map(lambda a: a[order], rows), flags), after
 
     def average(number: jax.Array, arrived: tuple, server: Tree) -> tuple:
         rows, present = arrived

@@ -149,9 +149,10 @@ def _scaled_leaf(leaf: jax.Array) -> tuple[jax.Array, jax.Array]:
 
 @jax.jit
 def _restored_leaf(leaf: jax.Array, exponents: jax.Array) -> jax.Array:
-    shapes = [jax.ShapeDtypeStruct(shape, np.uint8) for shape in _factor_shapes(leaf)]
-    own = _trees.unravel(exponents, shapes)
-    return functools.reduce(lambda a, e: a * _power(e, a), own[::-1], leaf)
+    shapes = [jax.ShapeDtypeStruct(shape, leaf.dtype) for shape in _factor_shapes(leaf)]
+    factors = _trees.unravel(_power(exponents, leaf), shapes)
+    product = functools.partial(functools.reduce, jnp.multiply)
+    return _trees.apart(product, [leaf, *factors[::-1]]) if len(shapes) > 1 else product([leaf, *factors])
 
 
 def _restored(leaves: Tree, exponents: Tree, like: Tree) -> Tree:

@@ -61,6 +61,16 @@ def unpack(words: jax.Array, levels: int, d: int) -> jax.Array:
     return _unpack_leaves(words, levels, like, lambda codes: codes)[0]
 
 
+def unpack_bytes(words: jax.Array, levels: int) -> jax.Array:
+    """Return all codes of the words, including those of the padding, as uint8."""
+    if levels != 3:
+        d = words.size * _places(levels).size
+        return unpack(words, levels, d).astype(jnp.uint8)
+    # With a slice or a cast, a CPU would not vectorize it.
+    shifted = (words // np.uint8(3**k) for k in range(5))
+    return jnp.concatenate([jax.lax.rem(a, np.uint8(3)) for a in shifted])
+
+
 def _unpack_leaves(
     words: jax.Array, levels: int, like: Tree, read: Read
 ) -> list[jax.Array]:

@@ -86,26 +86,28 @@ def is_apart(axis: str | None) -> bool:
     return True
 
 
-def leave_out(
-    rows: Tree, finite: jax.Array, mask: Any, shared: bool
-) -> tuple[Tree, Participation]:
-    """Overwrite the rows of absent workers: with NaN, or over a graph with zeros.
+def counted(finite: jax.Array, mask: Any, shared: bool) -> tuple[jax.Array, int]:
+    """Return whether each worker's update counts, and how many workers are selected.
 
     Args:
-        rows: stacked updates.
-        finite: ``(n,)``, whether the update of each worker is finite.
+        finite: stacked, whether the update of each worker is finite.
         mask: a `Participation`, the workers that the user selects; None selects all.
         shared: whether the channel has a server.
     """
-    count = node_axis.count(rows)
-    if mask is not None:
-        _check.kind(mask, Participation, "mask", "dbo.participation(key, n, count)")
-        _check.that(shared, "Only channels with a server take a `mask`.")
-        finite = finite & node_axis.present(mask.mask, rows)
-        count = mask.count
-    value = jnp.nan if shared else 0
-    absent = jax.tree.map(lambda a: jnp.full_like(a, value), rows)
-    return _trees.where(finite, rows, absent), Participation(None, count)
+    if mask is None:
+        return finite, node_axis.count(finite)
+    _check.kind(mask, Participation, "mask", "dbo.participation(key, n, count)")
+    _check.that(shared, "Only channels with a server take a `mask`.")
+    return finite & node_axis.present(mask.mask, finite), mask.count
+
+
+def leave_out(
+    rows: Tree, finite: jax.Array, mask: Any, shared: bool
+) -> tuple[Tree, Participation]:
+    """Overwrite the rows that are not `counted`: with NaN, over a graph with zeros."""
+    present, count = counted(finite, mask, shared)
+    absent = optax.tree.full_like(rows, jnp.nan if shared else 0)
+    return _trees.where(present, rows, absent), Participation(None, count)
 
 
 def dense_mean(rows: Tree, mask: Participation | None = None) -> tuple[Tree, Traffic]:

@@ -12,17 +12,18 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._memory import settled
 from dbojax.base import Compressor, State, Traffic, Tree
 from dbojax.channels._codec import Link, Received, ServerState
-from dbojax.channels._links import Server, quorum
+from dbojax.channels._links import Server
 from dbojax.channels._serving import check_compressors, has_rows
 from dbojax.compressors import blockwise, identity
 from dbojax.compressors._balanced import balanced
 from dbojax.nodes.routes import spans_processes
 from dbojax.optim import _in_chunks
 from dbojax.optim._guards import guarded
-from dbojax.optim._places import entrywise, find_mesh
-from dbojax.optim._sides import chain, server_params, sides_of, with_sides
+from dbojax.optim._places import counted, entrywise, find_mesh
+from dbojax.optim._sides import Sides, server_params, sides_of, with_sides
 from dbojax.optim.communicate import Place, communicate, sending
 
 _OMITTED: Any = ...
@@ -105,9 +106,8 @@ def cd_adam_plus(
         Link(up if up is identity() else balanced(up), lambda size: _RATE, gain=1.0),
         Link(down, residual=True),
     )
-    guard = entrywise(guarded(optax.identity()), place)
     optimizer = optax.with_extra_args_support(optimizer)
-    return chain(_at_server(optimizer, server, chunks, place), guard)
+    return _at_server(optimizer, server, chunks, place)
 
 
 def _compressor(given: Any, name: str, default: Compressor) -> Compressor:
@@ -133,17 +133,25 @@ def _at_server(
 ) -> optax.GradientTransformationExtraArgs:
     """Return :func:`communicate`, with an optimizer between the two links."""
     name, warn_once = place.get("axis_name", "nodes"), functools.cache(_warn_of_cost)
+    guard = guarded(optax.identity())
 
-    def send(key, gradients, channel, mask, optimize):
-        arrived = server.uplink(key, gradients, channel, mask)
+    def send(key, gradients, channel, finite, mask, *, optimize, lost):
+        # Only the server's arrays are joined: the workers' would take n copies.
+        form = _joined.join(gradients, 1, large=True)
+        channel = _joined.like(ServerState(0, form, form), channel)
+        present, _ = counted(finite, mask, shared=True)
+
+        arrived = server.uplink(key, gradients, channel, present)
         steps, inner = optimize(arrived)
-        steps, channel = server.downlink(key, steps, arrived, quorum(mask, gradients))
-        return (optax.tree.cast_like(steps, gradients), inner), channel
+        steps, channel = server.downlink(key, steps, arrived, 0.5 / nodes.count(finite))
+
+        steps, lost = guard.update(optax.tree.cast_like(steps, form), lost)
+        return (steps, inner, lost), channel
 
     exchange = sending(server.channel(), send, place)
     chunked = sending(server._replace(chunks=True).channel(), send, place)
 
-    def init(params) -> Any:
+    def start(params: Tree) -> _ServedState:
         inner = optimizer.init(params)
         mesh = _trees.size(params) and find_mesh(name, place.get("mesh"), params)
         if mesh and (chunks or spans_processes(mesh)):
@@ -156,20 +164,25 @@ def _at_server(
             warn_once(memory.traffic, len(memory.skipped))
         return _ServedState(exchange.init(params), inner)
 
-    def update(updates, state, params=None, *, mask=None, key=None, **extra) -> Any:
-        if not _trees.size(updates):
-            return exchange.update(updates, state.exchange, params)[0], state
-        optimize = functools.partial(_steps, optimizer, state.optimizer, params, extra)
-        result: Any = exchange.update(
-            updates, state.exchange, params, mask=mask, key=key, optimize=optimize
-        )
-        (steps, inner), memory = result
-        return steps, _ServedState(memory, inner)
+    def init(params) -> Any:
+        return start(params), guard.init(params)
 
-    return with_sides(
-        optax.GradientTransformationExtraArgs(init, update),
-        lambda: sides_of(exchange)._replace(at_server=_tolerant(optimizer)),
-    )
+    def update(updates, state, params=None, *, mask=None, key=None, **extra) -> Any:
+        (memory, inner), lost = state
+        if not _trees.size(updates):
+            return exchange.update(updates, memory, params)[0], state
+        optimize = functools.partial(_steps, optimizer, inner, params, extra)
+        result: Any = exchange.update(
+            updates, memory, params, mask=mask, key=key, optimize=optimize, lost=lost
+        )
+        (steps, inner, lost), memory = result
+        return steps, (_ServedState(memory, inner), lost)
+
+    def sides() -> Sides:
+        after = (entrywise(guard, place),)
+        return sides_of(exchange)._replace(at_server=_tolerant(optimizer), after=after)
+
+    return with_sides(optax.GradientTransformationExtraArgs(init, update), sides)
 
 
 def _steps(
@@ -217,12 +230,16 @@ def _tolerant(
     optimizer = _joined.transform(optimizer)
 
     def update(updates, state, params=None, **extra) -> Any:
+        updates, state = settled(updates, (updates, state))
         steps, new = optimizer.update(updates, state, params, **extra)
-        joins = _joined.is_joined(updates)
-        before = _joined.join(state, large=True) if joins else state
-        sound = _trees.stays_finite(before, _joined.like(before, new))
+        after = _joined.join(new, large=True) if _joined.is_joined(updates) else new
+        sound = jax.lax.cond(
+            _trees.finite(after),
+            lambda: jnp.array(True),
+            lambda: _trees.stays_finite(_joined.like(after, state), after),
+        )
         steps = jax.tree.map(lambda a: jnp.where(sound, a, jnp.nan), steps)
         new = _trees.select(_trees.finite(updates), new, state)
-        return optax.tree.cast_like(steps, updates), new
+        return settled(steps, (optax.tree.cast_like(steps, updates), new))
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update)

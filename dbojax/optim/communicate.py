@@ -100,8 +100,9 @@ def communicate(
     _check.kind(channel, Channel, "communicate(channel)", "dbo.channels.server()")
     shared = channel.kind == "server"
 
-    def send(key, rows, memory, mask, serve=None, **extra):
+    def send(key, rows, memory, finite, mask, serve=None, **extra):
         del extra
+        rows, mask = leave_out(rows, finite, mask, shared)
         options = {"mask": mask} if shared else {}
         if serve is not None:  # see `over_server`
             options["serve"] = _joined.on_trees(serve)
@@ -110,7 +111,7 @@ def communicate(
 
     if place is None:
         place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
-    return sending(channel, send, place)
+    return sending(channel, _joined.marked(send, channel), place)
 
 
 def sending(
@@ -120,7 +121,8 @@ def sending(
 
     Args:
         channel: gives the initial state and the traffic.
-        send: ``(key, rows, the channel's state, mask, **extra) -> (updates, state)``.
+        send: ``(key, rows, the channel's state, finite, mask, **extra) -> (updates,
+            state)``; see `leave_out` for ``finite`` and the user's ``mask``.
         place: of the workers.
     """
 
@@ -134,10 +136,10 @@ def sending(
             traffic=traffic,
         )
 
-    def step(rows, state, mask, key=None, **extra):
+    def step(rows, state, finite, mask, key=None, **extra):
         next_key, drawn = jax.random.split(jax.random.wrap_key_data(state.key))
         key = drawn if key is None else key
-        updates, memory = send(key, rows, state.channel, mask, **extra)
+        updates, memory = send(key, rows, state.channel, finite, mask, **extra)
         return updates, state._replace(
             key=jax.random.key_data(next_key), channel=memory
         )
@@ -146,8 +148,9 @@ def sending(
         memory = memory_like(channel, placeholder)
         return state_like(_CommunicateState, channel=memory)
 
-    _joined.marked((start, step), channel)
-    tx = over_workers(start, step, like, channel.kind == "server", **place)
+    _joined.marked(start, channel)
+    _joined.marked(step, send)
+    tx = _stacked(start, step, like, channel.kind == "server", **place)
     return with_sides(tx, functools.partial(_sides, channel, place))
 
 
@@ -206,14 +209,34 @@ def over_workers(
         axis_name: see ``nodes``.
         place: see ``nodes``.
     """
+
+    def of_present(rows, state, finite, mask, **extra):
+        rows, present = leave_out(rows, finite, mask, shared)
+        return step(rows, state, present, **extra)
+
+    given = start, _joined.marked(of_present, step), like, shared
+    return _stacked(*given, nodes, mesh, seed, axis_name, place)
+
+
+def _stacked(
+    start: Callable[[jax.Array, Tree], Any],
+    step: Callable[..., tuple[Tree, Any]],
+    like: Callable[[Any], Any],
+    shared: bool,
+    nodes: int | None = None,
+    mesh: jax.sharding.Mesh | None = None,
+    seed: int | jax.Array = 0,
+    axis_name: str | None = "nodes",
+    place: Place | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Return `over_workers` for a ``step(rows, state, finite, mask, **extra)``."""
     if place is not None:
-        return over_workers(start, step, like, shared, **place)
+        return _stacked(start, step, like, shared, **place)
     if "flax" in sys.modules:  # otherwise `init` imports it, which real clients skip
         register_with_flax()
 
     def joined(tree: Tree, axes: int) -> Tree:
-        joins = _joined.accepted(start, step)
-        return _joined.join(tree, axes, large=True) if joins else tree
+        return _joined.join(tree, axes, large=True) if _joined.accepted(start) else tree
 
     def init(params) -> Any:
         register_with_flax()
@@ -243,13 +266,17 @@ def over_workers(
         _check_updates(updates, params, state, shared, apart)
         placement = find_mesh(axis_name, mesh, updates, params, state)
         with node_axis.along(axis_name, placement):
-            rows = updates if params is None else optax.tree.cast_like(updates, params)
-            rows = _trees.as_row(joined(rows, 0)) if apart else joined(rows, 1)
-            state = _fitted(state, start, rows, updates)
+            trees = updates if params is None else optax.tree.cast_like(updates, params)
+            trees = _trees.as_row(trees) if apart else trees
+            rows = joined(trees, 1)
+            form = _fitting(state, start, rows, updates)
             finite = node_axis.vmap(_trees.finite)(rows)
             state = state._replace(skipped=state.skipped + ~finite)
-            rows, present = leave_out(rows, finite, mask, shared)
-            out, state = step(rows, state, present, **extra)
+            if _joined.accepted(step):
+                state = _joined.like(form, state)
+            else:
+                rows = trees
+            out, state = step(rows, state, finite, mask, **extra)
             out = _trees.first(out) if apart and not shared else out
             return _joined.split((out, state))
 
@@ -301,13 +328,13 @@ def _check_updates(updates, params, state, shared, apart):
     )
 
 
-def _fitted(state, start, rows, updates):
-    """Return a state in the form of the rows, after checking that it fits them."""
+def _fitting(state, start, rows, updates):
+    """Return the shapes of a state in the form of the rows, if it fits them."""
     wanted = jax.eval_shape(start, jax.random.key(0), rows)
     wanted = wanted._replace(skipped=state.skipped)
     same = _own_shapes(_joined.split(wanted)) == _own_shapes(state)
     _check.that(same and _joined.fits(wanted, state), _misfit(state, updates))
-    return _joined.like(wanted, state)
+    return wanted
 
 
 def _own_shapes(state: State) -> list[tuple[int, ...]]:
