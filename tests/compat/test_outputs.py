@@ -1,4 +1,4 @@
-"""Output directories of 2be1587 (v0_3), de3482c (v0_4) and 6792300e (v0_5).
+"""Output directories of 2be1587 (v0_3) to 4be2ff84 (v0_6, without its figures).
 
 Their runs are kept, but computed again.
 """
@@ -18,7 +18,7 @@ from tests.compat import bench_program, outputs
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
-RELEASES = "v0_3", "v0_4", "v0_5"
+RELEASES = "v0_3", "v0_4", "v0_5", "v0_6"
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 
