@@ -12,7 +12,7 @@ import dbojax as dbo
 from benchmarks.common import tasks
 from dbojax.algorithms import _measurements
 from dbojax.hypergradients import directions
-from tests.reference import federated, pages
+from tests.reference import federated, pages, plus
 
 pytestmark = pytest.mark.slow
 
@@ -104,6 +104,6 @@ def test_ef_soba_plus():
         return jax.vmap(_measurements._signs)(own, y)
 
     draws = np.asarray(jax.vmap(signs)(keys(30)))
-    theirs = (row[:2] for row in pages.ef_soba_plus(NODES, X, Y, [slice(None)], draws))
+    theirs = (row[:2] for row in plus.ef_soba_plus(NODES, X, Y, [slice(None)], draws))
     # The weights of its average directions are float32 in every precision.
     assert_same(A.ef_soba_plus(TASK.problem, 30, compressor=None), theirs, 30, 1e-6)

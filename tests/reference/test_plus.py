@@ -1,15 +1,21 @@
-"""EF-SOBA+ equals a NumPy loop, with a server and on a spanning tree."""
+"""EF-SOBA+ and C²DFB+ equal NumPy loops, with and without compression."""
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax.flatten_util import ravel_pytree
+from scipy.linalg import expm
 
 import dbojax as dbo
-from dbojax.algorithms import _measurements, plus
-from tests.reference import pages
+from dbojax.algorithms import _measurements
+from tests.reference import plus
 
-N, D, STEPS = 4, 6, 60
+N, STEPS, RING = 4, 60, dbo.topology.ring(4)
+PROBLEM = dbo.Problem(
+    lambda x, y, b: jnp.sum((y - b[2]) ** 2) / 2,
+    lambda x, y, b: y @ b[0] @ y / 2 - y @ b[1] @ jnp.hstack(x),
+)
 
 
 class Worker:
@@ -19,22 +25,33 @@ class Worker:
         self.products = lambda x, y, z: (-z @ b, h @ z)
 
 
-@pytest.mark.parametrize(
-    "graph", [None, pytest.param(dbo.topology.ring(N), marks=pytest.mark.slow)]
-)
-def test_the_rule(graph, key):
+def lossy(delta):
+    """Return a compressor that delivers exactly delta of each vector, and its twin.
+
+    It is continuous, so rounding errors cannot change what it sends.
+    """
+
+    def twin(v):
+        rotation = expm(0.1 * (np.eye(len(v), k=1) - np.eye(len(v), k=-1)))
+        return v - (1 - delta) ** 0.5 * (v @ rotation)
+
+    def compress(key, tree):
+        v, unravel = ravel_pytree(tree)
+        return unravel(twin(v))
+
+    compressor = dbo.Compressor(compress, lambda sent, like: sent, lambda d: delta)
+    return compressor, {"C": twin, "delta": delta}
+
+
+def assert_same(method, loop, key, stream, d=6, atol=1e-5, **options):
+    """Compare all iterates; the method folds `stream` into the keys of its probes."""
     rng, keys = np.random.default_rng(0), jax.random.split(key, STEPS)
-    roots = rng.normal(size=(N, D, D)) * np.geomspace(1, 9, D)
-    data = roots.mT @ roots, 30 * rng.normal(size=(N, D, 5)), rng.normal(size=(N, D))
-    x, y = (rng.normal(size=3), np.zeros(2)), rng.normal(size=D)
-    problem = dbo.Problem(
-        lambda x, y, b: jnp.sum((y - b[2]) ** 2) / 2,
-        lambda x, y, b: y @ b[0] @ y / 2 - y @ b[1] @ jnp.hstack(x),
-    )
-    method = plus.ef_soba_plus(problem, STEPS, compressor=None, graph=graph)
+    roots = rng.normal(size=(N, d, d)) * np.geomspace(1, 9, d)
+    data = roots.mT @ roots, 30 * rng.normal(size=(N, d, 5)), rng.normal(size=(N, d))
+    x, y = (rng.normal(size=3), np.zeros(2)), rng.normal(size=d)
 
     def step(state, key):
-        own = dbo.nodes.keys(jax.random.fold_in(key, 0), state.y)
+        own = dbo.nodes.keys(jax.random.fold_in(key, stream), state.y)
         probes = jax.vmap(_measurements._signs)(own, state.y)
         state, metrics = method.step(key, state, data)
         last = jnp.hstack(state.x)[-1], state.y[-1], state.z[-1], metrics.progress.pace
@@ -43,7 +60,30 @@ def test_the_rule(graph, key):
     _, (ours, probes) = jax.lax.scan(step, method.init(*dbo.replicate((x, y), N)), keys)
     workers, leaves = list(map(Worker, *data)), [slice(3), slice(3, 5)]
     given = workers, np.hstack(x), y, leaves, np.asarray(probes)
-    theirs = list(map(np.hstack, pages.ef_soba_plus(*given)))
+    theirs = list(map(np.hstack, loop(*given, **options)))
     # The weights of the headings are float32 in every precision.
-    np.testing.assert_allclose(ours, theirs, atol=1e-5)
+    np.testing.assert_allclose(ours, theirs, atol=atol, equal_nan=False)
     assert np.abs(ours[-1, :5] - np.hstack(x)).max() > 0.1
+
+
+@pytest.mark.parametrize("graph", [None, pytest.param(RING, marks=pytest.mark.slow)])
+def test_the_rule(graph, key):
+    method = dbo.algorithms.ef_soba_plus(PROBLEM, STEPS, compressor=None, graph=graph)
+    assert_same(method, plus.ef_soba_plus, key, 0)
+
+
+def test_compressed_ef_soba_plus(key):
+    compressor, twin = lossy(0.55)  # below 0.6, the rates are lowered
+    method = dbo.algorithms.ef_soba_plus(PROBLEM, STEPS, compressor=compressor)
+    # The contraction is measured in float32, too.
+    assert_same(method, plus.ef_soba_plus, key, 0, d=8, atol=1e-4, **twin)
+
+
+# The first contraction gives a consensus step below 0.6, which lowers the step sizes.
+@pytest.mark.parametrize("delta", [0.38, pytest.param(None, marks=pytest.mark.slow)])
+def test_c2dfb_plus(delta, key):
+    compressor, twin = lossy(delta) if delta else (None, {})
+    options = {"graph": RING, "compressor": compressor, "inner_steps": 2}
+    method = dbo.algorithms.c2dfb_plus(PROBLEM, STEPS, **options)
+    weights = (np.eye(N) + RING) / 3
+    assert_same(method, plus.c2dfb_plus, key, 1, W=weights, K=2, **twin)

@@ -1,0 +1,254 @@
+"""EF-SOBA+ and C²DFB+ as NumPy loops, with the symbols of their pages."""
+
+import collections
+import math
+
+import numpy as np
+from numpy.linalg import norm
+
+from tests.reference.gossip import gossip, identity
+from tests.reference.pages import copies, means, soba_directions
+
+Constants = collections.namedtuple("Constants", "eta t_w m t_h b s e theta y t_x f")
+SERVER = Constants(0.7, 15, 1, 20, 25, 25, 0.3, 0.17, 0.05, 15, 1)
+GRAPH = Constants(0.3, 3, 0.4, 130, 6, 80, 0.15, 0.3, 0.06, 4, 3)
+
+
+def unit(v):
+    """Return v over its norm, or 0 for v = 0."""
+    return v / (norm(v) or 1)
+
+
+def rms(v):
+    """Return the root mean square."""
+    return np.sqrt(np.mean(v**2))
+
+
+def avg(a, b, weight, t):
+    """Update a moving average that begins as a plain mean."""
+    return a + max(weight, 1 / (t + 1)) * (b - a)
+
+
+def rho(a, b):
+    """Return the capped quotient, or 0 for b = 0."""
+    return min(a / b, 1e6) if b else 0.0
+
+
+def measure(node, x, y, z, S, e, w, xi, pi):
+    """Return a worker's message in EF-SOBA+, and its next power iterate."""
+    dx, dy, dz = soba_directions(node, x, y, z)
+    r = np.array([z @ dy, z @ dz, z @ node.upper(x, y)[1]])
+
+    def M(v):
+        """Multiply by the preconditioned Hessian."""
+        return S * node.products(x, y, S * v)[1]
+
+    q = unit(M(xi))
+    change = np.log(1 + w * (len(y) * q**2 - 1))
+    b = pi + q / 2 if q @ pi >= 0 else pi - q / 2
+    Mb = M(unit(b))
+    return (dx, dy, dz, r, change, norm(Mb), e @ M(e)), unit(Mb)
+
+
+def warm(c, t):
+    return 20 ** min(0, t / c.t_w - 1)
+
+
+def probe_weight(c, t):
+    return min(0.6, 10 * c.e / np.sqrt(t + 1))
+
+
+def normalized(ell):
+    return np.maximum(ell - np.log(np.mean(np.exp(ell))), -48)
+
+
+class Nesterov:
+    """The move of y or z."""
+
+    def __init__(self, c, d):
+        self.c, self.u, self.h, self.t = c, np.zeros(d), np.zeros(d), 0
+
+    def move(self, dv, S, eta, kappa):
+        c = self.c
+        self.h, self.t = avg(self.h, unit(S * dv), 1 / c.t_h, self.t), self.t + 1
+        a = self.h @ self.h
+        sigma = np.sqrt(c.m * eta * abs(kappa)) / 2
+        mu = 1 - np.clip(2 * sigma / (1 + sigma), 0.01, 1)
+        self.u = mu * self.u - c.m * min(1, c.b * a) * eta * S**2 * dv
+        return mu * self.u - min(1, c.s * a) * eta * S**2 * dv
+
+
+class Monitor:
+    """The curvatures, and the multiplier p that the residuals allow."""
+
+    def __init__(self, c, N):
+        self.c, self.N = c, N
+        self.L = self.kappa = self.tau = self.p = self.r_bar = self.r_hat = 0.0
+
+    def observe(self, t, largest, k, r, E):
+        c = self.c
+        self.L, self.kappa = max(largest, 0.9 * self.L), np.where(k, k, self.kappa)
+        r_bar = self.r_bar = avg(self.r_bar, r, c.theta, t)
+        r_hat = self.r_hat = avg(self.r_hat, abs(r), c.theta, t)
+        s = np.maximum(0, 2 * abs(r_bar) - r_hat)
+        lag_y = rho(s[0], E) / c.y
+        lag_z = rho(s[1], min(abs(r_bar[1] + r_bar[2]), r_hat[2])) / 2
+        speed = warm(c, t) / (1 + lag_y**2 + lag_z**2)
+        self.p = 0 if self.tau < c.t_x and t < self.N / 5 else speed
+        self.tau += speed
+
+
+class Adam:
+    """The move of x. The numbers of a leaf are repeated for its entries."""
+
+    def __init__(self, x0, leaves, floor=0.2):
+        self.x0, self.leaves, self.floor = x0, leaves, floor
+        self.m = self.nu = 0 * x0
+
+    def rms(self, v):
+        return np.hstack([np.full_like(v[j], rms(v[j])) for j in self.leaves])
+
+    def U(self, x):
+        first = self.rms(self.x0)
+        first = np.where(first, first, min(1, rms(self.x0)) or 1)
+        return first + 0.7 * self.rms(x - self.x0)
+
+    def D(self):
+        return np.sqrt(self.nu) + self.floor * self.rms(np.sqrt(self.nu))
+
+    def move(self, x, dx, monitor, t, count):
+        c, N = monitor.c, monitor.N
+        self.m = avg(self.m, dx, c.theta, count)
+        self.nu = self.nu + max(0.01, c.f / (monitor.tau + c.f)) * (self.m**2 - self.nu)
+        alpha = 0.08 * (300 / max(N, 100)) ** 0.75 * min(1, 2 - 2 * t / N) ** 2
+        quotient = self.m / np.where(self.D(), self.D(), np.inf)
+        return -monitor.p * alpha * self.U(x) * np.clip(quotient, -1, 1)
+
+
+class Link:
+    """A sender with a control variate and error feedback."""
+
+    def __init__(self, C, rate):
+        self.C, self.rate, self.c, self.epsilon = C, rate, 0, 0
+
+    def send(self, v, G):
+        delta = G * self.C((v - self.c + self.epsilon) / G)
+        v_hat = self.c + delta
+        self.epsilon, self.c = v + self.epsilon - v_hat, self.c + self.rate * delta
+        return v_hat
+
+
+def ef_soba_plus(nodes, x, y, leaves, signs, C=identity, delta=1):
+    """Yield x, y, z and the multiplier p; C has the contraction delta."""
+    c, N, d, phi = SERVER, len(signs), len(y), min(1, delta / 0.6)
+    v, ell, pi = np.array([y, 0 * y]), np.zeros(d), np.zeros((len(nodes), d))
+    lower, adam = [Nesterov(c, d) for _ in "yz"], Adam(x, leaves, 0.2 / phi)
+    monitor, links = Monitor(c, N), collections.defaultdict(lambda: Link(C, 0.1 * phi))
+
+    def exchange(name, rows, G):
+        received = [links[name, i].send(row, G) for i, row in enumerate(rows)]
+        return links[name, "server"].send(np.mean(received, 0), G)
+
+    for t in range(N):
+        # 1. The workers measure
+        S = np.exp(-ell / 2)
+        at, sent = (x, *v, S, unit(lower[t % 2].u / S), probe_weight(c, t)), []
+        for i, node in enumerate(nodes):
+            message, pi[i] = measure(node, *at, signs[t, i], pi[i])
+            sent.append(message)
+        *rows, _, changes, _, _ = zip(*sent, strict=True)
+        scales = np.where(adam.D(), adam.D(), 1), 1 / S, 1 / S
+        dx, *dv = map(exchange, "xyz", rows, scales)
+        *_, r, _, largest, k = means(sent)
+
+        # 3. The residuals set the speed of x
+        E = adam.U(x) @ adam.rms(adam.D())
+        monitor.observe(t, largest, k * np.eye(2)[t % 2], r, E)
+
+        # 2. y and z move
+        eta = np.sqrt(phi) * c.eta * warm(c, t + 1) / monitor.L
+        v = v + [lower[j].move(dv[j], S, eta, monitor.kappa[j]) for j in range(2)]
+
+        # 4. x moves
+        x = x + adam.move(x, dx, monitor, t, t)
+
+        # 5. The preconditioner changes
+        ell[t % 4 :: 4] += C(np.mean([C(own[t % 4 :: 4]) for own in changes], 0))
+        ell = normalized(ell)
+        yield x, *v, monitor.p
+
+
+class Choco:
+    """Gossip of public copies, whose changes are compressed in the units G."""
+
+    def __init__(self, W, C, gamma, V):
+        self.W, self.C, self.gamma, self.hat = W, C, gamma, V
+
+    def mix(self, V, G):
+        self.hat = self.hat + G * np.array([self.C(row) for row in (V - self.hat) / G])
+        return gossip(self.W, V, self.hat, self.gamma)
+
+
+class Tracking:
+    """A variable V at all nodes, and the trackers T of its direction."""
+
+    def __init__(self, V, *link):
+        self.V, self.T, self.D = V, 0 * V, 0 * V
+        self.of_V, self.of_T = Choco(*link, V), Choco(*link, 0 * V)
+
+    def track(self, D, G):
+        self.T, self.D = self.of_T.mix(self.T, 1 / G) + D - self.D, D
+
+    def move(self, moves, G):
+        self.V = self.of_V.mix(self.V, G) + moves
+
+
+def c2dfb_plus(nodes, x, y, leaves, signs, W, K, C=identity, delta=1):
+    """Yield x, y, z and p of the last node; differences of a quadratic are exact."""
+    c, N, n, d = GRAPH, len(signs), len(nodes), len(y)
+    gamma = min(1, delta / max(1 - np.diag(W)))
+    speed, delay = min(1, gamma / 0.6), math.ceil(n / (K + 1))
+    X = Tracking(copies(x, n), W, C, gamma)
+    Y, Z = (Tracking(copies(v, n), W, C, min(gamma, 0.6)) for v in (y, 0 * y))
+    adam = [Adam(x, leaves) for _ in nodes]
+    lower = [[Nesterov(c, d) for _ in nodes] for _ in "yz"]
+    ell, psi, pi, change = np.zeros((4, n, d))
+    monitor, of_ell, agreed, U = Monitor(c, N), Choco(W, C, gamma, ell), [], 1
+
+    def directions():
+        rows = map(soba_directions, nodes, X.V, Y.V, Z.V)
+        return list(map(np.array, zip(*rows, strict=True)))
+
+    for t in range(N):
+        # 1. x takes one round
+        X.track(directions()[0], U)
+        at = monitor, t, max(t - 1, 0)
+        X.move([speed**0.5 * adam[i].move(X.V[i], X.T[i], *at) for i in range(n)], U)
+
+        # 2. The nodes gossip their preconditioners
+        mixed = of_ell.mix(ell, 1)
+        psi, ell = psi - 0.1 * gamma * (mixed - ell), mixed
+        S, G = np.exp(-ell / 2), np.exp(-of_ell.hat / 2)
+
+        # 3. They measure, and agree on the numbers
+        largest, sent = np.zeros(n), []
+        for i, node in enumerate(nodes):
+            z, e = Z.V[i], unit(lower[t % 2][i].u / S[i])
+            at = X.V[i], Y.V[i], z, S[i], e, probe_weight(c, t), signs[t, i], pi[i]
+            (*_, r, change[i], largest[i], k), pi[i] = measure(node, *at)
+            r[:2] = z @ Y.T[i], z @ Z.T[i]
+            sizes = adam[i].U(X.V[i]), adam[i].rms(adam[i].D())
+            sent.append((k * np.eye(2)[t % 2], r, *sizes))
+        agreed.append((largest.max(), *means(sent)))
+        *numbers, U, slopes = agreed[max(t - delay, 0)]
+        monitor.observe(t, *numbers, U @ slopes)
+
+        # 4. y and z take K rounds
+        eta = speed * c.eta * warm(c, t + 1) / np.maximum(monitor.L, largest)
+        for _ in range(K):
+            both = zip((Y, Z), directions()[1:], lower, monitor.kappa, strict=True)
+            for V, D, own, kappa in both:
+                V.track(D, G)
+                V.move([own[i].move(V.T[i], S[i], eta[i], kappa) for i in range(n)], G)
+        ell = np.array([normalized(row) for row in ell + change - psi])
+        yield X.V[-1], Y.V[-1], Z.V[-1], monitor.p
