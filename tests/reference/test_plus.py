@@ -73,10 +73,10 @@ def test_the_rule(graph, key):
 
 
 def test_compressed_ef_soba_plus(key):
-    compressor, twin = lossy(0.55)  # below 0.6, the rates are lowered
+    compressor, twin = lossy(0.58)  # below 0.6, the rates are lowered
     method = dbo.algorithms.ef_soba_plus(PROBLEM, STEPS, compressor=compressor)
     # The contraction is measured in float32, too.
-    assert_same(method, plus.ef_soba_plus, key, 0, d=8, atol=1e-4, **twin)
+    assert_same(method, plus.ef_soba_plus, key, 0, d=12, atol=1e-4, **twin)
 
 
 # The first contraction gives a consensus step below 0.6, which lowers the step sizes.
