@@ -1,6 +1,7 @@
 """Batched linear algebra and FFTs end on two cores, and other code keeps its pool."""
 
 import os
+import re
 import subprocess
 import sys
 from unittest import mock
@@ -34,6 +35,7 @@ if jax.device_count() > 1:
 state = dbo.run(step, key, state, rows, 2)[0]
 for own in [jax.jit(step)] * 2:
     state = own(key, state, rows)[0]
+state = jax.jit(lambda v, r: jax.vmap(node)(v, r * r.mean()))(state, rows[0])
 assert np.isfinite(state).all()
 """
 with_loops = pytest.mark.skipif(
@@ -102,7 +104,37 @@ def test_sharded_batches(kind):
     stack = jax.device_put(STACK, jax.NamedSharding(mesh, jax.P("nodes")))
     program = lowered(dbo.nodes.vmap(f) if kind == "Manual" else f, stack, 2).compile()
     np.testing.assert_allclose(program(stack), jax.jit(f)(STACK))
-    assert kind == "Auto" or "all-gather" not in program.as_text()
+    assert "all-gather" not in program.as_text()
+
+
+def partly_manual(a):
+    specs = {"in_specs": jax.P("a"), "out_specs": jax.P("a"), "axis_names": {"a"}}
+    return jax.shard_map(linalg.cholesky, mesh=jax.typeof(a).sharding.mesh, **specs)(a)
+
+
+@pytest.mark.parametrize(
+    ("f", "batch", "spec"),
+    [
+        (linalg.cholesky, (8,), [("a", "b")]),
+        (linalg.cholesky, (8,), []),
+        (linalg.cholesky, (6,), ["a"]),
+        (linalg.cholesky, (8, 8), [None, ("a", "b")]),
+        (linalg.qr, (8, 8), ["b", "a"]),
+        (lambda a: linalg.eigh(a[:10]), (12,), [("a", "b")]),
+        (jax.grad(lambda a: jnp.linalg.solve(a, a.mT).sum()), (8,), ["b"]),
+        (partly_manual, (8, 4), ["a", "b"]),
+    ],
+)
+def test_a_users_sharded_program_gains_no_collective(f, batch, spec):
+    mesh = jax.make_mesh((2, 2), ("a", "b"), (jax.sharding.AxisType.Auto,) * 2)
+    sharding = jax.NamedSharding(mesh, jax.P(*spec))
+    stack = jax.ShapeDtypeStruct((*batch, 32, 32), float, sharding=sharding)
+
+    def collectives(threads):
+        text = lowered(f, stack, threads).compile().as_text()
+        return sorted(re.findall(r"(\[[\d,]*\])\S* ((?:all|collective)-\S+)\(", text))
+
+    assert collectives(2) == collectives(64)  # a large pool keeps JAX's own rules
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,11 @@ More threads than cores slow down every program. So on a small pool, LAPACK kern
 lowered to a loop over batches that are too small to be split. That holds for the whole
 process, because users compile our steps as parts of their own programs. An FFT splits
 even a single array, and needs the large pool.
+
+The loop must move no matrix to another device. Along an automatic mesh axis, sharding
+is decided only after lowering, so each iteration takes matrices from every shard that
+the batch might have. A device that turns out to hold several of these shards is as
+exposed to the deadlock as it is without this module.
 """
 
 from __future__ import annotations
@@ -27,6 +32,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import jaxlib.version
 
 from dbojax._helpers import _private_jax
@@ -114,11 +120,43 @@ def _loop(context: Any, kernel: Callable) -> Callable | None:
             axis_names=set(mesh.explicit_axes),
             check_vma=False,
         )
-    length = shapes[0][0]
-    # A remainder would be compiled separately.
-    sizes = range(2, 1 + _WHOLE_LAPACK * length // work)
-    size = max((n for n in sizes if length % n == 0), default=None)
-    return lambda *stacks: jax.lax.map(lambda a: kernel(*a), stacks, batch_size=size)
+    shards = _possible_shards(context)
+    for axis, length in enumerate(shapes[0][:axes]):
+        if length > shards and length % shards == 0:
+            # A remainder would be compiled separately.
+            sizes = range(shards, 1 + _WHOLE_LAPACK * length // work, shards)
+            size = max((n for n in sizes if length % n == 0), default=shards)
+            return functools.partial(_strided, kernel, axis, size)
+    return None
+
+
+def _possible_shards(context: Any) -> int:
+    """Return among how many devices the compiler may divide a kernel's batch."""
+    around, mesh = (
+        context.module_context.axis_context,
+        context.avals_in[0].sharding.mesh,
+    )
+    manual = getattr(around, "manual_axes", ())
+    if "nodes" in manual:  # a node of our step, whose devices share its data anyway
+        return 1
+    if not manual and mesh.empty:
+        return getattr(around, "num_devices", 1)
+    mesh = around.mesh if mesh.empty else mesh
+    return math.prod(mesh.shape[name] for name in mesh.auto_axes if name not in manual)
+
+
+def _strided(kernel: Callable, axis: int, size: int, *stacks: jax.Array) -> Any:
+    """Apply a kernel to ``size`` evenly spaced entries of a batch axis at a time."""
+
+    def split(a: jax.Array) -> jax.Array:
+        shape = *a.shape[:axis], size, a.shape[axis] // size, *a.shape[axis + 1 :]
+        return jnp.moveaxis(a.reshape(shape), axis + 1, 0)
+
+    def joined(a: jax.Array) -> jax.Array:
+        return jax.lax.collapse(jnp.moveaxis(a, 0, axis + 1), axis, axis + 2)
+
+    results = jax.lax.map(lambda a: kernel(*a), list(map(split, stacks)))
+    return jax.tree.map(joined, results)
 
 
 def _enlarge() -> None:
