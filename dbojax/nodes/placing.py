@@ -195,7 +195,8 @@ def place(tree: Tree, mesh: jax.sharding.Mesh, n: int | None = None, axis: int =
         axis: the node axis; 1 where the runs of a sweep come first.
 
     Returns:
-        The tree with global arrays. Arrays that are already on this mesh are not moved.
+        The tree with global arrays. Arrays that are already on this mesh keep their
+        sharding along its further axes.
 
     Raises:
         ValueError: if the mesh has no axis ``"nodes"`` whose length divides ``n``.
@@ -221,6 +222,8 @@ def place(tree: Tree, mesh: jax.sharding.Mesh, n: int | None = None, axis: int =
             wanted = tuple(sharding.spec)
             if tuple(before.spec[: len(wanted)]) == wanted:
                 return leaf
+            axes = _further_axes(leaf, mesh)[len(wanted) :]
+            sharding = jax.NamedSharding(mesh, _ending(sharding.spec, axes, leaf.ndim))
         if _trees.is_key(leaf) and not sharding.is_fully_addressable:
             data = _put(jax.random.key_data(leaf), sharding)
             return jax.random.wrap_key_data(data, impl=jax.random.key_impl(leaf))
@@ -250,6 +253,12 @@ def start(
 ) -> State:
     """Initialize a method on a mesh; no device holds the variables of all nodes.
 
+    If leaves of x or y are sharded along further axes of the mesh, the state is, too.
+    An array of the state is sharded like a leaf if its key path and its shape end with
+    those of that leaf at one node, as in trackers, moments and control variates. If a
+    leaf of x and one of y both fit, the first counts under a field or key ``x`` or
+    ``upper``, and the second elsewhere.
+
     Args:
         method: the method.
         x: upper variables: of one node if ``n`` is given, else stacked.
@@ -271,18 +280,54 @@ def start(
     nodes = _length(x) if n is None else n
     mesh = _checked_mesh(mesh, nodes)
 
+    of_x, of_y = (_layouts(v, mesh, stacked=n is None) for v in (x, y))
+
+    def sharding(path: tuple, leaf: jax.Array) -> jax.NamedSharding:
+        spec = _spec(leaf, nodes, 0)
+        for k in range(len(path) + 1):  # the longest ending first
+            names = jax.tree_util.keystr(path[:k], simple=True, separator=" ").split()
+            for layouts in (
+                (of_x, of_y) if {"x", "upper"} & set(names) else (of_y, of_x)
+            ):
+                shape, axes = layouts.get(path[k:], ((), ()))
+                if shape and leaf.shape[-len(shape) :] == shape:
+                    return jax.NamedSharding(mesh, _ending(spec, axes, leaf.ndim))
+        return jax.NamedSharding(mesh, spec)
+
     def placed(tree):
-        specs = jax.tree.map(lambda leaf: _spec(leaf, nodes, 0), tree)
-        shardings = jax.tree.map(lambda spec: jax.NamedSharding(mesh, spec), specs)
+        shardings = jax.tree.map_with_path(sharding, tree)
         return jax.lax.with_sharding_constraint(tree, shardings)
 
     @jax.jit
     def begin(x, y):
         x, y = (x, y) if n is None else replicate((x, y), n)
         with along("nodes", mesh):
-            return placed(method.init(*placed((x, y))))
+            return placed(method.init(*placed({"x": x, "y": y}).values()))
 
     return begin(x, y)
+
+
+def _layouts(tree: Tree, mesh: jax.sharding.Mesh, stacked: bool) -> dict[tuple, tuple]:
+    """Return the shape and the mesh axes of each leaf at one node, by its key path."""
+    return {
+        path: (np.shape(leaf)[stacked:], _further_axes(leaf, mesh)[stacked:])
+        for path, leaf in jax.tree.leaves_with_path(tree)
+    }
+
+
+def _further_axes(leaf: Any, mesh: jax.sharding.Mesh) -> tuple:
+    """Return the mesh axes, other than the nodes, that shard each axis of an array."""
+    spec = tuple(getattr(getattr(leaf, "sharding", None), "spec", ()))
+    further = set(mesh.axis_names) - {"nodes"}
+    spec += (None,) * (np.ndim(leaf) - len(spec))
+    groups = (entry if isinstance(entry, tuple) else (entry,) for entry in spec)
+    return tuple(tuple(a for a in group if a in further) or None for group in groups)
+
+
+def _ending(spec: jax.P, axes: tuple, ndim: int) -> jax.P:
+    """Return ``spec`` with these mesh axes for the last axes of an array, if any."""
+    front = (*spec, *(None,) * ndim)[: ndim - len(axes)]
+    return jax.P(*front, *axes) if any(axes) else spec
 
 
 def load(read: Callable[[int], Tree], n: int, mesh: jax.sharding.Mesh) -> Tree:

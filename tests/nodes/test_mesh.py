@@ -4,7 +4,9 @@ import contextlib
 import dataclasses
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import dbojax as dbo
@@ -89,3 +91,46 @@ def test_the_explicit_meshes_of_make_mesh_work(shape, key):
         assert mean(rows).tolist() == [3, 4]
     with pytest.raises(ValueError, match=r"dbo\.place.*dbo\.mesh"):
         mean(jax.device_put(values, jax.NamedSharding(mesh, jax.P("nodes"))))
+
+
+def _loss(x, y, batch):
+    return jnp.sum((x["w"] @ y["w"].T @ y["b"] - batch) ** 2)
+
+
+PROBLEM = dbo.Problem(_loss, _loss)
+METHODS = {
+    "soba": lambda: dbo.algorithms.soba(
+        PROBLEM,
+        channel=dbo.channels.server(),
+        upper_step=optax.adam(0.1),
+        lower_step=1e-4,
+    ),
+    "server": lambda: dbo.algorithms.ef_soba_plus(PROBLEM, 9),
+    "graph": lambda: dbo.algorithms.c2dfb_plus(PROBLEM, 9, graph=dbo.topology.ring(2)),
+}
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["soba", *(pytest.param(n, marks=pytest.mark.slow) for n in ("server", "graph"))],
+)
+def test_each_array_of_a_state_keeps_the_model_axis_of_its_variable(name, key):
+    mesh, method = dbo.mesh(2, model=2, devices=jax.devices()[:4]), METHODS[name]()
+
+    def sharded(shape, *spec):
+        return jax.device_put(np.ones(shape), jax.NamedSharding(mesh, jax.P(*spec)))
+
+    x = {"w": sharded((12, 20), None, "model")}
+    y = {"w": sharded((12, 20), "model"), "b": np.ones(12)}
+    states = [dbo.start(method, x, y, mesh, n=2)]
+    if name == "soba":
+        stacked = dbo.place(dbo.replicate((x, y), 2), mesh)
+        states.append(dbo.start(method, *stacked, mesh))
+        states.append(dbo.run(method, key, states[0], np.ones(2), 1)[0])
+    for state in states:
+        for path, leaf in jax.tree.leaves_with_path(state):
+            path, shard = jax.tree_util.keystr(path), leaf.addressable_data(0).shape
+            if leaf.size >= 60:
+                of_x = any(part in path for part in (".x", "['x']", ".upper"))
+                assert shard[-2:] == ((12, 10) if of_x else (6, 20)), path
+                assert leaf.ndim == 2 or shard[0] == 1, path
