@@ -143,6 +143,38 @@ def copied(tree: Tree, replicated: jax.NamedSharding | None) -> Tree:
     return jax.tree.unflatten(structure, copies)
 
 
+def adopted(tree: Tree, replicated: jax.NamedSharding | None) -> Tree:
+    """Like `copied`, but copy only the leaves whose type or placement must change."""
+
+    def strong(leaf: jax.Array) -> jax.Array:
+        return copied(leaf, replicated) if jax.typeof(leaf).weak_type else leaf
+
+    return placed(jax.tree.map(strong, tree), replicated)
+
+
+def take_over(donated: list, leaves: list, read: Tree, replicated) -> list[jax.Array]:
+    """Return leaves that steps may overwrite, and free the other donated arrays.
+
+    Arrays that share their memory with those that the steps ``read`` stay valid.
+    """
+    used, own = _buffers(read), []
+    for leaf in leaves:
+        own.append(copied(leaf, replicated) if used & _buffers(leaf) else leaf)
+        used |= _buffers(leaf)
+    used = _buffers((read, own))
+    for leaf in [leaf for leaf in donated if leaf.size and not used & _buffers(leaf)]:
+        leaf.delete()
+    return own
+
+
+def _buffers(tree: Tree) -> set[int]:
+    """Return the addresses of a tree's JAX arrays; two arrays may share one."""
+    arrays = (leaf for leaf in jax.tree.leaves(tree) if isinstance(leaf, jax.Array))
+    return {
+        s.data.unsafe_buffer_pointer() for a in arrays for s in a.addressable_shards
+    }
+
+
 def placed(tree: Tree, replicated: jax.NamedSharding | None) -> Tree:
     """Copy arrays of one device to the whole mesh, if there is one."""
 

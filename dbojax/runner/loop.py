@@ -53,6 +53,7 @@ def run(
     measure: int = 1,
     seeds: int | None = None,
     stop_on_nonfinite: bool = True,
+    donate: bool = False,
 ) -> tuple[State, History]:
     """Run a method for many steps and record its metrics.
 
@@ -73,7 +74,8 @@ def run(
         method: an ``Algorithm``, or any function ``(key, state, batch) -> (state,
             metrics)`` with any pytree of metrics.
         key: one random key for the whole run.
-        state: the initial state, e.g. from ``method.init``; it stays valid.
+        state: the initial state, e.g. from ``method.init``; it stays valid unless you
+            ``donate`` it.
         batches: one batch for all steps, ``dbo.from_host(batch_at)``, or a sampler
             ``(key, step) -> batch``. A sampler runs inside ``jit`` and gets the same
             key in every step: draw from ``jax.random.fold_in(key, step)``.
@@ -101,6 +103,10 @@ def run(
             as ``run`` returns it. Columns are ``(steps, seeds)``.
         stop_on_nonfinite: raise ``DivergedError`` after a chunk in which the state or a
             metric is not finite. Infinities of the initial state, e.g. masks, may stay.
+        donate: give up the arrays of ``state``, so that the steps run without a second
+            copy of it. They become invalid when the first steps have been compiled, so
+            an error before that leaves them intact. Those that are also part of the
+            batch, or that ``method`` closes over, stay valid.
 
     Returns:
         The state after the last step, and the history. ``history.problems()`` returns
@@ -123,12 +129,15 @@ def run(
     callbacks = ordered(callbacks, evaluate, runs, seeds)
     replicated = batching.replicated_like(state)
     as_tree = _splitter(state if replicated and seeds is None else None)
-    state = batching.copied(_joined.joined_state(step, state), replicated)
+    donated = jax.tree.leaves(state) if donate else []
+    own = batching.adopted if donate else batching.copied
+    state = own(_joined.joined_state(step, state), replicated)
     source = batching.source(batches, key, replicated, num_steps - 1)
     key, state = _seeded(key, state, seeds)
     history = History(num_steps=num_steps)
     history.measure, history.runs = measure, runs or seeds
     steps = _Steps(step, source, replicated, history)
+    steps.donated = donated
     # Callbacks of the user may change what the step reads, e.g. a learning rate.
     changing = not all(isinstance(each, Watcher) for each in callbacks)
     stopped = False
@@ -228,6 +237,8 @@ class _Steps:
         self.reader = batching.reader(replicated)
         self.arrays: list[jax.Array] = []  # that the step reads from elsewhere
         self.chunks: dict[int, Any] = {}  # compiled, by their length
+        self.donated: list[jax.Array] = []  # the user's state, until the first chunk
+        self.read: list = []  # the originals of `arrays`
 
     def trace(self, key: jax.Array, state: State, data: Tree) -> None:
         """Trace a step, which reads the present values of everything that it uses."""
@@ -236,7 +247,7 @@ class _Steps:
         program, arrays = programs.trace(step, np.int32(0), key, state, batch)
         if self.program is None or program.content != self.program.content:
             self.program, self.chunks = program, {}
-        self.arrays = self.reader(arrays)
+        self.read, self.arrays = arrays, self.reader(arrays)
 
     def digest(self) -> str:
         """Return a digest of the traced step, and of the arrays that it reads."""
@@ -245,18 +256,22 @@ class _Steps:
     def take(self, length: int, state: State, key: jax.Array, data: Tree):
         """Return state, metrics, whether all is finite, and the time in seconds."""
         leaves, structure = jax.tree.flatten(state)
-        given = leaves, self.arrays, key, data, np.int32(len(self.history))
+        given = self.arrays, key, data, np.int32(len(self.history))
         if length not in self.chunks:
             begin = time.perf_counter()
-            self.chunks[length] = self._compiled(length, structure, *given)
+            self.chunks[length] = self._compiled(length, structure, leaves, *given)
             self.history.compile_seconds += time.perf_counter() - begin
             if self.replicated and not self.replicated.is_fully_addressable:
                 # New links between CPUs time out after 30 s; compiling may take longer.
                 multihost_utils.sync_global_devices("dbojax.run")
+        if self.donated:
+            read = given, self.read
+            leaves = batching.take_over(self.donated, leaves, read, self.replicated)
+            self.donated = []
         # Comparing counts, not entries, lets the steps reuse the state's memory.
         infinities = (faults(leaves) if self.faults is None else self.faults)[:, 1]
         begin = time.perf_counter()
-        results = jax.block_until_ready(self.chunks[length](*given))
+        results = jax.block_until_ready(self.chunks[length](leaves, *given))
         seconds = time.perf_counter() - begin
         leaves, metrics, (before, sizes) = results
         if self.replicated and not self.replicated.is_fully_addressable:
