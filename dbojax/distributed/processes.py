@@ -17,7 +17,7 @@ import warnings
 import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import jax
 from jax.experimental import multihost_utils
@@ -29,6 +29,7 @@ __all__ = ["launch", "start"]
 
 _VARIABLE = "DBOJAX_PROCESS"  # address of process 0, number of processes, rank
 _SILENT = 5.0  # seconds until `start` says that it waits
+_GRACE = 5.0  # seconds that a failing process has for its exit handlers
 _EXAMPLE = f'{_VARIABLE}="10.0.0.1:1234 4 0" python train.py'
 
 
@@ -72,12 +73,17 @@ def start(**options: Any) -> None:
     torchrun leaves it free. ``JAX_COORDINATOR_PORT`` sets another one, also under MPI.
 
     An uncaught exception or SIGTERM then ends the process at once. With JAX alone, it
-    would wait for the other processes, or continue.
+    would wait for the other processes, or continue. For the same reason, this function
+    wraps ``sys.exit``: with a reason or a nonzero status, it waits for at most 5 s.
+
+    With a loopback address, e.g. ``127.0.0.1:1234``, the processes listen on loopback
+    alone. Otherwise they accept anyone who can reach them, and nothing is encrypted.
 
     Args:
         options: arguments of ``jax.distributed.initialize``, needed only if no launcher
             specifies them: ``coordinator_address="host:port", num_processes=4,
-            process_id=0``.
+            process_id=0``. ``heartbeat_timeout_seconds``, by default 100, is the time
+            after which a silent process counts as lost.
 
     Raises:
         ValueError: if several processes were started, but the address of process 0 is
@@ -92,7 +98,11 @@ def start(**options: Any) -> None:
     if (detected is None and not options) or jax.distributed.is_initialized():
         return
     options = (detected or {}) | options
-    address = options.get("coordinator_address")
+    address = options.get("coordinator_address") or os.getenv("JAX_COORDINATOR_ADDRESS")
+    bind = options.get("coordinator_bind_address")
+    bind = bind or os.getenv("JAX_COORDINATOR_BIND_ADDRESS") or address
+    if local := _is_loopback(address) and _is_loopback(bind):
+        options["coordinator_bind_address"] = bind  # JAX would take all interfaces
     if address and any("_proxy" in name.lower() for name in os.environ):
         # Otherwise gRPC would ask the proxy for the way to the first process.
         os.environ.setdefault("no_grpc_proxy", address.rpartition(":")[0])
@@ -101,17 +111,52 @@ def start(**options: Any) -> None:
         jax.distributed.initialize(**options)
     if before is not None and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, before)  # JAX's preemption service ignores it
-    _listen_on_the_network()
-
-    def leave(kind, error, trace):
-        traceback.print_exception(kind, error, trace)
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(1)
-
-    sys.excepthook = leave
+    _listen_on_the_network(local)
+    sys.excepthook, sys.exit = _uncaught, _exit
     # New links between CPUs time out after 30 s, so open them now.
     multihost_utils.sync_global_devices("dbojax.processes.start")
+
+
+def _leave(status: int) -> NoReturn:
+    """End this process without JAX's exit handler, which waits for all others."""
+    try:
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(status)
+
+
+def _uncaught(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+    if "Gloo" in str(error):
+        error.add_note(
+            "dbojax: another process has ended or cannot be reached; see its output. "
+            "Start all processes again to resume from the last checkpoint."
+        )
+    traceback.print_exception(kind, error, trace)
+    _leave(1)
+
+
+class _Failure(SystemExit):
+    """An exit with a time limit. Python tells no handler of an exit's status."""
+
+    def __getattribute__(self, name: str) -> Any:
+        value = super().__getattribute__(name)
+        # Without a caller, the interpreter itself asks: nothing has caught the exit.
+        if name == "code" and value not in (None, 0) and not sys._getframe().f_back:
+            status = value if isinstance(value, int) else 1
+            limit = threading.Timer(_GRACE, _leave, [status])
+            limit.daemon = True
+            limit.start()
+        return value
+
+
+def _exit(status: Any = None, /) -> NoReturn:
+    raise SystemExit(status) if status in (None, 0) else _Failure(status)
+
+
+def _is_loopback(address: str | None) -> bool:
+    """Return whether an address is loopback on every host, unlike a host's name."""
+    return bool(re.fullmatch(r"(localhost|127(\.\d+){3}|\[::1\]):\d+", address or ""))
 
 
 @contextlib.contextmanager
@@ -227,8 +272,8 @@ def _launcher_id() -> int:
     return os.getppid()  # without /proc; right unless there is a wrapper
 
 
-def _listen_on_the_network() -> None:
-    """Let the CPUs of other hosts reach this one.
+def _listen_on_the_network(local: bool = False) -> None:
+    """Let the CPUs of other hosts reach this one, unless all processes are ``local``.
 
     JAX tells them the address that belongs to the name of this host. On many systems
     that is 127.0.0.1 or 127.0.1.1, which leads each host to itself.
@@ -244,7 +289,7 @@ def _listen_on_the_network() -> None:
         )
         return
     own = _own_address(address) if cpu_client else None
-    if cpu_client and own and own != "::1" and not own.startswith("127."):
+    if cpu_client and own and (local or not (own == "::1" or own.startswith("127."))):
         factory = functools.partial(cpu_client, own)
         register_backend_factory("cpu", factory, priority=0, fail_quietly=False)
 
@@ -266,7 +311,7 @@ def launch(command: Sequence[str], n: int, devices: int | None = None) -> int:
     """Run a script as ``n`` processes on this host; if one fails, end the others.
 
     The script calls ``dbo.processes.start()`` first. The terminal shows the output of
-    process 0 and the errors of all.
+    process 0 and the errors of all. The processes listen on loopback alone.
 
     Args:
         command: arguments of ``python``, e.g. ``["script.py", "--steps", "100"]``.
@@ -297,7 +342,10 @@ def launch(command: Sequence[str], n: int, devices: int | None = None) -> int:
         while None in codes and not any(codes):
             time.sleep(0.05)
             codes = [child.poll() for child in children]
-        return next(filter(None, codes), 0)
+        if status := next(filter(None, codes), 0):
+            failed = f"process {codes.index(status)} ended with status {status}"
+            print(f"dbojax: {failed}; ending the others", file=sys.stderr)
+        return status
     finally:
         for child in children:
             child.kill()
