@@ -191,7 +191,8 @@ class Comparison:
     def target(self) -> float | None:
         """The goal, or 98 % of the best final accuracy or of the best progress."""
         if self.goal is not None:
-            return self.goal
+            in_percent = statistics.is_percent(self.score) and self.goal > 1
+            return self.goal / 100 if in_percent else self.goal
         return statistics.near_best(self.outcomes, self.score)
 
 

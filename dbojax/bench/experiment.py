@@ -125,7 +125,10 @@ class Experiment:
         None, ("first", "each", "none"), "methods that also run with x frozen"
     )
     goal: float | None = _option(
-        None, float, "the score whose cost the table shows (default: near the best)"
+        None,
+        float,
+        "the score whose cost the table shows; an accuracy above 1 is in percent "
+        "(default: near the best)",
     )
     precision: str | None = _option(None, ("float32", "float64"), "(default: JAX's)")
     jobs: int | None = _option(None, int, "runs at once; by default as many as fit")

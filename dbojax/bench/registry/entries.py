@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import os
 import re
 from collections import Counter
 from collections.abc import Mapping
@@ -155,6 +156,9 @@ def _entry(given: Any, experiment: Experiment) -> Entry:
     source, own = given, None
     if isinstance(given, str):
         [(source, own)] = _WITH_COMPRESSOR.findall(given)[:1]
+        first, _, rest = given.partition("+")
+        if first in METHODS and not os.path.isfile(given.partition(":")[0]):
+            source, own = first, rest  # only the compressor is in a file
     name, method, numbers, keywords, code = components.look_up(
         "method", METHODS, source
     )

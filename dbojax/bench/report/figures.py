@@ -149,7 +149,9 @@ def _sweep_panels(group: list[Comparison]) -> Iterator[Panel]:
 
 def sheet(panels: Sequence[Panel]) -> Any:
     """Return a matplotlib figure with axes for each panel, and legends below them."""
-    columns = 2 if len(panels) == 4 else min(3, len(panels))
+    # With a link, each comparison fills a row: bytes, then seconds.
+    paired = any(getattr(p, "keywords", {}).get("cost") == ESTIMATE for p in panels)
+    columns = 2 if paired or len(panels) == 4 else min(3, len(panels))
     rows = _trees.ceil_div(len(panels), columns)
     module = _check.require("matplotlib.figure", "A figure", "bench")
     with _style():

@@ -126,6 +126,18 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
     return [text for text, is_shown in parts.items() if is_shown]
 
 
+def _cost_to(outcome: Outcome, score: str, target: float, column: str) -> str:
+    """Write the median cost; a row that ends beyond the target has one in any case."""
+    costs = statistics.cost_to(outcome, score, target, column)
+    if math.isfinite(cost := statistics.median(costs)):
+        return statistics.number(cost)
+    finite, end = costs[costs < math.inf], statistics.final(outcome, score).mean()
+    if not len(finite) or statistics.sign(outcome, score) * (end - target) < 0:
+        return "never"
+    cost = statistics.number(statistics.median(finite))
+    return f"{cost} ({len(finite)} of {len(costs)} seeds)"
+
+
 def cells(*comparisons: Comparison) -> Cells:
     """Return the table of a comparison, or of all points of a sweep.
 
@@ -196,8 +208,7 @@ def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
     if target is not None:
         costs = [("MB", "total_megabytes"), ("estimated s", ESTIMATE)]
         for unit, column in costs[: 1 + bool(comparison._link)]:
-            cost = outcome.cost_to(score, target, column)
-            reached = number(cost) if math.isfinite(cost) else "never"
+            reached = _cost_to(outcome, score, target, column)
             row[f"{unit} to {statistics.shown(target, score)}"] = reached
     sizes = [number(size) for size in outcome.step_sizes if size]
     sizes += [f"{name} {value}" for name, value in outcome.keywords.items()]
