@@ -6,6 +6,7 @@ error and its bound.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 
 import jax
@@ -30,6 +31,10 @@ _SAMPLES = 2000  # messages of each vector, for the means of random compressors
 
 def check_compressor(compressor: Compressor, size: int = 24, seed: int = 0) -> None:
     """Check the declared ``delta`` or ``omega``, shapes, and NaN and zero inputs.
+
+    Methods pass whole variables. So a warning reports a compressor that fails on a tree
+    with a matrix, a scalar and an odd number of entries; see
+    :func:`~dbojax.compressors.from_vectors`.
 
     Args:
         compressor: the compressor to test; it must accept vectors.
@@ -59,7 +64,8 @@ def check_compressor(compressor: Compressor, size: int = 24, seed: int = 0) -> N
     dtype = jnp.result_type(float)
 
     def received(key, v):
-        return compressor.decompress(compressor.compress(key, v), jnp.zeros_like(v))
+        zeros = jax.tree.map(jnp.zeros_like, v)
+        return compressor.decompress(compressor.compress(key, v), zeros)
 
     @jax.jit
     def program(rows):
@@ -77,6 +83,17 @@ def check_compressor(compressor: Compressor, size: int = 24, seed: int = 0) -> N
     _that(np.isnan(arrived.pop("incomplete")).any(), lost)
     for name, samples in arrived.items():
         check_law(compressor, vectors[name], samples, name)
+    tree = {"w": jnp.ones((size, 2)), "b": (jnp.ones(size * 2), jnp.ones(()))}
+    try:
+        got = jax.eval_shape(received, jax.random.key(seed), tree)
+        _check.like(got, tree, "decompress(...)", "like")
+    except Exception as error:  # it may still serve a variable that is one vector
+        warnings.warn(
+            f"The compressor fails on a tree of {4 * size + 1} entries, as it would on "
+            f"a network: {error!r}. Write it for vectors of any length, and build it "
+            "with `dbo.compressors.from_vectors(compress, decompress, ...)`.",
+            stacklevel=2,
+        )
 
 
 def check_law(

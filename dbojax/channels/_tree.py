@@ -56,6 +56,8 @@ def spanning_tree(
     An exchange sends 2 (n - 1) messages, where :func:`relay` sends n (n - 1). It takes
     twice the graph's radius in rounds. Each hop compresses again, so a deep tree needs
     a compressor with a small error. A node that a ``mask`` leaves out still forwards.
+    Nodes add in at least float32. Without error feedback, they send bfloat16 values as
+    bfloat16, and sums of float16 values as float32, so that these cannot overflow.
 
     Args:
         graph: a connected, undirected graph of at most 4096 nodes: an adjacency matrix,
@@ -101,7 +103,10 @@ def over_tree(tree: SpanningTree, channel: Channel) -> Channel:
     def exchange(key, v, state, mask=None):
         tree.check(nodes.count(v))
         v = nodes.without_absent(mask, _trees.floating(v, "v"))
-        up, down = links if nodes.mesh_of((v, state)) else map(_without_payload, links)
+        # Partial sums could overflow in float16.
+        halves = [jnp.bfloat16], [jnp.bfloat16, jnp.float16]
+        wired = [_in_half(*pair, v) for pair in zip(links, halves, strict=True)]
+        up, down = wired if nodes.mesh_of((v, state)) else map(_without_payload, wired)
         zeros, keys = nodes.zeros(_trees.wide(v)), nodes.keys(key, v)
         like = nodes.one(zeros)
         # With a mask, a message also carries the number of its participants.
@@ -125,12 +130,29 @@ def over_tree(tree: SpanningTree, channel: Channel) -> Channel:
             failed = optax.tree.full_like(mean, jnp.nan), state
             mean, new = _trees.where(good, (mean, new), failed)
         extra = _trees.nbytes(nodes.one(counts))
-        sizes = [_links._bytes(link, like) + extra for link in links]
+        sizes = [_links._bytes(link, like) + extra for link in wired]
         sent = Traffic(max(sizes), (tree.n - 1) * sum(sizes), 2 * len(tree.levels))
         return optax.tree.cast_like(mean, v), new, sent
 
     # `_replace` keeps the type, by which others recognize error feedback.
     return _joined.marked(channel._replace(init=init, exchange=exchange))
+
+
+def _in_half(link: Link, halves: list, v: Tree) -> Link:
+    """Let a link without state send the leaves of these dtypes as a server's would."""
+    has_halves = any(leaf.dtype in halves for leaf in jax.tree.leaves(v))
+    if link.rate or link.residual or not has_halves:
+        return link
+
+    def narrow(total: jax.Array, leaf: jax.Array) -> jax.Array:
+        return total.astype(leaf.dtype) if leaf.dtype in halves else total
+
+    inner = link.compressor
+    made = Compressor(
+        lambda key, total: inner.compress(key, jax.tree.map(narrow, total, v)),
+        lambda payload, like: _trees.widened(inner.decompress(payload, like)),
+    )
+    return link._replace(compressor=_joined.marked(made))
 
 
 def _without_payload(link: Link) -> Link:

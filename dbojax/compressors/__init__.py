@@ -14,6 +14,7 @@ from dbojax.compressors.quantised import cast, identity, int8, natural, qsgd, si
 from dbojax.compressors.sparse import (
     block_top_k,
     chunked_top_k,
+    from_vectors,
     random_block,
     random_k,
     top_k,
@@ -29,6 +30,7 @@ __all__ = [
     "coded_bytes",
     "composed",
     "dct",
+    "from_vectors",
     "identity",
     "int8",
     "multi_step",
