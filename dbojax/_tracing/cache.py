@@ -62,6 +62,10 @@ class Program:
         used = [dce_jaxpr(self.jaxpr, result)[1][-arguments:] for result in results]
         return np.reshape(used, (-1, arguments)).astype(bool)
 
+    def reads_last(self) -> bool:
+        """Return whether any result depends on the last argument."""
+        return bool(dce_jaxpr(self.jaxpr, [True] * self.results.num_leaves)[1][-1])
+
     def __call__(self, read: list, *args: Tree) -> Tree:
         """Compute the results with the arrays ``read``.
 

@@ -35,9 +35,7 @@ def of_program(
         values = np.asarray(constant, float).ravel()
         if not np.isfinite(values).all():
             return constant
-        if values.size != 1:  # a mean without cancellation, in which signs still count
-            values = (abs(values) + values / 2) * np.linspace(1, 2, values.size)
-        numbers[number := float(values.sum() / max(values.size, 1))] += 1
+        numbers[number := as_number(values)] += 1
         return np.int64(list(numbers).index(number))
 
     def text(value: Any) -> str:
@@ -60,6 +58,14 @@ def of_program(
         return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
 
     return digest(text(content), jax.tree.map(position, arrays))
+
+
+def as_number(values: np.ndarray) -> float:
+    """Return one number for an array, which rounding hardly changes."""
+    values = values.ravel()
+    if values.size != 1:  # a mean without cancellation, in which signs still count
+        values = (abs(values) + values / 2) * np.linspace(1, 2, values.size)
+    return float(values.sum() / max(values.size, 1))
 
 
 def digest(*trees: Tree) -> str:

@@ -44,6 +44,9 @@ def split(data: Tree, fraction: float) -> tuple[Batch, Tree]:
     held = jax.vmap(_take)(upper, order[:, :most])
     if hasattr(upper, "mask"):
         held = _with_mask(held, np.arange(most)[None] < counts)
+        if ((counts == 0) & (sizes > 0)).any():  # the others take over their weight
+            share = held.mask.max(1).sum() / upper.mask.max(1).sum()
+            held = held._replace(mask=held.mask / share)
         kept = _with_mask(upper, order.argsort(1) >= counts)
     else:
         kept = jax.vmap(_take)(upper, jnp.sort(order[:, most:]))

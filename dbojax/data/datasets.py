@@ -10,7 +10,7 @@ import numpy as np
 
 from dbojax._helpers import _check
 from dbojax.data import _scaling, tables
-from dbojax.data.padding import pad, weigh
+from dbojax.data.padding import Shard, pad, weigh
 from dbojax.data.partitions import (
     Partition,
     split,
@@ -297,3 +297,14 @@ def distribute(
         held_out = held_out._replace(ids=jax.numpy.asarray(ids, "int32"))
     parts = distributed(train), distributed(validation), held_out
     return Shards(*parts, dataset.num_classes, dataset.name)
+
+
+def unweighted(samples: Any) -> Any:
+    """Remove the nodes' weights from the data of a problem that each solves alone.
+
+    There, a weight would change the balance between the loss and its regularization.
+    """
+    if not isinstance(samples, Shard | Samples) or samples.mask.dtype == bool:
+        return samples
+    mask: Any = (samples.mask != 0).astype(samples.mask.dtype)
+    return samples._replace(mask=mask)

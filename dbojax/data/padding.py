@@ -180,7 +180,7 @@ def _check_mean(name: str, loss: Callable[[Shard], jax.Array], data: Shard) -> N
     ends = sizes.argmin(), sizes.argmax()
     few, many = (jax.tree.map(lambda a, node=node: a[node], data) for node in ends)
     if size := sizes.min():
-        same = jax.tree.map(lambda a: a[:size], few)  # without padding
+        same = jax.tree.map(lambda a: a[np.flatnonzero(few.mask)], few)  # no padding
     else:
         same = few._replace(data=many.data)  # an empty node with other padding
     if size < len(few.mask):

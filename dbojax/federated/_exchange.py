@@ -31,7 +31,7 @@ def decode(round_: Round, name: str, kept: Kept, payload: Payload) -> Tree:
     if round_.compressor is None:
         return payload
     like = jax.eval_shape(functools.partial(submodel, round_, name), kept)
-    return round_.compressor.decompress(payload, like)
+    return for_joined(round_.compressor).decompress(payload, like)
 
 
 def submodel(round_: Round, name: str, kept: Kept) -> Tree:

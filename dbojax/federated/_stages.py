@@ -14,12 +14,14 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from dbojax import _joined
 from dbojax._helpers._staging import Stages, finish, stages, together
 from dbojax.base import Oracle, Payload, State, Tree, Variables
 from dbojax.federated._clients import Client, Local, Round, checking_client
 from dbojax.federated._exchange import average, decode, encode, submodel, uplink_memory
 from dbojax.federated._local_steps import LocalSettings, Quality, take_local_steps
 from dbojax.federated.submodels import FederatedChannel, Kept, put, take
+from dbojax.hypergradients._bounds import Bounds, box
 
 
 class Method(NamedTuple):
@@ -32,11 +34,19 @@ class Method(NamedTuple):
     optimizers: dict[str, optax.GradientTransformation]  # of the shared variables
     project: Callable[[Tree], Tree]  # applied to a shared z
     error_feedback: bool = False
+    bounds: Bounds | None = None  # of x
 
     @property
     def personal(self) -> bool:
         """True if y and z stay at the clients."""
         return "y" not in self.optimizers
+
+    def clipped(self, x: Tree) -> Tree:
+        """Return the server's x within the bounds."""
+        if self.bounds is None:
+            return x
+        limits = box(self.bounds, _joined.shapes(x))
+        return jax.tree.map(jnp.clip, x, *_joined.like((x, x), limits))
 
 
 class Shared(NamedTuple):
@@ -60,6 +70,7 @@ class Answer(NamedTuple):
 
 def begin(method: Method, start: Variables) -> Shared:
     """Return the initial state of the server."""
+    start = start._replace(x=method.clipped(start.x))
     values = {name: getattr(start, name) for name in method.optimizers}
     return Shared(
         values,
@@ -150,6 +161,7 @@ def aggregate(
         )
         new.values[name] = optax.tree.cast_like(optax.apply_updates(old, updates), old)
         sent.append(size)
+    new.values["x"] = method.clipped(new.values["x"])
     if not method.personal:
         new.values["z"] = method.project(new.values["z"])
     return new, means["x"], np.sum(sent, axis=0)

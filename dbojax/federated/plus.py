@@ -16,6 +16,7 @@ from dbojax.federated import rules
 from dbojax.federated.labels import parse
 from dbojax.federated.rabo import rafbo
 from dbojax.federated.settings import RafboPlus
+from dbojax.hypergradients._bounds import Bounds
 
 __all__ = ["rafbo_plus"]
 
@@ -29,6 +30,7 @@ def rafbo_plus(
     labels: tuple[Tree, Tree] | None = None,
     upper_step: Step,
     lower_step: StepSize,
+    bounds: Bounds | None = None,
     **settings: Unpack[RafboPlus],
 ) -> Algorithm:
     r"""RAFBO+: :func:`rafbo` with a smaller step of z and static sub-models of y.
@@ -51,6 +53,7 @@ def rafbo_plus(
         upper_step: local step size of x, or a schedule of the round number; or an
             optax transform, which the server applies to the mean hypergradient.
         lower_step: local step size of y, or a schedule.
+        bounds: ``(low, high)`` of x, as in :func:`~dbojax.federated.rounds.federated`.
         settings: further arguments of :func:`rafbo`. ``linear_step``, ``rule`` and
             ``error_feedback`` replace the defaults. ``participants={1.0: k}`` leaves
             out all but k clients of full capacity.
@@ -102,6 +105,7 @@ def rafbo_plus(
         labels=labels,
         upper_step=upper_step,
         lower_step=lower_step,
+        bounds=bounds,
         **settings,
     )
 

@@ -37,6 +37,7 @@ from dbojax.federated.rounds import federated
 from dbojax.federated.rules import Rule
 from dbojax.federated.settings import Rabo, Rafbo
 from dbojax.federated.submodels import FederatedChannel
+from dbojax.hypergradients._bounds import Bounds
 from dbojax.oracles import finite_difference, penalty
 
 __all__ = ["one_step", "perturbed", "rabo", "rafbo"]
@@ -56,6 +57,7 @@ def rafbo(
     oracle: Callable[[Problem], Oracle] | None = None,
     estimator: str = "difference",
     perturbation: float | jax.Array = 1e-2,
+    bounds: Bounds | None = None,
     **settings: Unpack[Rafbo],
 ) -> Algorithm:
     r"""RAFBO: train sub-models with first derivatives only; all clients share y.
@@ -105,6 +107,7 @@ def rafbo(
             Hessian by ``lower_step`` times the identity, which is cheaper but biased.
             ``"perturbed"`` compares the minimizer of g with that of :math:`g + r f`.
         perturbation: r; 0.01 to 0.1 in float32, about 1e-4 in float64.
+        bounds: ``(low, high)`` of x, as in :func:`~dbojax.federated.rounds.federated`.
         settings: further arguments of :func:`~dbojax.federated.rounds.federated`, e.g.
             ``local_steps``, ``sample`` or ``clip``.
 
@@ -131,7 +134,12 @@ def rafbo(
     if oracle is None:
         oracle = _oracle(estimator, perturbation, lower_step)
     method = functools.partial(
-        federated, problem, upper_step=upper_step, lower_step=lower_step, oracle=oracle
+        federated,
+        problem,
+        upper_step=upper_step,
+        lower_step=lower_step,
+        oracle=oracle,
+        bounds=bounds,
     )
     if channel is not None:
         replaced = capacities, labels, participants, compressor, rule
@@ -187,6 +195,7 @@ def rabo(
     lower_step: StepSize,
     inner_steps: int = 1,
     personal: bool = True,
+    bounds: Bounds | None = None,
     **settings: Unpack[Rabo],
 ) -> Algorithm:
     r"""RABO: train sub-models with first derivatives only; every client has its own y.
@@ -211,6 +220,7 @@ def rabo(
         inner_steps: number of steps of y alone, which each client takes first.
         personal: give every client its own y and z. False shares them, as in
             :func:`rafbo`.
+        bounds: ``(low, high)`` of x, as in :func:`~dbojax.federated.rounds.federated`.
         settings: further arguments of :func:`rafbo`.
 
     Returns:
@@ -240,6 +250,7 @@ def rabo(
         lower_step=lower_step,
         inner_steps=inner_steps,
         personal=personal,
+        bounds=bounds,
         **settings,
     )
 

@@ -33,6 +33,7 @@ from dbojax.base import (
     Variables,
 )
 from dbojax.compressors.direct import without_payload
+from dbojax.data.datasets import unweighted
 from dbojax.federated import _stages
 from dbojax.federated._clients import Client as Client
 from dbojax.federated._clients import (
@@ -52,6 +53,7 @@ from dbojax.federated.coverage import smallest
 from dbojax.federated.settings import Sample
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.federated.submodels import layout as make_layout
+from dbojax.hypergradients._bounds import Bounds
 from dbojax.nodes._summaries import common_mean
 from dbojax.nodes.axis import check_undivided
 from dbojax.oracles import soba
@@ -282,6 +284,7 @@ def federated(
     by_coverage: bool = True,
     normalise: bool = False,
     error_feedback: bool = False,
+    bounds: Bounds | None = None,
 ) -> Algorithm:
     r"""Take local steps on sub-models, and average each entry over its holders.
 
@@ -335,6 +338,9 @@ def federated(
             mean.
         error_feedback: each client adds its last compression error to its move. It
             keeps that error at full width. The uplink must be a contraction.
+        bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
+            x. The server clips the start and each update. Clients then keep x fixed
+            during their local steps, and send the sum of its moves.
 
     Returns:
         An algorithm. ``init`` takes x and y with one row, or with one row per client.
@@ -351,6 +357,9 @@ def federated(
     """
     _check.kind(channel, FederatedChannel, "channel", "dbo.federated.channel(fleet)")
     fleet = channel.fleet
+    if personal:
+        g = problem.lower
+        problem = problem._replace(lower=lambda x, y, b: g(x, y, unweighted(b)))
     local = Local(problem, sample, extracted and not keep, keep, by_coverage)
     steps = _per_level(local_steps, len(fleet.levels))
     taken = [k * v.participants for k, v in zip(steps, fleet.levels, strict=True)]
@@ -369,7 +378,7 @@ def federated(
         scales=tuple(mean_steps / k if normalise else 1.0 for k in steps),
         inner_steps=inner_steps,
         project=project if personal else lambda z: z,
-        holds_x=holds_x,
+        holds_x=holds_x or bounds is not None,
     )
     sent = ("x",) if personal else Variables._fields
     optimizers = {
@@ -383,7 +392,14 @@ def federated(
         given = channel.compressor
         _check.that(given and given.delta, "`error_feedback` needs a contraction.")
     method = _stages.Method(
-        channel, local, settings, whole_model, optimizers, project, error_feedback
+        channel,
+        local,
+        settings,
+        whole_model,
+        optimizers,
+        project,
+        error_feedback,
+        bounds,
     )
 
     def init(x, y):

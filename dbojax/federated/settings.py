@@ -9,6 +9,7 @@ from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Compressor, Oracle, Problem, Tree
 from dbojax.federated.rules import Rule
 from dbojax.federated.submodels import FederatedChannel
+from dbojax.hypergradients._bounds import Bounds
 
 __all__ = [
     "Federated",
@@ -44,6 +45,7 @@ class Rounds(_Options, total=False):
 
     channel: Required[FederatedChannel]
     upper_step: Required[StepSize]
+    bounds: Bounds | None
 
 
 class Shared(Rounds, total=False):

@@ -17,6 +17,7 @@ from jax.experimental import multihost_utils
 
 from dbojax._helpers import _check, _trees
 from dbojax.base import Algorithm, InnerBatches, Participation, State, Tree
+from dbojax.nodes import _sites
 from dbojax.nodes.axis import along, count, node_mean, one
 
 __all__ = [
@@ -269,6 +270,10 @@ def start(
     Returns:
         The state of ``method.init``, placed as by :func:`place`.
 
+    Raises:
+        ValueError: if nodes or processes differ, beyond rounding, in a variable that
+            the method keeps equal at all nodes.
+
     Examples:
         >>> task, channel = dbo.tasks.quadratic(n=4), dbo.channels.server()
         >>> method = dbo.algorithms.soba(
@@ -304,7 +309,42 @@ def start(
         with along("nodes", mesh):
             return placed(method.init(*placed({"x": x, "y": y}).values()))
 
+    if not _trees.is_traced((x, y)):
+        _compare_starts(method, {"x": x, "y": y}, mesh, n, begin)
     return begin(x, y)
+
+
+def _compare_starts(
+    method: Algorithm, starts: dict, mesh: jax.sharding.Mesh, n: int | None, begin: Any
+) -> None:
+    """Require equal starts of replicas, which `init` cannot check under `jit`."""
+    remote = _sites.spans_all(jax.NamedSharding(mesh, jax.P()))
+    if n is not None and not remote:
+        return
+    replicas, averaged = [v for v in starts if v in _sites.replicas(method)], []
+    if remote:
+        state = begin.eval_shape(*starts.values())
+        items = {"`n`": n and int(n), "The shape of x and y": _sites.shapes(starts)}
+        items["The state of `method`"] = _sites.shapes(state)
+        _sites.require(items, "Call `dbo.start` with equal arguments in all processes.")
+        rows = {v: jax.tree.leaves(getattr(state, v, ())) for v in starts}
+        averaged = [v for v in starts if any(a.shape[:1] == (1,) for a in rows[v])]
+        if n is None:  # the rows of other processes may hold anything
+            starts = place(starts, mesh)
+    own = {
+        f"`{v}`": _sites.summary(starts[v], stacked=n is None)
+        for v in starts
+        if v in replicas + averaged
+    }
+    found = _sites.differences(_sites.gather(own) if remote else [own])
+    text = " ".join(f"The initial {sentence}" for sentence in found.values())
+    _check.that(
+        not any(f"`{v}`" in found for v in replicas),
+        f"{text} All nodes must start at the same values, because this method averages "
+        "only directions. Draw them with the same seed.",
+    )
+    if found and n is not None:
+        warnings.warn(f"{text} The server starts at the mean.", stacklevel=3)
 
 
 def _layouts(tree: Tree, mesh: jax.sharding.Mesh, stacked: bool) -> dict[tuple, tuple]:
@@ -343,7 +383,8 @@ def load(read: Callable[[int], Tree], n: int, mesh: jax.sharding.Mesh) -> Tree:
         Global arrays ``(n, ...)``.
 
     Raises:
-        ValueError: if nodes differ in the shapes or dtypes of their data.
+        ValueError: if nodes differ in the shapes or dtypes of their data, also
+            between processes. So all processes of the mesh must call it together.
 
     Examples:
         >>> load(lambda node: np.full(2, node), 4, mesh(4))[:, 0].tolist()
@@ -369,6 +410,9 @@ def load(read: Callable[[int], Tree], n: int, mesh: jax.sharding.Mesh) -> Tree:
             )
             del data  # frees its memory before the next node is read
         parts += [jax.device_put(rows, device) for device in blocks[block]]
+
+    if _sites.spans_all(sharding):
+        _sites.require_shapes(like, "`read(node)`")
 
     def joined(*parts):
         shape = (n, *parts[0].shape[1:])

@@ -41,6 +41,7 @@ class History(Mapping[str, np.ndarray]):
     """
 
     runs: int | None = None  # seeds, or runs of a sweep; old pickles lack it
+    _drift = ""  # how the replicas of several processes differ at the end
 
     def __init__(self, columns: Mapping[str, Any] | None = None, num_steps: int = 0):
         self._columns: dict[str, np.ndarray] = {}  # longer than `_rows`, see `_room`
@@ -104,7 +105,7 @@ class History(Mapping[str, np.ndarray]):
         loss above its start, and steps beyond their ``steps``. A history cannot show
         whether x is optimal: :func:`minimize` measures that.
         """
-        return problems_of(self, self.runs)
+        return problems_of(self, self.runs) + [self._drift] * bool(self._drift)
 
     def evaluated(self) -> History:
         """Return the rows with scores, the last one of each chunk."""

@@ -20,6 +20,8 @@ from dbojax._tracing import fingerprint
 from dbojax.base import Algorithm, State, Tree
 from dbojax.checkpoint.run_directory import opened
 from dbojax.checkpoint.run_identity import identity
+from dbojax.nodes import _sites
+from dbojax.runner import _agreement
 from dbojax.runner import batches as batching
 from dbojax.runner.callbacks import Watcher, announce, call, ordered
 from dbojax.runner.divergence import (
@@ -69,6 +71,9 @@ def run(
 
     On a mesh, the state keeps its placement; arrays on one device are copied to all. If
     the mesh spans several processes, call ``run`` with equal arguments in all of them.
+    They compare their arguments before the first step: a difference that would give a
+    wrong result is a ``ValueError`` in each. Replicas that have drifted apart by the
+    last step give a warning.
 
     Args:
         method: an ``Algorithm``, or any function ``(key, state, batch) -> (state,
@@ -133,6 +138,13 @@ def run(
     own = batching.adopted if donate else batching.copied
     state = own(_joined.joined_state(step, state), replicated)
     source = batching.source(batches, key, replicated, num_steps - 1)
+    if checkpoint is None and not callbacks and not source.on_host:
+        every = max(every, _LONGEST)
+    if remote := _sites.spans_all(replicated):
+        options = {"num_steps": num_steps, "measure": measure, "seeds": seeds}
+        options["every"] = every if every < num_steps else "one chunk"
+        options["checkpoint"] = checkpoint is not None and f"{resume=}"
+        _agreement.require(method, step, key, state, source, **options)
     key, state = _seeded(key, state, seeds)
     history = History(num_steps=num_steps)
     history.measure, history.runs = measure, runs or seeds
@@ -155,8 +167,6 @@ def run(
                 # Callbacks may be new, or set the learning rate of the next step.
                 stopped = call(callbacks, tree, history, set())
             del tree
-        elif not callbacks and not source.on_host:
-            every = max(every, _LONGEST)
         while len(history) < num_steps and not stopped:
             done = len(history)
             length = min(every - done % every, num_steps - done)
@@ -175,6 +185,8 @@ def run(
             if folder is not None:
                 folder.save(tree, history, done, stopped)
             del tree  # the next chunk may need its memory
+    if remote:  # with seeds, axis 0 is not that of the nodes
+        history._drift = _agreement.drift(None if seeds else method, state)
     return as_tree(state), history
 
 

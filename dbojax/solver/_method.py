@@ -15,11 +15,13 @@ from dbojax import algorithms, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache as programs
 from dbojax.algorithms._lower_level import lower_level
-from dbojax.base import Algorithm, Batch, State, Tree, by_level
+from dbojax.base import Algorithm, Batch, State, Tree, Variables, by_level
 from dbojax.data import samplers
 from dbojax.hypergradients._bounds import Bounds
+from dbojax.nodes._summaries import common_mean
 from dbojax.runner import batches
 from dbojax.solver._node import Node
+from dbojax.solver._personal import own_data
 
 
 class Method(NamedTuple):
@@ -27,9 +29,15 @@ class Method(NamedTuple):
 
     algorithm: Algorithm
     state: State
+    data: Tree
     sampler: Callable | None
     personal: bool  # whether each node has its own y
     planned: bool  # whether its step sizes depend on the number of steps
+
+    def point(self, state: State) -> Variables:
+        """Return the mean of x over the nodes, and that of y unless it is personal."""
+        x, y = self.algorithm.solution(state)
+        return Variables(common_mean(x), y if self.personal else common_mean(y))
 
 
 def prepared(
@@ -60,14 +68,16 @@ def prepared(
     _check.kind(method, Algorithm, "method(problem)", example)
     level = lower_level(method)
     _check.that(not level.other, f"This `method` {level.other}. Run it with `dbo.run`.")
-    sampler, state = _sampler(build, data, batch_size), _initial(method, node, data)
+    state = _initial(method, node, data)
     own = bool(taken.get("personal") or level.personal(method.solution(state)[1]))
     _check.that(
         personal in (None, own),
         f"`personal={personal}` does not fit this `method`, which has "
         f"{'a y for each node' if own else 'one y for all nodes'}.",
     )
-    return Method(method, state, sampler, own, "steps" in taken)
+    data = own_data(data) if own else data
+    sampler = _sampler(build, data, batch_size)
+    return Method(method, state, data, sampler, own, "steps" in taken)
 
 
 def posed(
@@ -112,8 +122,8 @@ def with_bounds(build: Callable, bounds: Bounds | None) -> Callable:
         return build
     _check.that(
         "bounds" in inspect.signature(build).parameters,
-        "`bounds` cannot be used with this `method`. Newton's method, `ef_soba_plus` "
-        "and `c2dfb_plus` take them.",
+        "`bounds` cannot be used with this `method`. Newton's method, `rabo`, `rafbo` "
+        'and the "+" forms take them.',
     )
     return functools.partial(build, bounds=bounds)
 

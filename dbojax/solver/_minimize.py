@@ -15,11 +15,13 @@ from dbojax.base import Algorithm, Problem, Tree, by_level
 from dbojax.data import _holdout
 from dbojax.data.padding import check_padding
 from dbojax.hypergradients._bounds import Bounds, as_pair, box
+from dbojax.nodes import _sites
+from dbojax.runner._agreement import ADVICE
 from dbojax.runner.callbacks import ordered
 from dbojax.solver import _lower, _method, _newton, _search, _status
 from dbojax.solver._early_stopping import EVALUATIONS, EarlyStopping
 from dbojax.solver._node import Node
-from dbojax.solver._personal import PersonalNodes
+from dbojax.solver._personal import PersonalNodes, own_data
 from dbojax.solver._questions import Nodes, Remote, flat
 from dbojax.solver._run_method import run_method
 from dbojax.solver._run_newton import run_newton
@@ -106,7 +108,8 @@ def minimize(
         bounds: ``(low, high)``, for Newton's method or one that takes them; each is
             None, a number, or a tree or prefix like x. A ``scipy.optimize.Bounds``
             refers to the flattened leaves of x. No objective is evaluated outside;
-            ``x0`` is clipped.
+            ``x0`` is clipped. ``bounds=(x0, x0)`` solves the lower level alone, e.g.
+            for new data at a learned x.
         rtol: success means that the check lowers F by at most
             ``rtol * (F(x0) - F(x))``, and by at most ``10 * rtol * abs(F(x))`` where
             it moves x by over 5 %. After a start at the solution, it allows up to
@@ -124,7 +127,9 @@ def minimize(
             upper samples, e.g. 0.2, and the result is the iterate with the least loss
             on them. ``history`` has that ``held_out_loss`` after each iteration of
             Newton's method, or at least 20 times. F usually still falls at the result,
-            whose status is then ``"budget spent"``, without a warning.
+            whose status is then ``"budget spent"``, without a warning. With a
+            ``method``, the start ``(x0, y0)`` is a candidate, too. After ``resume`` on
+            other data, the iterates of the old data are not.
         check_rounds: budget of the check; 0 switches it off.
         callbacks: functions ``(point, history)`` as in :func:`run`, where ``point.x``
             and ``point.y`` are as in the result. They may return scores or raise
@@ -162,11 +167,26 @@ def minimize(
     bounds = as_pair(bounds, given)
     low, high = box(bounds, given)
     x0 = jax.device_put(jax.tree.map(np.clip, jax.device_get(given), low, high))
-    earlier, stopping = resume._run if resume else None, []
+    earlier, held = resume._run if resume else None, None
+    if _sites.spans_all(data):
+        _compare_sites(
+            data,
+            {"x0": x0, "y0": y0, "bounds": (low, high), "key": key},
+            method="Newton's" if method is None else "another",
+            personal=personal,
+            rtol=rtol,
+            max_rounds=max_rounds,
+            hessian=hessian,
+            steps=steps,
+            batch_size=batch_size,
+            hold_out=hold_out,
+            check_rounds=check_rounds,
+            checkpoint=checkpoint is not None,
+            resume=resume and len(resume.history),
+        )
     if hold_out is not None:
         _check.that(not isinstance(data, Remote), "Real clients take no `hold_out`.")
         data, held = _holdout.split(_trees.arrays(data, "data"), hold_out)
-        stopping = [EarlyStopping(problem.upper, y0, held, checkpoint, earlier)]
     if isinstance(data, Remote):
         advice = "Run it with `dbo.federated.protocol`."
         _check.that(method is None, f"Real clients take no `method`. {advice}")
@@ -178,6 +198,9 @@ def minimize(
         nodes = data.connect(Node(problem, x0, y0))
     else:
         nodes = _stacked(problem, x0, y0, data)
+    if personal and method is None:
+        nodes = PersonalNodes(nodes.node, own_data(nodes.data))
+    stopping = [] if held is None else [EarlyStopping(nodes, held, checkpoint, earlier)]
     settings = _settings(x0, y0, low, high, rtol, hessian)
     common = {
         "callbacks": stopping + ordered(callbacks),
@@ -190,7 +213,6 @@ def minimize(
         _refuse("Newton's method", steps=steps, batch_size=batch_size, key=key)
         max_rounds = _ROUNDS if max_rounds is None else max_rounds
         _check.count(max_rounds, "max_rounds", "rounds")
-        nodes = PersonalNodes(nodes.node, nodes.data) if personal else nodes
         run = run_newton(nodes, settings, max_rounds, **common)
     else:
         _refuse("a `method` other than Newton's", max_rounds=max_rounds)
@@ -201,13 +223,20 @@ def minimize(
         node, data = nodes.node, nodes.data
         ready = _method.prepared(method, node, data, steps, batch_size, personal)
         every = min(_EVERY, steps // EVALUATIONS or 1) if stopping else _EVERY
-        run = run_method(ready, data, steps, key, every, **common)
+        run = run_method(ready, steps, key, every, **common)
+        if stopping:
+            stopping[0].start = stopping[0].scored(0, *ready.point(ready.state)[:2])
         if ready.personal and check_rounds:
-            nodes = PersonalNodes(*_method.posed(ready.algorithm, node, data, key))
+            nodes = PersonalNodes(
+                *_method.posed(ready.algorithm, node, ready.data, key)
+            )
 
     run = stopping[0].selected(run) if stopping else run
     check = _status.Check(nodes, settings, run, rtol, check_rounds)
     status, message = check.verdict()
+    if run.best:
+        which = f"that of step {run.best.step}" if run.best.step else "the start"
+        message += f" x is {which}, which has the least held-out loss."
     if (flat(given) != settings.origin).any():
         message += " `x0` was clipped to the bounds."
     stopped = run.end in (End.STOPPED, End.SELECTED)
@@ -227,6 +256,13 @@ def _check_options(rtol: Any, check_rounds: Any, checkpoint: Any, resume: Any) -
     if resume is not None and resume is not False:
         _check.kind(resume, Solution, "resume", "resume=dbo.minimize(...)")
         _check.that(checkpoint is None, "Pass `resume` or `checkpoint`, not both.")
+
+
+def _compare_sites(data: Tree, arrays: dict[str, Tree], **options: Any) -> None:
+    """Require equal arguments, since each process takes the server's decisions."""
+    _sites.require_shapes(data, "`data`")
+    items = {f"`{name}`": _sites.summary(tree) for name, tree in arrays.items()}
+    _sites.require(items | {f"`{k}`": str(v) for k, v in options.items()}, ADVICE)
 
 
 def _check_untraced(tree: Tree) -> None:

@@ -13,7 +13,8 @@ import numpy as np
 from dbojax import nodes
 from dbojax._helpers import _precision, _trees
 from dbojax._tracing import cache as programs
-from dbojax.base import Tree
+from dbojax.base import Batch, Tree, by_level
+from dbojax.data.datasets import unweighted
 from dbojax.runner.batches import replicated_like
 from dbojax.solver import _local
 from dbojax.solver._local import Report
@@ -78,6 +79,13 @@ class PersonalLower(NamedTuple):
 def init(x: Vector, y: Vector, accuracy: Accuracy) -> PersonalLower:
     """Begin the first solves."""
     return PersonalLower(x, y, 0 * y, 0 * y + 1, accuracy)
+
+
+def own_data(data: Tree) -> Tree:
+    """Return the data without the nodes' weights at the lower level."""
+    upper, lower = by_level(data)
+    own = unweighted(lower)
+    return data if own is lower else Batch(upper, own)
 
 
 class PersonalNodes(Nodes):

@@ -119,6 +119,10 @@ class Nodes:
         program, arrays = self.objectives
         return fingerprint.of_program(program.content, arrays)
 
+    def identity(self) -> str:
+        """Return a digest of both objectives and of this process's data."""
+        return fingerprint.digest(self.digest(), self.data)
+
     @functools.cached_property
     def objectives(self) -> tuple[programs.Program, list]:
         """The program of both objectives, and the arrays that they close over."""

@@ -13,8 +13,7 @@ import numpy as np
 from dbojax import _joined, runner
 from dbojax._helpers import _check
 from dbojax._helpers._attached import attach
-from dbojax.base import State, Traffic, Tree, Variables
-from dbojax.nodes._summaries import common_mean
+from dbojax.base import Algorithm, State, Traffic, Variables
 from dbojax.runner import History, batches
 from dbojax.runner.callbacks import Watcher, call
 from dbojax.runner.loop import take_step
@@ -24,7 +23,6 @@ from dbojax.solver._solution import End, Run
 
 def run_method(
     prepared: Method,
-    data: Tree,
     steps: int,
     key: jax.Array,
     every: int,
@@ -45,14 +43,15 @@ def run_method(
 
     # The batch of `run` is the number of the step, so that a run can begin at any one.
     def step(_, state, t):
-        return take_step(method.step, sampler, t, key, state, data)
+        return take_step(method.step, sampler, t, key, state, prepared.data)
 
     attach("joined_state", functools.partial(_joined.joined_state, method.step), step)
     end, advice = End.BUDGET, ""
     try:
         if done < steps:
             watchers = [Watcher(record.keep)] + [runner.progress()] * progress
-            given = step, key, state, lambda key, t: done + t, steps - done
+            whole = Algorithm(method.init, step)
+            given = whole, key, state, lambda key, t: done + t, steps - done
             runner.run(
                 *given,
                 every=every,
@@ -98,9 +97,8 @@ class _Record:
         self.history.append(rows)
 
     def point(self) -> Variables:
-        """Return the mean of x over the nodes, and that of y unless it is personal."""
-        x, y = self.method.algorithm.solution(self.state)
-        return Variables(common_mean(x), y if self.method.personal else common_mean(y))
+        """Return x and y of the kept state."""
+        return self.method.point(self.state)
 
     def run(self, end: End, advice: str) -> Run:
         """Return the run up to the kept state; the traffic counts later steps, too."""

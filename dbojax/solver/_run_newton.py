@@ -15,6 +15,7 @@ from dbojax._tracing import fingerprint
 from dbojax.base import Traffic, Variables
 from dbojax.checkpoint.run_directory import opened
 from dbojax.checkpoint.run_identity import Identity, identity
+from dbojax.nodes import _sites
 from dbojax.runner import History
 from dbojax.runner.callbacks import call
 from dbojax.solver import _newton, _search
@@ -49,7 +50,7 @@ def run_newton(
     earlier: Run | None,
 ) -> Run:
     """Ask the nodes until the server, the budget, a callback or the user ends a run."""
-    problem = fingerprint.digest(nodes.digest(), nodes.data)
+    problem = nodes.identity()
     state = _begin(nodes, settings, earlier, problem)
     history = History(earlier and earlier.history, max_rounds)
     stopped, end, advice = False, None, _ADVICE
@@ -163,7 +164,7 @@ def _begin(
         "`resume` must be a result of the same `method`, `x0`, `bounds`, `rtol`, "
         "`personal` and `hessian`. To change these, start at its x and y.",
     )
-    if earlier.problem in ("", problem):
+    if _sites.everywhere(earlier.problem in ("", problem), nodes.data):
         return state
     # Of all that the server knew, only x and y are of use for another problem.
     x, y = _newton.solution(state.server)

@@ -17,7 +17,8 @@ def test_each_upper_sample_is_kept_or_held_out():
     (kept, lower), held = _holdout.split(data, 0.6)
     assert lower is data.lower
     assert np.count_nonzero(held.mask, 1).tolist() == [6, 3, 0]
-    assert held.mask[0, 0] == kept.mask[0].max() == lower.mask[0, 0]
+    assert kept.mask[0].max() == lower.mask[0, 0]
+    np.testing.assert_allclose(held.mask[:, 0], [2, 1, 0])
     both = [each.data[each.mask > 0] for each in (kept, held)]
     assert sorted(np.hstack(both)) == list(range(1, 17))
     rows = np.arange(20).reshape(2, 10)

@@ -1,0 +1,119 @@
+"""Whether the processes of a run agree: before its first step, and after its last."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections import Counter
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+import jax
+import numpy as np
+
+from dbojax._helpers import _check
+from dbojax._tracing import cache, constants, fingerprint
+from dbojax.base import Algorithm, State, Traffic, Tree
+from dbojax.nodes import _sites
+from dbojax.runner.batches import Source
+
+ADVICE = "Run the same script with the same arguments and versions in all processes."
+_KEY, _STEP = "`key`", "The traced step"
+_VERSIONS = {f"The version of {name}": name for name in ("dbojax", "jax", "optax")}
+_CONSTANTS = 150  # that a process sends, at most
+
+
+def require(
+    method: Any,
+    step: Callable,
+    key: jax.Array,
+    state: State,
+    source: Source,
+    **options: Any,
+) -> None:
+    """Raise in all processes if a difference gives a wrong result; warn of others."""
+    batch = _batch_types(source, key)
+    program, arrays = cache.trace(lambda s, b, key: step(key, s, b), state, batch, key)
+    results = program.results.unflatten([0] * program.results.num_leaves)
+    parts = jax.tree.leaves(results, lambda part: isinstance(part, Traffic))
+    on_mesh = list(filter(_sites.spans_all, jax.tree.leaves(source.data)))
+    items = {f"`{name}`": str(value) for name, value in options.items()} | {
+        "The shape of the data": _sites.shapes((batch, on_mesh)),
+        "The shape of `state`": _sites.shapes(state),
+        "The traffic of `method`": str([p for p in parts if isinstance(p, Traffic)]),
+        _KEY: fingerprint.digest(key)[:8],
+        _STEP: fingerprint.of_program(program.content, ())[:8],
+    }
+    items |= {item: import_module(name).__version__ for item, name in _VERSIONS.items()}
+    found = _sites.differences(_sites.gather(items | _copies(method, state)))
+
+    harmless, (ours, *others) = {_STEP, *_VERSIONS}, _VERSIONS
+    if _KEY in found and not any(_sites.gather(program.reads_last())):
+        harmless.add(_KEY)  # it only draws each site's own minibatches
+    if _STEP in found:
+        harmless.remove(ours)
+    errors = [found[name] for name in found if name not in harmless]
+    # Other releases of JAX write the same step with other constants.
+    if not errors and not found.keys() & others:
+        every, settings = constants.counted(program.jaxpr, arrays)
+        # Any other function may hold data outside of its objectives.
+        errors = _settings(
+            every, settings if isinstance(method, Algorithm) else Counter()
+        )
+    _check.that(not errors, " ".join([*errors, ADVICE]))
+    if found:
+        cause = " Only a site's own data may be the cause." * (_STEP in found)
+        warnings.warn(" ".join(found.values()) + cause, stacklevel=3)
+
+
+def drift(method: Any, state: State) -> str:
+    """Describe, and warn of, the copies in a state that are no longer equal."""
+    if not (found := _sites.differences(_sites.gather(_copies(method, state)))):
+        return ""
+    message = (
+        f"The sites disagree after the last step. {' '.join(found.values())} Check "
+        "what callbacks change, and use the same kind of processor at all sites."
+    )
+    warnings.warn(message, stacklevel=3)
+    return message
+
+
+def _batch_types(source: Source, key: jax.Array) -> Tree:
+    def first(data: Tree) -> Tree:
+        if source.sampler:
+            return source.sampler(key, np.int32(0))
+        return jax.tree.map(lambda rows: rows[0], data[1]) if source.on_host else data
+
+    program, shapes = jax.make_jaxpr(first, return_shape=True)(source.fetch(0, 1))
+    return jax.tree.unflatten(jax.tree.structure(shapes), program.out_avals)
+
+
+def _copies(method: Any, state: State) -> dict[str, Any]:
+    """Summarize the replicas of a state, and the arrays that all processes hold."""
+    fields = [(f".{n}", getattr(state, n)) for n in getattr(state, "_fields", ())]
+    items = {}
+    for name, part in fields or [("", state)]:
+        stacked = name[1:] in _sites.replicas(method)
+        leaves = [a for a in jax.tree.leaves(part) if stacked or a.is_fully_replicated]
+        items[f"`state{name}`"] = _sites.summary(leaves, stacked)
+    return items
+
+
+def _settings(every: Counter[float], settings: Counter[float]) -> list[str]:
+    """Name the settings of one process that the step of another one lacks."""
+
+    def uses(number: float) -> int:
+        return sum(k for a, k in every.items() if math.isclose(a, number, rel_tol=1e-5))
+
+    # Large models add many integers: the sizes and offsets of their leaves.
+    first = sorted(settings, key=lambda a: (a.is_integer(), abs(a)))[:_CONSTANTS]
+    sent = _sites.gather([(float(f"{a:.7g}"), settings[a]) for a in first])
+    lacking = [
+        f"Process {process} uses {', '.join(numbers[:4])} where process "
+        f"{jax.process_index()} does not."
+        for process, theirs in enumerate(sent)
+        if (numbers := [f"{a:.6g}" for a, count in theirs if uses(a) < count])
+    ]
+    found = [text for own in _sites.gather(lacking[:1]) for text in own]
+    return found and ["The settings of `method` differ.", *found[:2]]
