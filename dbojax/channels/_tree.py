@@ -96,7 +96,7 @@ def over_tree(tree: SpanningTree, channel: Channel) -> Channel:
 
     def init(known):
         tree.check(_check.stacked(known, "v"))
-        workers, *others = _links.linked(*links).init(known)
+        workers, *others = _links.over_server(*links).init(known)
         return _TreeState(workers, *axis.repeated(known, value=others))
 
     @staged

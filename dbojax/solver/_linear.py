@@ -115,17 +115,21 @@ def least_curvature(product: Callable, scale: Vector, enough: float) -> float:
     """Return the smallest Ritz value of S H S, by Lanczos' method from a random vector.
 
     It ends below ``enough``, or once conjugate gradients would have removed the vector,
-    of which they keep all components of negative curvature.
+    of which they keep all components of negative curvature. Rounding makes the products
+    asymmetric, e.g. in a saturated softmax, so the result is raised by that error.
     """
     v = held(np.random.default_rng(0).normal(size=scale.size))
     v, before, diagonal, lengths, least = v / norm(v), 0 * v, [], [0.0], 1.0
+    error = 0.0
     for _ in range(min(_LANCZOS, scale.size)):
         image = scale * product(scale * v)
+        error = max(error, 2 * abs(dot(before, image) - lengths[-1]))
         diagonal.append(dot(v, image))
         image = image - diagonal[-1] * v - lengths[-1] * before
         ritz = np.linalg.eigvalsh(np.diag(diagonal) + np.diag(lengths[1:], -1))
         lengths.append(norm(image))
-        least, residual = float(ritz[0]), np.prod(np.divide(lengths[1:], abs(ritz)))
+        least = float(ritz[0]) + error
+        residual = np.prod(np.divide(lengths[1:], abs(ritz)))
         if least < enough or not residual > 0.01 / scale.size**0.5:
             break
         v, before = image / lengths[-1], v

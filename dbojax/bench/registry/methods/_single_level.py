@@ -77,7 +77,7 @@ def _cd_adam_plus(
         optax.scale_by_learning_rate(learning_rate),
     )
     exact = compressors.identity()
-    links = (exact, exact) if compressor is None else (compressor, None)
+    links = (exact, exact) if compressor is None else (compressor,)
     return optim.cd_adam_plus(inner, *links, **place)
 
 

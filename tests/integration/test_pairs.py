@@ -1,0 +1,49 @@
+"""A seeded sample of the pairs of options; `DBOJAX_PAIRS=all` runs every pair."""
+
+import inspect
+import os
+import re
+import typing
+from pathlib import Path
+
+import jax
+import pytest
+
+import dbojax as dbo
+from tests.integration import pairs
+
+PAIRS, ALL = pairs.pairs(), os.environ.get("DBOJAX_PAIRS") == "all"
+SAMPLE = [name for function in pairs.OPTIONS for name in pairs.sample(function, 1)]
+PAGE = Path(__file__).parents[2] / "docs/howto/options.rst"
+# The problem, and the number and the axis of its nodes.
+FIXED = {"problem", "x0", "y0", "nodes", "axis_name"}
+
+
+@pytest.mark.parametrize("name", pairs.OPTIONS)
+def test_the_table_has_every_option(name):
+    modules = dbo, dbo.algorithms, dbo.federated, dbo.optim
+    function = next(getattr(m, name) for m in modules if hasattr(m, name))
+    options = set()
+    for each in inspect.signature(function).parameters.values():
+        if each.kind is each.VAR_KEYWORD:
+            [keywords] = typing.get_args(eval(each.annotation, function.__globals__))
+            options |= keywords.__annotations__.keys()
+        else:
+            options.add(each.name)
+    assert options - FIXED | {"data"} == pairs.OPTIONS[name].keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PAIRS if ALL else SAMPLE)
+def test_a_pair_gives_the_solution_or_a_listed_refusal(name, tmp_path):
+    function, options = PAIRS[name]
+    if ALL and list(PAIRS).index(name) % 25 == 0:
+        jax.clear_caches()  # hundreds of executables would exhaust the memory
+    try:
+        with jax.enable_x64(False):
+            assert pairs.error(function, tmp_path, **options) < 0.1
+    except ValueError as refusal:
+        listed = re.findall(r'- "(.+)"$', PAGE.read_text("utf-8"), re.MULTILINE)
+        if not any(text in str(refusal).replace("`", "") for text in listed):
+            raise
+        print("refused:", name, refusal)
