@@ -1,11 +1,16 @@
 """The checks for parts of users find the faults that they are made for."""
 
+from functools import partial
+
+import jax
 import jax.numpy as jnp
 import optax
 import pytest
+from jax.flatten_util import ravel_pytree
 
 import dbojax as dbo
 from dbojax import testing
+from tests.integration import pairs
 
 C = dbo.compressors
 
@@ -54,3 +59,54 @@ def test_only_what_has_a_docstring_is_cited():
         dbo.cite(C.top_k(0.5))
     with pytest.raises(ValueError, match="`cite` needs functions of dbojax"):
         dbo.cite(optax.sgd)
+
+
+def test_a_compressor_that_would_fail_on_a_network_gets_a_warning():
+    plain = lambda key, v: v.ravel(), lambda v, like: v, lambda d: 1.0
+    even = lambda key, v: v.reshape(-1, 2), lambda v, like: v.ravel(), lambda d: 1.0
+    for limited in dbo.Compressor(*plain), C.from_vectors(*even):
+        with pytest.warns(UserWarning, match="fails on a tree.*from_vectors"):
+            testing.check_compressor(limited)
+    testing.check_compressor(C.from_vectors(*plain))
+
+
+RAVELED = dbo.Compressor(
+    lambda key, v: ravel_pytree(v)[0],
+    lambda v, like: ravel_pytree(like)[1](v),
+    lambda d: 1.0,
+    lambda d: 0.0,
+)
+A = dbo.algorithms
+
+
+def _trainer(optimizer):
+    return lambda problem, compressor: A.single_level(problem, optimizer(compressor))
+
+
+METHODS = pairs.FORMS | {
+    "ef_soba_plus": partial(A.ef_soba_plus, steps=9),
+    "tree": partial(A.ef_soba_plus, steps=9, graph=pairs.RING),
+    "c2dfb_plus": partial(A.c2dfb_plus, steps=9, graph=pairs.RING),
+    "c2dfb": partial(A.c2dfb, graph=pairs.RING, **pairs.SIZES),
+    "c_soba": partial(A.c_soba, **pairs.SIZES),
+    "ef_soba": partial(A.ef_soba, **pairs.SIZES),
+    "cd_adam": _trainer(lambda c: dbo.optim.cd_adam(0.1, c, nodes=4)),
+    "cd_adam_plus": _trainer(
+        lambda c: dbo.optim.cd_adam_plus(optax.adam(0.1), c, c, nodes=4)
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", METHODS)
+def test_a_checked_compressor_works_on_the_trees_of_each_method(name, key):
+    testing.check_compressor(RAVELED)
+    method = METHODS[name](pairs.PROBLEM, compressor=RAVELED)
+
+    def step(start, data):
+        return method.step(key, method.init(start, start), data)[1]
+
+    given = dbo.place((dbo.replicate(pairs.START, 4), pairs.ragged()), pairs.mesh())
+    metrics = jax.eval_shape(step, *given)
+    traffic = metrics["traffic"] if isinstance(metrics, dict) else metrics.traffic
+    assert traffic.message >= 6 * 8

@@ -1,6 +1,6 @@
 """A few numbers in place of whole variables, for nodes in different processes.
 
-Within one process, all of these functions leave the computation as it is.
+Within one process, they leave the computation as it is, except for large replicas.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dbojax.nodes import axis, routes
 # A prime, so that the column of a matrix is spread over all numbers. A norm then has
 # a standard deviation of about 1 / sqrt(2 * 127), or 6 %.
 _SKETCH = 127
+_LARGE = 2**20  # entries of a replica whose mean over a mesh would cost much memory
 _FEW_DEVICES = 8  # with more, sums around a ring send less than all to all
 
 
@@ -48,7 +49,14 @@ def sketch(tree: Tree, equal: bool = False) -> Tree:
     def of_node(v: Tree) -> Tree:
         return sum(of_leaf(*pair) for pair in enumerate(jax.tree.leaves(v)))
 
-    if not is_remote(tree) or _trees.size(axis.one(tree)) <= length:
+    def along_ones(v: Tree) -> Tree:  # a reshape would gather a sharded leaf
+        leaves = jax.tree.leaves(_trees.widened(v))
+        return sum(jnp.where(jnp.isinf(a), 0, a).sum() for a in leaves) / size**0.5
+
+    size = _trees.size(axis.one(tree))
+    if equal and size > _LARGE and axis.mesh_of(tree) is not None:
+        return axis.vmap(along_ones)(tree)
+    if not is_remote(tree) or size <= length:
         return tree
     return axis.vmap(of_node)(tree)
 

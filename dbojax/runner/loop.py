@@ -102,6 +102,7 @@ def run(
         measure: record metrics every ``measure`` steps; other rows are NaN. Within one
             process they are exact. Between processes, norms of means and consensus
             errors come from a few hundred numbers per node, and are off by about 6 %.
+            On any mesh, replicas of over 2**20 entries report only a lower bound.
         seeds: number of runs from this state, in one program. Run s equals a single run
             with the key ``fold_in(dbo.nodes.threefry(key), s)``. ``evaluate`` gets the
             state of one run at a time. Callbacks get one state with the runs on axis 0,

@@ -219,6 +219,7 @@ def minimize(
         _check.count(steps, "steps", "steps")
         key = jax.random.key(0) if key is None else key
         _check.key(key)
+        key = key if _trees.is_key(key) else jax.random.wrap_key_data(key)
         method, steps = _method.with_bounds(method, bounds), steps or 0
         node, data = nodes.node, nodes.data
         ready = _method.prepared(method, node, data, steps, batch_size, personal)

@@ -142,3 +142,12 @@ def test_the_list_has_every_method(capsys):
     assert cli.main(["bench", "--list"]) == 0
     words = capsys.readouterr().out.replace(",", " ").split()
     assert {*bench.METHODS, "ring[:HOPS]", "label:H", "mnist"} <= set(words)
+
+
+def test_a_row_takes_a_compressor_from_a_file(tmp_path):
+    (file := tmp_path / "c++.py").write_text(
+        "import dbojax\ndef half(k=0.5): return dbojax.compressors.random_k(k)"
+    )
+    methods = f"c_soba+{file}:half", f"c_soba:lower-step=1e+0+{file}:half:k=3"
+    entries = entries_of(Experiment(methods=methods, controls="none"))
+    assert [entry.compression for entry in entries] == ["half", "half:k=3"]

@@ -1,6 +1,7 @@
 """Tables, figures and the page, from curves that are written here."""
 
 import csv
+import dataclasses
 import html
 import itertools
 import math
@@ -13,6 +14,8 @@ import pytest
 
 from dbojax import bench
 from dbojax.bench import directory, report
+from dbojax.bench._link import parsed
+from dbojax.bench._outcomes import on_link
 from dbojax.bench.report import figures, formats, tables
 from tests.bench.toys import outcome
 
@@ -123,3 +126,24 @@ def test_a_browser_switches_the_axes(out, tmp_path):
     assert ">communication rounds</text>" in dom
     assert html.unescape(re.search(r"</span>(.*?)</li>", dom)[1]) == NAME
     assert len(re.findall(r'<polyline points="\d', dom)) == 4
+
+
+@pytest.mark.parametrize("goal", [0.85, 85])
+def test_a_row_that_ends_above_the_goal_has_a_cost(goal):
+    rows = [outcome("uneven", [0.5, 0.8, 0.8], [0.5, 0.9, 1.0])]
+    header, row = tables.cells(
+        dataclasses.replace(COMPARISON, outcomes=rows, goal=goal)
+    )
+    assert row[header.index("MB to 85 %")] == "2 (1 of 2 seeds)"
+
+
+@pytest.mark.slow
+def test_with_a_link_each_cost_has_a_column_of_panels():
+    row = outcome("one", [0.5, 0.8, 0.8])
+    row.curves[0].update(rounds=[1, 2, 3])
+    one = dataclasses.replace(
+        COMPARISON, experiment=bench.Experiment(nodes=4), outcomes=[row]
+    )
+    axes = bench.Results([on_link(one, parsed("1mbit"))] * 3, {}).figure().axes
+    places = {("MB" in ax.get_xlabel(), ax.get_subplotspec().colspan[0]) for ax in axes}
+    assert places == {(True, 0), (False, 1)}

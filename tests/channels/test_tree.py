@@ -130,3 +130,14 @@ def test_bad_arguments():
             C.spanning_tree(*arguments)
     with pytest.raises(ValueError, match="3 nodes on axis 0, but `graph` has 4"):
         C.spanning_tree(ring).init(jnp.ones((3, 2)))
+
+
+@pytest.mark.parametrize(
+    ("dtype", "size"), [(jnp.bfloat16, 2 + 2), (jnp.float16, 4 + 2)]
+)
+def test_half_precision_is_sent_as_such_unless_sums_could_overflow(dtype, size):
+    channel, v = C.spanning_tree(T.ring(8)), jnp.full((8, 5), 2.0**15, dtype)
+    for rows in v, dbo.place(v, dbo.mesh(8)):
+        mean, _, traffic = jax.jit(channel.send)(KEY, rows, channel.init(rows))
+        chex.assert_trees_all_equal(mean, v, strict=True)
+        assert traffic.total == 7 * 5 * size

@@ -14,6 +14,11 @@ from tests.integration import pairs
 
 PAIRS, ALL = pairs.pairs(), os.environ.get("DBOJAX_PAIRS") == "all"
 SAMPLE = [name for function in pairs.OPTIONS for name in pairs.sample(function, 1)]
+SAMPLE += [
+    "minimize-key-hold_out",
+    "minimize-method3-bounds",
+    "minimize-checkpoint-resume",
+]
 PAGE = Path(__file__).parents[2] / "docs/howto/options.rst"
 # The problem, and the number and the axis of its nodes.
 FIXED = {"problem", "x0", "y0", "nodes", "axis_name"}
@@ -34,6 +39,7 @@ def test_the_table_has_every_option(name):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 @pytest.mark.parametrize("name", PAIRS if ALL else SAMPLE)
 def test_a_pair_gives_the_solution_or_a_listed_refusal(name, tmp_path):
     function, options = PAIRS[name]

@@ -134,3 +134,10 @@ def test_each_array_of_a_state_keeps_the_model_axis_of_its_variable(name, key):
                 of_x = any(part in path for part in (".x", "['x']", ".upper"))
                 assert shard[-2:] == ((12, 10) if of_x else (6, 20)), path
                 assert leaf.ndim == 2 or shard[0] == 1, path
+
+
+def test_a_start_refuses_replicas_that_differ_by_more_than_rounding():
+    mesh, method = dbo.mesh(2, devices=jax.devices()[:2]), METHODS["soba"]()
+    dbo.start(method, np.array([1, 1 + 1e-7]), np.zeros(2), mesh)
+    with pytest.raises(ValueError, match="initial `y` differs between nodes"):
+        dbo.start(method, np.ones(2), np.arange(2.0), mesh)

@@ -85,3 +85,11 @@ def test_dense_variables_are_summed_in_one_buffer(name, key):
     assert step.lower(*given).as_text().count("all_reduce") == 1
     alone = step(method.init(*dbo.replicate(start, 4)), task.batch)
     chex.assert_trees_all_close(step(*given), alone, rtol=1e-12)
+
+
+def test_large_replicas_on_a_mesh_are_compared_by_one_number():
+    rows = np.ones((2, 1025, 1024), "f4") * np.float32([1, 3])[:, None, None]
+    rows = dbo.place(rows, dbo.mesh(2, devices=jax.devices()[:2]))
+    numbers = _summaries.sketch(rows, equal=True)
+    assert numbers.shape == (2,)
+    assert dbo.consensus_error(numbers) == pytest.approx(rows.size**0.5, rel=1e-3)

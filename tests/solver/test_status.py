@@ -13,6 +13,7 @@ from benchmarks import problems
 from benchmarks.problems import draws, sizes
 from benchmarks.problems.case import squared
 from dbojax.base import Variables
+from dbojax.solver import _linear, _lower
 from tests.solver.calls import SOBA, SOLVERS, TARGETS, ZERO, lower, minimize, upper
 
 pytestmark = pytest.mark.slow
@@ -204,3 +205,20 @@ def test_on_a_graph_the_check_counts_no_server():
     graph, star = counted(dbo.Traffic(8, 16, 1)), counted(dbo.Traffic(8, 32, 2, 8))
     assert star.total == 2 * (star.message + star.down)
     assert (graph.total, graph.down) == (star.total / 2, 0)  # one link, not two
+
+
+def test_rounding_in_a_saturated_softmax_is_no_saddle():
+    rng = np.random.default_rng(0)
+    y = jnp.asarray(rng.normal(size=(200, 6)) + np.eye(6)[:1] * 17)
+    slope = jax.grad(lambda y: -jax.nn.log_softmax(y)[:, 0].sum())
+    p = np.asarray(jax.nn.softmax(y), float)
+    p[:, 0] = p[:, 1:].sum(1)  # the diagonal of the Hessian
+
+    def least(shift):
+        def product(v):
+            image = jax.jvp(slope, (y,), (jnp.asarray(v).reshape(y.shape),))[1]
+            return np.ravel(image) - shift * p.ravel() * v
+
+        return _linear.least_curvature(product, p.ravel() ** -0.5, _lower.SADDLE)
+
+    assert least(0.5) < _lower.SADDLE < least(0)
