@@ -46,6 +46,7 @@ from dbojax.base import (
     RoundProtocol,
     Strategy,
     Traffic,
+    Traits,
 )
 from dbojax.checkpoint import restore, save
 from dbojax.distributed import processes
@@ -118,6 +119,7 @@ __all__ = [
     "Stop",
     "Strategy",
     "Traffic",
+    "Traits",
     "algorithms",
     "base",
     "bench",

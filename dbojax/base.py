@@ -12,7 +12,6 @@ oracle defines, e.g. the solution of the hypergradient's linear system.
 from __future__ import annotations
 
 import dataclasses
-import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -20,6 +19,7 @@ import jax
 import jax.numpy as jnp
 
 from dbojax._helpers._staging import staged, stages
+from dbojax._helpers._traits import Traits, copy_with, declared
 
 __all__ = [
     "Algorithm",
@@ -42,6 +42,7 @@ __all__ = [
     "State",
     "Strategy",
     "Traffic",
+    "Traits",
     "Tree",
     "Variables",
     "by_level",
@@ -124,7 +125,7 @@ class Algorithm(NamedTuple):
         also trains on the validation data.
         """
         for function in (self.step, self.init):
-            if named := getattr(function, "solution", None):
+            if named := declared(function).solution:
                 return named(state)
         return state.x, state.y
 
@@ -146,14 +147,7 @@ class Algorithm(NamedTuple):
             >>> method.solution(method.init(1.0, 2.0))
             (1.0, 2.0)
         """
-
-        def carrying(function: Callable) -> Callable:
-            # A copy, since other methods may share the function.
-            copy = functools.wraps(function)(lambda *a, **k: function(*a, **k))
-            vars(copy).update(solution=solution, copy_of=function)
-            return copy
-
-        return Algorithm(carrying(self.init), carrying(self.step))
+        return Algorithm(*(copy_with(f, solution=solution) for f in self))
 
 
 class Variables(NamedTuple):

@@ -24,6 +24,8 @@ import optax
 from dbojax import _joined, mixing, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import staged, stages, together
+from dbojax._helpers._traits import declare, declared
+from dbojax._helpers._trees import repeat_numbers
 from dbojax.base import Channel, State, Strategy, Tree
 from dbojax.mixing import Mix
 from dbojax.nodes.axis import once
@@ -44,7 +46,7 @@ __all__ = [
 
 
 class _Marked(Strategy):
-    """A strategy with attributes; `_replace` drops them, as it must."""
+    """A strategy with traits; `_replace` drops them, as it must."""
 
 
 class Sides(NamedTuple):
@@ -60,18 +62,18 @@ def _strategy(
     init: Callable, update: Callable, common: bool, sides: Sides | None
 ) -> Strategy:
     made = _Marked(init, update)
-    vars(made).update(common=common, sides=sides)
+    declare(made, common=common, sides=sides)
     return made
 
 
 def sides_of(strategy: Strategy) -> Sides | None:
     """Return the sides of a strategy, if real clients can run it."""
-    return getattr(strategy, "sides", None)
+    return declared(strategy).sides
 
 
 def is_common(strategy: Strategy) -> bool:
     """Return whether all nodes hold the same value after each update."""
-    return getattr(strategy, "common", False)
+    return declared(strategy).common
 
 
 class _Plain(NamedTuple):
@@ -125,7 +127,8 @@ def allreduce(
         mean, memory, traffic = yield from stages(
             channel.exchange, key, direction, state.channel, **mask
         )
-        v, optimizer_state = once(move)(mean, state.optimizer, v)
+        before = repeat_numbers(state.optimizer, len(jax.tree.leaves(v)[0]))
+        v, optimizer_state = once(move)(mean, before, v)
         return v, _Plain(memory, optimizer_state), traffic
 
     def move(mean, state, v):
@@ -744,6 +747,7 @@ def _step(optimizer, direction, state, v, **extra):
     def update(direction, state, v, extra):
         return _joined.transform(optimizer).update(direction, state, v, **extra)
 
+    state = repeat_numbers(state, len(jax.tree.leaves(v)[0]))
     return nodes.vmap(update)(direction, state, v, extra)
 
 

@@ -93,8 +93,6 @@ def settled(variable: Tree, values: Tree) -> Tree:
 
 @jax.custom_jvp
 def _barrier(arrays: Tree) -> Tree:
-    import os
-    if os.environ.get("OB"): return jax.lax.optimization_barrier(arrays)
     def idle_loop(arrays: Tree) -> Tree:  # the compiler for CPUs removes barriers
         rounds, _ = _trees.opaque([0, 1])
         negated = functools.partial(jax.tree.map, jax.lax.neg)

@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Callable, Generator, Iterable
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from dbojax._helpers._attached import attach, own
+from dbojax._helpers._traits import declare, declared
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -41,7 +41,7 @@ def staged(generator: Callable[P, Stages[T]]) -> Callable[P, T]:
     def function(*args: P.args, **kwargs: P.kwargs) -> T:
         return finish(generator(*args, **kwargs))
 
-    attach("generator", generator, function)
+    declare(function, generator=generator)
     return function
 
 
@@ -50,11 +50,11 @@ def stages(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Stages[T
     if isinstance(function, functools.partial):
         args, kwargs = function.args + args, function.keywords | kwargs
         function = function.func
-    if own("generator", type(function).__call__):
+    if declared(type(function).__call__).generator:
         function = function.__call__
     if inspect.ismethod(function):
         function, args = function.__func__, (function.__self__, *args)
-    if generator := own("generator", function):
+    if generator := declared(function).generator:
         return (yield from generator(*args, **kwargs))
     return function(*args, **kwargs)
 

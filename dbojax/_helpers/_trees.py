@@ -300,6 +300,17 @@ def as_row(tree: Tree) -> Tree:
     return jax.tree.map(lambda leaf: leaf[None], tree)
 
 
+def repeat_numbers(state: Tree, n: int) -> Tree:
+    """Repeat single numbers in a stacked state for ``n`` workers.
+
+    A user may have set them for all workers, e.g. the learning rate of
+    ``optax.inject_hyperparams``.
+    """
+    return jax.tree.map(
+        lambda leaf: leaf if jnp.ndim(leaf) else jnp.broadcast_to(leaf, n), state
+    )
+
+
 def threefry(key: jax.Array) -> jax.Array:
     """Return a key that yields the same samples with and without ``vmap``.
 

@@ -12,8 +12,8 @@ import numpy as np
 import optax
 
 from dbojax._helpers import _trees
-from dbojax._helpers._attached import attach, own
 from dbojax._helpers._staging import staged, stages
+from dbojax._helpers._traits import declare, declared
 from dbojax._joined.variables import (
     holds_joined,
     is_joined,
@@ -37,14 +37,14 @@ def marked(component: T, *parts: Any) -> T:
     if accepted(*parts):
         for function in _functions(component):
             if not accepted(function):
-                attach("takes_joined", object(), function)
+                declare(function, flattened=True)
     return component
 
 
 def accepted(*components: Any) -> bool:
     """Return whether all these components take joined variables."""
     functions = (f for component in components for f in _functions(component))
-    return all(own("takes_joined", f) is not None for f in functions)
+    return all(declared(f).flattened for f in functions)
 
 
 def _functions(component: Any) -> list[Callable]:
@@ -149,7 +149,7 @@ def algorithm(
         return new if holds_joined(state) else split(new), metrics
 
     vars(step_trees)["__signature__"] = inspect.signature(step)
-    attach("joined_state", joined, step_trees)
+    declare(step_trees, joined_state=joined)
     return Algorithm(init_trees, step_trees)
 
 
@@ -168,5 +168,5 @@ def fits(template: State, state: State) -> bool:
 
 def joined_state(step: Callable, state: State) -> State:
     """Return a state in the form in which ``step`` computes."""
-    joined = own("joined_state", step)
+    joined = declared(step).joined_state
     return state if joined is None else joined(state)

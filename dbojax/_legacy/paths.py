@@ -126,6 +126,7 @@ _NAMES = (
     ("", "_applications.metagradients", "mixture"),
     ("", "solver", "Result search smoothness solve"),
     (".algorithms", "_applications.sources.method", "source_weighting"),
+    (".nodes.axis", "nodes._means", "mean"),
     (".tasks", "_applications.sources.task", "source_weights"),
     (".solver", "_legacy.solve.curvature", "Smoothness smoothness"),
     (".solver", "_legacy.solve.driver", "solve"),

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import jax
 
-from dbojax._helpers._attached import attach
+from dbojax._helpers._traits import declare, declared
 from dbojax.base import Algorithm, Strategy, Tree
 
 
@@ -32,11 +32,11 @@ def moved_by(strategy: Strategy) -> LowerLevel:
 
 def solving(method: Algorithm, level: LowerLevel) -> Algorithm:
     """Attach the lower level to a method. A wrapper keeps it with either function."""
-    attach("lower_level", level, *method)
+    declare(*method, lower_level=level)
     return method
 
 
 def lower_level(method: Algorithm) -> LowerLevel:
     """Return the lower level of a method."""
-    of_init = getattr(method.init, "lower_level", LowerLevel())
-    return getattr(method.step, "lower_level", of_init)
+    of_init, of_step = (declared(f).lower_level for f in (method.init, method.step))
+    return of_step or of_init or LowerLevel()

@@ -12,6 +12,7 @@ import optax
 from dbojax import _joined, channels, nodes, oracles
 from dbojax._helpers import _check, _precision, _trees, _vectors
 from dbojax._helpers._staging import finish, stages, together
+from dbojax._helpers._traits import declare
 from dbojax.algorithms import _measurements, _rule, _states
 from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured
@@ -260,4 +261,5 @@ def simulated(
         return state, metrics._replace(progress=_rule.progress(plan, *at))
 
     method = _states.checking(*_joined.algorithm(init, step, large=True), _Memory)
+    declare(*method, replicas=Variables._fields)
     return method if tree else with_server_step(method, sides)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import jax
 
-from dbojax._helpers._attached import attach
+from dbojax._helpers._traits import declare
 from dbojax.base import Algorithm, Channel, State, Tree, Variables
 
 Signals = Mapping[str, Tree]  # by the name of their channel
@@ -42,5 +42,5 @@ class ServerStep(NamedTuple):
 
 def with_server_step(method: Algorithm, step: ServerStep) -> Algorithm:
     """Attach the description of ``method.step`` that real clients run."""
-    attach("server_step", step, *method)
+    declare(*method, server_step=step)
     return method

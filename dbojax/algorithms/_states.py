@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dbojax._helpers import _check
+from dbojax._helpers._traits import declare
 from dbojax.base import Algorithm, State
 
 
@@ -24,5 +25,5 @@ def checked(init: Callable, state: State, memory: type) -> State:
 
 def checking(init: Callable, step: Callable, memory: type) -> Algorithm:
     """Return a method whose state ``run`` checks before it scans the steps."""
-    vars(step)["upgraded"] = functools.partial(checked, init, memory=memory)
+    declare(step, upgraded=functools.partial(checked, init, memory=memory))
     return Algorithm(init, step)

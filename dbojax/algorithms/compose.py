@@ -17,6 +17,7 @@ from jax.core import Tracer
 from dbojax import _joined, channels, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import finish, staged, stages, together
+from dbojax._helpers._traits import declare
 from dbojax.algorithms._lower_level import moved_by, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._server_step import ServerStep, with_server_step
@@ -282,6 +283,7 @@ def compose(
     joins = shared is None and _joined.accepted(*moves)
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     method = method.with_solution(solution_of(oracle))
+    declare(*method, replicas=tuple(common))
     method = solving(method, moved_by(next(p.y for p in phases if p.y)))
     sides = {
         name: sides_of(strategy) for p in phases for name, strategy in p.moves.items()

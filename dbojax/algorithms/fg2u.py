@@ -16,6 +16,7 @@ import optax
 
 from dbojax import _joined, channels, mixing, nodes, oracles, strategies
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declare
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms.compose import (
@@ -179,6 +180,7 @@ def fg2u(
     joins = _joined.accepted(hyper.combine)
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     level = LowerLevel(lambda _: True, lambda *args: hyper.coefficients(*args)[1])
+    declare(*method, replicas=("x",))
     return solving(method, level)
 
 

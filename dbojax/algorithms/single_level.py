@@ -10,6 +10,7 @@ import optax
 
 from dbojax import channels, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declare
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer
 from dbojax.algorithms.settings import Step
@@ -106,6 +107,7 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         metrics = {"lower": loss, "calls": Calls(gradients=1), **sent}
         return SingleLevelState(state.x, y, memory), metrics
 
+    declare(init, step, replicas=("x", "y"))
     return solving(Algorithm(init, step), LowerLevel(other="does not move x"))
 
 

@@ -58,7 +58,11 @@ entrywise(_joined.marked(DENSE))
 
 def absent_as_nan(present: jax.Array | None, v: Tree) -> Tree:
     """Return stacked values whose messages say which workers are absent."""
-    return v if present is None else _trees.where(present, v, optax.tree.full_like(v, jnp.nan))
+    return (
+        v
+        if present is None
+        else _trees.where(present, v, optax.tree.full_like(v, jnp.nan))
+    )
 
 
 def content(link: Link, v: Tree, memory: Tree) -> Tree:

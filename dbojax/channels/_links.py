@@ -15,10 +15,10 @@ from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import Stages, finish, staged, stages
+from dbojax._helpers._traits import declare
 from dbojax.base import (
     Channel,
     Compressor,
-    Participation,
     Payload,
     State,
     Traffic,
@@ -39,7 +39,7 @@ _FEW_NUMBERS = 8
 class Ends(NamedTuple):
     """One exchange as functions of a worker and of the server, for separate hosts.
 
-    ``channel.exchange.ends`` holds them if the channel can be split.
+    The traits of ``channel.exchange`` hold them if the channel can be split.
     """
 
     # Zeros like one worker's v -> states of a worker, the server and a receiver.
@@ -166,9 +166,6 @@ def over_server(up: Link, down: Link, per_sender: bool = False) -> Channel:
     return Server.of(up, down, per_sender=per_sender).channel()
 
 
-linked = over_server
-
-
 class Server(NamedTuple):
     """The two halves of :func:`over_server`, between which a server may compute."""
 
@@ -243,7 +240,11 @@ class Server(NamedTuple):
                 state = state._replace(workers=_joined.like(form, state.workers))
             v = _codec.absent_as_nan(present, form)
         if in_chunks:
-            how = {"some": present is not None, "per_sender": per_sender, "backward": self.backward}
+            how = {
+                "some": present is not None,
+                "per_sender": per_sender,
+                "backward": self.backward,
+            }
             return (yield from _serving.uplink(up, down, key, v, state, **how))
         given = up, nodes.keys(key, v), v, state, present, per_sender
         if alone:
@@ -313,10 +314,8 @@ class Server(NamedTuple):
             sizes = _bytes(up, nodes.one(v)), _bytes(down, like)
             return rows, state, _traffic(down, *sizes, nodes.count(v), mask)
 
-        vars(exchange)["ends"] = _ends(up, down, per_sender)
-        vars(exchange)["links"] = (
-            None if per_sender else (up, down)
-        )  # for a spanning tree
+        links = None if per_sender else (up, down)
+        declare(exchange, ends=_ends(up, down, per_sender), links=links)
         return _joined.marked(Channel(partial(Server.init, self), exchange, "server"))
 
 

@@ -11,8 +11,8 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _graphs, _trees
-from dbojax._helpers._attached import own
 from dbojax._helpers._staging import Parcel, staged
+from dbojax._helpers._traits import declared
 from dbojax.base import Channel, Compressor, Participation, Traffic, Tree
 from dbojax.channels import _codec, _links
 from dbojax.channels._codec import Link
@@ -87,7 +87,7 @@ def spanning_tree(
 
 def over_tree(tree: SpanningTree, channel: Channel) -> Channel:
     """Return :func:`spanning_tree`; channels of one ``tree`` share collectives."""
-    links = own("links", channel.exchange)
+    links = declared(channel.exchange).links
     _check.that(
         links is not None,
         "`channel` must be from `server`, `ef14`, `ef21`, `diana` or `over_server`, "

@@ -11,6 +11,7 @@ from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees, _vectors
 from dbojax._helpers._staging import Stages, staged
 from dbojax.base import Compressor, Participation, Traffic, Tree
+from dbojax.compressors.direct import for_joined
 from dbojax.nodes._parcels import to_all, to_each
 
 __all__ = ["exchange_dense_chunks", "exchange_in_chunks"]
@@ -23,6 +24,7 @@ def exchange_in_chunks(up: Compressor, down: Compressor) -> Callable:
     compressed with ``up``, and sends their mean to all, compressed with ``down``. A
     worker compresses and decodes the chunks one after the other, in the memory of one.
     """
+    up, down = for_joined(up), for_joined(down)
 
     @staged
     def exchange(key, v, state, mask=None):

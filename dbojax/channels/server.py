@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from functools import partial
 from typing import NamedTuple
 
@@ -13,8 +12,8 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._attached import attached
 from dbojax._helpers._staging import staged, stages
+from dbojax._helpers._traits import declare, declared
 from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.channels._codec import DENSE, Link, ServerState
 from dbojax.channels._links import Ends, Server, over_server
@@ -242,7 +241,7 @@ def _stateful(up: Link, down: Link, chunks: bool, per_sender: bool = False) -> C
     if chunks:
         check_compressors(up.compressor, down.compressor)
     channel = Server.of(up, down, per_sender=per_sender, chunks=chunks).channel()
-    vars(channel.exchange)["shares_state"] = chunks
+    declare(channel.exchange, shares_state=chunks)
     return channel
 
 
@@ -304,10 +303,9 @@ def smoothed(channel: Channel, weight: float | jax.Array) -> Channel:
         )
         return mean, SmoothedState(average, state.started | present, memory), traffic
 
-    vars(exchange)["shares_state"] = getattr(channel.exchange, "shares_state", False)
-    with contextlib.suppress(ValueError):  # a wrapped exchange has no ends
-        if ends := attached("ends", "`channel`", channel.exchange):
-            vars(exchange)["ends"] = _smoothed_ends(ends, weight)
+    declare(exchange, shares_state=declared(channel.exchange).shares_state)
+    if ends := declared(channel.exchange).ends:
+        declare(exchange, ends=_smoothed_ends(ends, weight))
     return _joined.marked(Channel(init, exchange, "server"), channel)
 
 

@@ -152,7 +152,11 @@ def _restored_leaf(leaf: jax.Array, exponents: jax.Array) -> jax.Array:
     shapes = [jax.ShapeDtypeStruct(shape, leaf.dtype) for shape in _factor_shapes(leaf)]
     factors = _trees.unravel(_power(exponents, leaf), shapes)
     product = functools.partial(functools.reduce, jnp.multiply)
-    return _trees.apart(product, [leaf, *factors[::-1]]) if len(shapes) > 1 else product([leaf, *factors])
+    return (
+        _trees.apart(product, [leaf, *factors[::-1]])
+        if len(shapes) > 1
+        else product([leaf, *factors])
+    )
 
 
 def _restored(leaves: Tree, exponents: Tree, like: Tree) -> Tree:

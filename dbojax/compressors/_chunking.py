@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 from dbojax import _joined
 from dbojax._helpers import _trees, _vectors
-from dbojax._helpers._attached import attach, own
+from dbojax._helpers._traits import declare, declared
 from dbojax.base import Compressor, Payload, Tree
 
 C = TypeVar("C", bound=Compressor)
@@ -63,13 +63,13 @@ class Chunking(NamedTuple):
 
 def with_chunking(compressor: C, chunking: Chunking) -> C:
     """Declare how a compressor's messages can be cut."""
-    attach("chunking", chunking, compressor.compress, compressor.decompress)
+    declare(compressor.compress, compressor.decompress, chunking=chunking)
     return compressor
 
 
 def chunking_of(compressor: Compressor) -> Chunking | None:
     """Return the declared chunking, unless a function was replaced since."""
-    first, second = (own("chunking", function) for function in compressor[:2])
+    first, second = (declared(function).chunking for function in compressor[:2])
     return first if first is second else None
 
 

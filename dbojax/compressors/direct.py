@@ -125,16 +125,24 @@ def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
 
 
 def for_joined(compressor: Compressor) -> Compressor:
-    """Return a compressor that also takes joined variables."""
+    """Return a compressor that also takes joined variables, and shapes as ``like``."""
+
+    def zeros(like: Tree) -> Tree:
+        def array(a: Any) -> jax.Array:
+            return jnp.zeros_like(a) if isinstance(a, jax.ShapeDtypeStruct) else a
+
+        return jax.tree.map(array, _joined.split(like))
 
     def compress(key: jax.Array, v: Tree) -> Tree:
         return compressor.compress(key, _joined.split(v))
 
     def decompress(payload: Tree, like: Tree) -> Tree:
-        return _joined.like(like, compressor.decompress(payload, _joined.split(like)))
+        return _joined.like(like, compressor.decompress(payload, zeros(like)))
 
     def direct(key: jax.Array, v: Tree, like: Tree) -> Tree:
-        return _joined.like(like, roundtrip(compressor)(key, *_joined.split((v, like))))
+        return _joined.like(
+            like, roundtrip(compressor)(key, _joined.split(v), zeros(like))
+        )
 
     if _joined.accepted(compressor):
         return compressor

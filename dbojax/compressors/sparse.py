@@ -117,10 +117,14 @@ def from_vectors(
     omega: Law = None,
     longest: int = 2**32,
 ) -> OnVectors:
-    """Make a compressor of trees from functions on vectors.
+    """Make a compressor of trees from two functions of flat vectors.
 
-    ``compress(key, vector)`` returns a payload, ``decompress(payload, zeros)`` a vector
-    like ``zeros``. Both count the entries of vectors that are shorter than ``longest``.
+    Args:
+        compress: ``(key, vector) -> payload``, for a vector of any positive length.
+        decompress: ``(payload, zeros) -> vector`` with the shape and dtype of zeros.
+        delta: for a contraction, its guarantee as a function of the length.
+        omega: for an unbiased compressor, its relative variance, likewise.
+        longest: vectors of this length or more are refused, e.g. for 32-bit indices.
     """
 
     def compress_tree(key, v):

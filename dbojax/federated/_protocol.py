@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._attached import attached
+from dbojax._helpers._traits import for_clients
 from dbojax._tracing import kept as traces
 from dbojax.base import (
     Algorithm,
@@ -91,13 +91,13 @@ def protocol(
     """
     x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
     functions = [getattr(method, name, None) for name in Algorithm._fields]
-    if step := attached("server_step", "`method`", *functions):
+    if step := for_clients("`method`", *functions).server_step:
         if clients is None:
             raise ValueError("`method` needs the number of clients. Pass `clients=n`.")
         _check.count(clients, "clients", "clients")
         return of_exchange(exchange_of(step, clients), clients, (x, y))
     x, y = jax.jit(one_row)((x, y))  # one program, not one for each shape
-    stages = _checked(attached("stages", "`method`", *functions), x, y)
+    stages = _checked(for_clients("`method`", *functions).stages, x, y)
     n = stages.channel.fleet.clients
     _check.that(clients in (None, n), f"`clients` is {clients}, but `method` has {n}.")
     return _with_submodels(stages, x, y)

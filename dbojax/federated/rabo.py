@@ -17,7 +17,7 @@ import numpy as np
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._attached import attach
+from dbojax._helpers._traits import declare, declared
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import Step, StepSize
@@ -163,11 +163,13 @@ def rafbo(
     def joined(state: State) -> State:
         return _joined.joined_state(for_shapes(state.x, state.y).step, state)
 
-    attach("joined_state", joined, step)
+    def stages(x: Tree, y: Tree) -> Any:
+        of_shapes: Any = declared(for_shapes(x, y).step).stages
+        return of_shapes(x, y)
+
+    declare(step, joined_state=joined)
     any_shapes = Algorithm(lambda x, y: for_shapes(x, y).init(x, y), step)
-    attach(
-        "stages", lambda x, y: vars(for_shapes(x, y).step)["stages"](x, y), *any_shapes
-    )
+    declare(*any_shapes, stages=stages)
     solving(any_shapes, LowerLevel(lambda _: settings.get("personal", False)))
     return any_shapes.with_solution(solution_of(oracle(problem)))
 

@@ -15,7 +15,7 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._attached import attach
+from dbojax._helpers._traits import declare
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer, is_transform, size_at, solution_of
 from dbojax.algorithms.settings import Step, StepSize
@@ -436,6 +436,6 @@ def federated(
     made = Algorithm(init, step)
     if not isinstance(channel.uplink, Channel) or _joined.accepted(channel.uplink):
         made = _joined.algorithm(init, step, functools.partial(_checked, channel))
-    attach("stages", stages, *made)
+    declare(*made, stages=stages)
     made = solving(made, LowerLevel(lambda _: personal))
     return made.with_solution(solution_of(whole_model))

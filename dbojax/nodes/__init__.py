@@ -5,6 +5,7 @@ numbers with one key per node from :func:`keys`.
 """
 
 from dbojax._helpers._trees import threefry
+from dbojax.nodes._means import mean
 from dbojax.nodes.axis import (
     along,
     common,
@@ -12,7 +13,6 @@ from dbojax.nodes.axis import (
     exchange,
     gather,
     keys,
-    mean,
     mesh_of,
     node_mean,
     on_blocks,

@@ -9,12 +9,31 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _trees
-from dbojax._helpers._staging import Parcel, Stages
+from dbojax._helpers._staging import Parcel, Stages, finish
 from dbojax.base import Tree
 from dbojax.nodes import axis
 from dbojax.nodes._parcels import to_all
 
 _MEAN = axis.on_blocks(axis.node_mean, equal=True)
+
+
+def mean(
+    message: Tree,
+    read: Callable[[Tree], Tree] = lambda message: message,
+    add: Callable[[Tree, Tree, int], Tree] | None = None,
+) -> Tree:
+    """Decode each node's message with ``read``, and average the results.
+
+    Args:
+        message: stacked payloads of all nodes.
+        read: decodes the message of one node.
+        add: ``(total, message, n) -> total + read(message) / n``, as an optional
+            implementation that needs less memory.
+
+    Returns:
+        The mean, without the node axis, equal on all devices.
+    """
+    return finish(averaging(message, read, add))
 
 
 def averaging(

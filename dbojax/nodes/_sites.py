@@ -14,6 +14,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declared
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import Tree
 
@@ -115,7 +116,7 @@ def summary(tree: Tree, stacked: bool = False) -> list[list[float]]:
 
 def replicas(method: Any) -> tuple[str, ...]:
     """Return the fields of a method's state whose rows are equal by construction."""
-    return getattr(getattr(method, "init", method), "replicas", ())
+    return declared(getattr(method, "init", method)).replicas
 
 
 @functools.cache

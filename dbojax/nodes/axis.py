@@ -22,7 +22,6 @@ import optax
 from jax.core import Tracer
 
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._staging import finish
 from dbojax.base import Participation, Tree
 from dbojax.nodes import routes
 from dbojax.nodes.flooding import Flooding
@@ -34,7 +33,6 @@ __all__ = [
     "exchange",
     "gather",
     "keys",
-    "mean",
     "mesh_of",
     "node_mean",
     "on_blocks",
@@ -300,27 +298,6 @@ def gather(tree: Tree) -> Tree:
         return gather_all(tree, axis) if (axis := _inside()) else tree
 
     return on_blocks(gathered, equal=True)(tree)
-
-
-def mean(
-    message: Tree,
-    read: Callable[[Tree], Tree] = lambda message: message,
-    add: Callable[[Tree, Tree, int], Tree] | None = None,
-) -> Tree:
-    """Decode each node's message with ``read``, and average the results.
-
-    Args:
-        message: stacked payloads of all nodes.
-        read: decodes the message of one node.
-        add: ``(total, message, n) -> total + read(message) / n``, as an optional
-            implementation that needs less memory.
-
-    Returns:
-        The mean, without the node axis, equal on all devices.
-    """
-    from dbojax.nodes._means import averaging  # which builds on this module
-
-    return finish(averaging(message, read, add))
 
 
 def node_mean(tree: Tree) -> Tree:

@@ -9,7 +9,7 @@ import jax
 import optax
 
 from dbojax import _joined
-from dbojax._helpers._attached import attach, attached
+from dbojax._helpers._traits import declare, for_clients
 from dbojax.base import Channel, State, Tree
 
 
@@ -38,14 +38,14 @@ def server_params(params: Tree, channel: State) -> Tree:
 
 def with_sides(tx: Any, sides: Callable[[], Sides]) -> Any:
     """Attach a function that returns the sides, or raises if there are none."""
-    attach("sides", sides, tx.init, tx.update)
+    declare(tx.init, tx.update, sides=sides)
     return tx
 
 
 def sides_of(tx: Any) -> Sides:
     """Return the sides of a transform."""
     functions = (getattr(tx, name, None) for name in ("init", "update"))
-    sides = attached("sides", "`optimizer`", *functions)
+    sides = for_clients("`optimizer`", *functions).sides
     if sides is None:
         raise ValueError(
             "`optimizer` must be `cd_adam`, `cd_adam_plus`, `ef21_sgdm`, "

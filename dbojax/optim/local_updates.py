@@ -16,6 +16,7 @@ from jax.core import Tracer
 from dbojax import nodes as node_axis
 from dbojax import strategies
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declared
 from dbojax.base import Channel, Traffic, Tree
 from dbojax.channels.server import ErrorFeedback
 from dbojax.optim._inner import inner_step, inner_steps
@@ -551,7 +552,7 @@ def _check_settings(channel, every, fragments, delay, keep, keep_unsent):
         "would not agree. Write `dbo.topology.metropolis(a | a.T)`.",
     )
     _check.that(
-        not getattr(channel.exchange, "shares_state", False),
+        not declared(channel.exchange).shares_state,
         "`local_updates` can lose workers, so each needs the server's whole state. "
         "Omit `chunks=True` from a channel with error feedback.",
     )

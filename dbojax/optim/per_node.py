@@ -11,6 +11,7 @@ import numpy as np
 import optax
 
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._trees import repeat_numbers
 from dbojax.base import State, Tree
 
 __all__ = ["per_node"]
@@ -63,17 +64,6 @@ def _length(tree):
     """Return the length of axis 0; 1 for a tree without leaves."""
     leaves = jax.tree.leaves(tree)
     return len(leaves[0]) if leaves else 1
-
-
-def repeat_numbers(state: State, n: int) -> State:
-    """Repeat single numbers in a stacked state for ``n`` workers.
-
-    A user may have set them for all workers, e.g. the learning rate of
-    ``optax.inject_hyperparams``.
-    """
-    return jax.tree.map(
-        lambda leaf: leaf if jnp.ndim(leaf) else jnp.broadcast_to(leaf, n), state
-    )
 
 
 def split_extra(

@@ -15,6 +15,7 @@ from jax.experimental import multihost_utils
 
 from dbojax import _joined
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
 from dbojax._tracing import fingerprint
 from dbojax.base import Algorithm, State, Tree
@@ -131,7 +132,7 @@ def run(
     step, batches = _sources(method, batches)
     runs = step.runs if isinstance(step, SweepStep) else None
     state = _trees.arrays(state, "state")
-    state = getattr(step, "upgraded", lambda state: state)(state)  # from a pickle
+    state = (declared(step).upgraded or (lambda state: state))(state)  # from a pickle
     callbacks = ordered(callbacks, evaluate, runs, seeds)
     replicated = batching.replicated_like(state)
     as_tree = _splitter(state if replicated and seeds is None else None)

@@ -12,7 +12,7 @@ import numpy as np
 
 from dbojax import _joined, runner
 from dbojax._helpers import _check
-from dbojax._helpers._attached import attach
+from dbojax._helpers._traits import declare
 from dbojax.base import Algorithm, State, Traffic, Variables
 from dbojax.runner import History, batches
 from dbojax.runner.callbacks import Watcher, call
@@ -45,7 +45,7 @@ def run_method(
     def step(_, state, t):
         return take_step(method.step, sampler, t, key, state, prepared.data)
 
-    attach("joined_state", functools.partial(_joined.joined_state, method.step), step)
+    declare(step, joined_state=functools.partial(_joined.joined_state, method.step))
     end, advice = End.BUDGET, ""
     try:
         if done < steps:

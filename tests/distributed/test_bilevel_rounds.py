@@ -11,6 +11,7 @@ import optax
 import pytest
 
 import dbojax as dbo
+from dbojax._helpers._traits import declared
 from dbojax.distributed import rounds
 
 A, C, CH, F = dbo.algorithms, dbo.compressors, dbo.channels, dbo.federated
@@ -113,7 +114,7 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
 
     state = method.init(*dbo.replicate((X, Y), 3))
     traffic = jax.eval_shape(method.step, KEY, state, np.zeros((3, 8)))[1].traffic
-    some, current, exact = method.step.server_step.participants, (), 0
+    some, current, exact = declared(method.step).server_step.participants, (), 0
     errors, moves = [], []
     for t in range(ROUNDS):
         late = rng.integers(3) if t % 4 == 2 else None

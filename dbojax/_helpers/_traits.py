@@ -1,0 +1,145 @@
+"""The record of what a component can do beyond the functions of its contract."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+
+_ATTRIBUTE = "_dbojax_traits"
+_JITTED = type(jax.jit(abs))
+
+
+@dataclasses.dataclass(frozen=True)
+class Traits:
+    """The optional abilities of a compressor, channel, strategy, oracle or method.
+
+    A component works without any. Its functions carry the record, so one that you wrap
+    or replace gets plain trees, unless you pass the record on.
+
+    Examples:
+        >>> inner = dbo.channels.server()
+        >>> def exchange(key, v, state):
+        ...     return inner.exchange(key, jax.tree.map(jnp.tanh, v), state)
+        >>> wrapper = inner._replace(exchange=exchange)
+        >>> Traits.of(wrapper).flattened
+        False
+        >>> Traits.of(Traits.of(inner).on(wrapper)).flattened
+        True
+    """
+
+    # Variables may arrive as a pytree with one vector for each dtype, so that the
+    # program does not grow with their leaves. For code that treats all entries alike.
+    flattened: bool = False
+    # The fields of a method's state that are equal at all nodes, e.g. ("x", "y").
+    replicas: tuple[str, ...] = ()
+
+    @staticmethod
+    def of(component: Any) -> Traits:
+        """Return the traits of a component, a tuple that begins with two functions."""
+        first, second = map(declared, _functions(component))
+        flattened = bool(second.joined_state) or (first.flattened and second.flattened)
+        return dataclasses.replace(second, flattened=flattened)
+
+    def on(self, component: Any) -> Any:
+        """Return a copy of a component that has these traits."""
+        passed = {name: value for name, value in vars(self).items() if name in _FACTS}
+        joined = vars(self).get("joined_state") if self.flattened else None
+        copies = (
+            copy_with(f, flattened=self.flattened, joined_state=joined, **passed)
+            for f in _functions(component)
+        )
+        return component._replace(**dict(zip(component._fields, copies, strict=False)))
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class Declared(Traits):
+    """All traits of a function, with those that only the package declares."""
+
+    joined_state: Callable | None = None  # state -> the form in which a step computes
+
+    # Facts that a wrapper does not change.
+    solution: Callable | None = None  # see `Algorithm.solution`
+    lower_level: Any = None  # a `LowerLevel`
+    upgraded: Callable | None = None  # checks a method's state, which may be a pickle
+    shares_state: bool = False  # a channel may give its workers the server's state
+
+    # Substitutes, which run in place of the function. A wrapper never gets them, since
+    # they would skip it.
+    generator: Callable | None = None  # see `_staging`
+    chunking: Any = None  # the `Chunking` of a compressor
+    links: Any = None  # the two of a server, for a spanning tree
+    common: bool = False  # a strategy keeps all nodes equal, so one row stands for all
+
+    # Substitutes that real clients run.
+    ends: Any = None  # the `Ends` of a channel
+    sides: Any = None  # of a strategy; of an optax transform, a function that has them
+    server_step: Any = None  # the `ServerStep` of a method
+    stages: Callable | None = None  # (x, y) -> those of a federated method
+    wrapped: bool = False  # the function wraps one that has any of these four
+
+
+_FACTS = "replicas", "solution", "lower_level", "upgraded", "shares_state"
+_FOR_CLIENTS = "ends", "sides", "server_step", "stages", "wrapped"
+_NOTHING = Declared()
+
+
+def _functions(component: Any) -> tuple[Callable, ...]:
+    functions = component[:2] if hasattr(component, "_fields") else ()
+    if len(functions) < 2 or not all(map(callable, functions)):
+        raise ValueError(
+            "`component` must be a named tuple that begins with two functions, such as "
+            f"a `dbo.Channel`; got {type(component).__name__}."
+        )
+    return functions
+
+
+def declared(function: Any) -> Declared:
+    """Return the traits that hold for a function."""
+    record = getattr(function, _ATTRIBUTE, _NOTHING)
+    if record is _NOTHING:
+        return record
+    # `functools.wraps` and `jax.jit` copy attributes.
+    inner = getattr(function, "__wrapped__", None)
+    is_inherited = getattr(inner, _ATTRIBUTE, None) is record
+    record = declared(inner) if is_inherited else record
+    if isinstance(function, _JITTED):
+        # It keeps the results, but its options may fit one form of the arguments only.
+        return Declared(**{n: vars(record)[n] for n in _FACTS + _FOR_CLIENTS})
+    if not is_inherited:
+        return record
+    wrapped = any(vars(record)[name] for name in _FOR_CLIENTS)
+    return Declared(**{n: vars(record)[n] for n in _FACTS}, wrapped=wrapped)
+
+
+def declare(*functions: Any, **traits: Any) -> None:
+    """Add traits to functions of our own, e.g. ``init`` and ``step``."""
+    for function in functions:
+        vars(function)[_ATTRIBUTE] = dataclasses.replace(declared(function), **traits)
+
+
+def copy_with(function: Callable, **traits: Any) -> Callable:
+    """Return a copy of a function with more traits; others may share the function."""
+    copy = functools.wraps(function)(lambda *a, **k: function(*a, **k))
+    vars(copy)[_ATTRIBUTE] = dataclasses.replace(declared(function), **traits)
+    return copy
+
+
+def for_clients(argument: str, *functions: Any) -> Declared:
+    """Return the traits of some functions, whose substitutes real clients may run.
+
+    Raises:
+        ValueError: if one of them was wrapped or replaced afterward.
+    """
+    first, *others = map(declared, functions)
+    pairs = ((vars(first)[n], vars(other)[n]) for other in others for n in _FOR_CLIENTS)
+    if first.wrapped or any(a is not b for a, b in pairs):
+        raise ValueError(
+            f"A function of {argument} was wrapped or replaced, and real clients would "
+            "run without this change. Make it part of an optax transform that you "
+            "pass, e.g. as the step size."
+        )
+    return first
