@@ -15,6 +15,7 @@ from jax.core import Tracer
 
 from dbojax import nodes
 from dbojax._helpers import _check, _graphs, _trees
+from dbojax._helpers._memory import is_large, settled
 from dbojax._helpers._staging import Stages, staged, stages
 from dbojax.base import Traffic, Tree
 from dbojax.nodes._parcels import to_neighbors
@@ -293,7 +294,18 @@ def publish(
     def read_all(*links):  # one after the other, which is faster on a TPU
         return jax.lax.map(lambda link: read(*link), links)
 
-    return Public(own, nodes.vmap(read_all)(arrived, *(old.copies for old in before)))
+    def in_place(messages, copies, *others):
+        def one(k, copies):
+            new = read(*jax.tree.map(lambda a: a[k], (messages, copies, *others)))
+            return jax.tree.map(lambda a, row: a.at[k].set(row), copies, new)
+
+        return jax.lax.fori_loop(0, links[0].shape[1], one, copies)
+
+    like = nodes.one(own)
+    replaces = before and is_large(like) and like == nodes.one(before[0].own)
+    own, arrived = settled(like, (own, arrived))
+    each = nodes.vmap(in_place if replaces else read_all)
+    return Public(own, each(arrived, *(old.copies for old in before)))
 
 
 def pull(
@@ -310,7 +322,7 @@ def pull(
     """
     w = mix.weights[0] if weights is None else weights
     # In float16 a difference of two values may overflow.
-    public = _trees.widened(public)
+    public, large = _trees.widened(public), is_large(nodes.one(like))
 
     def link_by_link(own):  # on CPU, faster for few links
         flat, rows = own.reshape(len(own), -1), jnp.asarray(w, own.dtype)
@@ -329,6 +341,9 @@ def pull(
 
     def from_copies(own, copies):
         rows = nodes.own(w, own)[:, 1:].astype(own.dtype)
+        if large:  # a product would keep the differences of all links in memory
+            links = zip(rows.T, copies.swapaxes(0, 1), strict=True)
+            return sum(nodes.scale(a, _trees.difference(c, own)) for a, c in links)
         differences = _trees.difference(copies, own[:, None])
         return jnp.einsum("nk,nk...->n...", rows, differences, precision="highest")
 

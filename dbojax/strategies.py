@@ -23,6 +23,7 @@ import optax
 
 from dbojax import _joined, mixing, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import staged, stages, together
 from dbojax._helpers._traits import declare, declared
 from dbojax._helpers._trees import repeat_numbers
@@ -306,6 +307,15 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
             both = yield from together([of_t, of_v])
             (t, memory_t, traffic_t), (mixed, memory_v, traffic_v) = both
             t = _add(t, change)
+            t, state = settled(
+                nodes.one(v),
+                (
+                    t,
+                    state._replace(
+                        tracker=(), direction=(), channel=(), tracker_channel=()
+                    ),
+                ),
+            )
             step, optimizer_state = _step(optimizer, t, state.optimizer, v, **extra)
             v, traffic = _add(mixed, step), traffic_t | traffic_v
         state = _Tracking(t, direction, memory_v, memory_t, optimizer_state)

@@ -91,6 +91,11 @@ def settled(variable: Tree, values: Tree) -> Tree:
     return structure.unflatten(floats.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
+def unfused(f: Callable[[Tree], Tree], v: Tree, key: jax.Array | None = None) -> Tree:
+    """Return `_trees.apart`, whose branch would copy a large result."""
+    return settled(v, f(v)) if is_large(v) else _trees.apart(f, v, key)
+
+
 @jax.custom_jvp
 def _barrier(arrays: Tree) -> Tree:
     def idle_loop(arrays: Tree) -> Tree:  # the compiler for CPUs removes barriers

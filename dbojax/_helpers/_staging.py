@@ -70,6 +70,11 @@ def finish(started: Stages[T]) -> T:
         arrived = parcel.route(parcel.content)
 
 
+def in_one_round(*calls: Callable[[], Any]) -> list[Any]:
+    """Return the results of independent calls, whose messages travel together."""
+    return finish(together(map(stages, calls)))
+
+
 def together(several: Iterable[Stages[T]]) -> Stages[list[T]]:
     """Run generators side by side, and join their parcels for each route."""
     running = list(several)

@@ -92,17 +92,16 @@ def root(square: jax.Array) -> jax.Array:
     return jnp.where(zero, 0, jnp.sqrt(jnp.where(zero, 1, square)))
 
 
+def dot(a: jax.Array, b: jax.Array) -> jax.Array:
+    """Return ``jnp.vdot`` in at least float32, without flattening sharded arrays."""
+    axes, wide = tuple(range(a.ndim)), jnp.promote_types(wide_dtype(a), b.dtype)
+    # Squares overflow early in float16, and a GPU may round float32 to fewer bits.
+    return jax.lax.dot_general(a.conj(), b, ((axes, axes), ((), ())), "highest", wide)
+
+
 def norm(tree: Tree) -> jax.Array:
     """Return the Euclidean norm over all leaves; zero for an empty tree."""
-
-    def square(leaf):
-        # Squares overflow early in float16, and a GPU may round float32 to fewer bits.
-        wide = wide_dtype(leaf)
-        return jnp.vdot(
-            leaf, leaf, precision="highest", preferred_element_type=wide
-        ).real
-
-    squares = map(square, jax.tree.leaves(tree))
+    squares = (dot(a, a).real for a in map(jnp.asarray, jax.tree.leaves(tree)))
     return root(sum(squares, start=jnp.zeros(())))
 
 
@@ -143,9 +142,10 @@ def eps(tree: Tree) -> float:
 def finite(tree: Tree) -> jax.Array:
     """Return whether all floating-point entries are finite."""
     floats = [a for a in jax.tree.leaves(tree) if jnp.issubdtype(a.dtype, jnp.inexact)]
-    # Zero or NaN. A CPU adds floats four times as fast as flags, and needs no memory.
-    sums = [jnp.sum(leaf - leaf).astype(float) for leaf in floats]
-    return _all([jnp.isfinite(a) for a in sums])
+    if [leaf.dtype for leaf in floats] == [jnp.float32]:  # e.g. a joined variable
+        # Zero or NaN: a CPU adds floats four times as fast as flags.
+        return jnp.isfinite(jnp.sum(floats[0] - floats[0]))
+    return _all([jnp.isfinite(leaf).all() for leaf in floats])
 
 
 def _all(flags: list[jax.Array]) -> jax.Array:
@@ -423,8 +423,10 @@ def node_mean(tree: Tree) -> Tree:
 @jax.jit(inline=True)  # traced once for each shape
 def _mean_of_rows(leaf: jax.Array) -> jax.Array:
     n, dtype = leaf.shape[0], jnp.result_type(leaf, float)  # 1 / n is no integer
-    rows = widened(leaf.reshape(n, -1).astype(dtype))
-    mean = jnp.dot(jnp.full((1, n), 1 / n, rows.dtype), rows, precision="highest")
+    rows = widened(leaf.astype(dtype))
+    mean = jnp.tensordot(
+        jnp.full((1, n), 1 / n, rows.dtype), rows, 1, precision="highest"
+    )
     return mean.reshape(leaf.shape[1:]).astype(dtype)
 
 

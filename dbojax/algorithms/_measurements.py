@@ -6,8 +6,8 @@ rows of S H S have equal norms (Bradley and Murray, 2011, arXiv:1110.2805).
 
 from __future__ import annotations
 
+import functools
 import math
-import operator
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -47,7 +47,8 @@ class Values(NamedTuple):
 
 def inner(a: Tree, b: Tree) -> jax.Array:
     """Return the inner product of two trees, in the default dtype."""
-    return jnp.asarray(optax.tree.vdot(*_trees.widened((a, b))), float)
+    products = jax.tree.map(_trees.dot, *_trees.widened((a, b)))
+    return jnp.asarray(sum(jax.tree.leaves(products)), float)
 
 
 def direction_of(v: Tree) -> Tree:
@@ -106,24 +107,25 @@ def curvatures(
         image = hessian(optax.tree.cast_like(tangent, y))
         return _trees.scaled(length, optax.tree.mul(scales, image))
 
-    def turn(before: Tree, given: tuple[Tree, Any]) -> tuple[Tree, Any]:
-        """Multiply a vector, plus a share of the previous result."""
-        v, share = given
-        mixed = _trees.scaled(jnp.copysign(share, inner(before, v)), before)
-        v = optax.tree.add(v, mixed)
+    def turn(vectors: tuple[Tree, Tree], number: jax.Array) -> tuple[Any, Any]:
+        """Multiply one of the three vectors; the first two become their results."""
+        probe, power = vectors
+        # Without a share of the probe's result, the power iteration is blind to an
+        # eigenvalue that grows later.
+        share = _trees.scaled(jnp.copysign(0.5, inner(probe, power)), probe)
+        choices = probe, optax.tree.add(power, share), velocity
+        v = jax.tree.map(functools.partial(jax.lax.select_n, number), *choices)
         image = product(v)
         unit = direction_of(image)
         gain = inner(unit, image) / jnp.maximum(_trees.norm(v), 0.5)
-        return unit, (unit, gain, inner(v, image))
+        new = (optax.tree.where(number == i, unit, a) for i, a in enumerate(vectors))
+        return tuple(new), (gain, inner(v, image))
 
     even = step % 2 == 0
-    v = direction_of(optax.tree.div(optax.tree.where(even, *velocities), scales))
-    # A loop compiles the model once for all three products. Without its share of the
-    # probe, the power iteration is blind to an eigenvalue that grows later.
-    vectors = jax.tree.map(lambda *a: jnp.stack(a), _signs(key, scales), power, v)
-    given = vectors, np.array([0, 0.5, 0], np.float32)
-    _, (units, gains, alongs) = jax.lax.scan(turn, v, given)
-    probed, power = (jax.tree.map(operator.itemgetter(i), units) for i in range(2))
+    velocity = direction_of(optax.tree.div(optax.tree.where(even, *velocities), scales))
+    # A loop compiles the model once for all three products.
+    start, numbers = (_signs(key, scales), power), np.arange(3, dtype=np.int32)
+    (probed, power), (gains, alongs) = jax.lax.scan(turn, start, numbers)
     found = Curvatures(gains[1].astype(float), alongs[2] * even, alongs[2] * ~even)
 
     def change(a: jax.Array) -> jax.Array:

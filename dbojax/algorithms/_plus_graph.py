@@ -2,40 +2,54 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import math
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _joined, channels, nodes, oracles
+from dbojax import _joined, nodes, oracles
 from dbojax._helpers import _check, _precision, _trees
-from dbojax._helpers._staging import finish, staged, stages, together
+from dbojax._helpers._memory import settled
+from dbojax._helpers._staging import (
+    Stages,
+    in_one_round,
+    staged,
+    stages,
+)
 from dbojax.algorithms import _measurements, _rule, _states
 from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured
-from dbojax.algorithms.c2dfb import EXACT_GAMMA
-from dbojax.algorithms.compose import (
-    BilevelState,
-    Phase,
-    _at_all_nodes,
-    _check_batch,
-    _run,
-    compose,
-    one_number,
+from dbojax.algorithms._phases import (
+    at_all_nodes,
+    check_batch,
+    delayed,
+    numbered_keys,
+    run_phase,
 )
+from dbojax.algorithms._plus_gossip import (
+    consensus_step,
+    gossip,
+    only_where,
+    preconditioned,
+)
+from dbojax.algorithms.c2dfb import EXACT_GAMMA
+from dbojax.algorithms.compose import BilevelState, Phase, compose, one_number
 from dbojax.base import (
     Algorithm,
     Calls,
-    Channel,
     Compressor,
     InnerBatches,
+    Metrics,
     Oracle,
     Problem,
     State,
     Strategy,
+    Traffic,
     Tree,
     Variables,
 )
@@ -64,6 +78,16 @@ class _RuleState(NamedTuple):
     dual: Tree  # (n, ...), what a node's probes add to `log_norms` beyond the mean
 
 
+class _Node(NamedTuple):
+    """What a node reads for its measurements."""
+
+    point: Variables
+    strategies: dict[str, State]
+    log_norms: Tree
+    power: Tree
+    dual: Tree
+
+
 def _differences(problem: Problem) -> Oracle:
     """Return finite differences that shift y by a hundredth of its length."""
 
@@ -75,48 +99,6 @@ def _differences(problem: Problem) -> Oracle:
         return at(radius).directions(key, x, y, z, memory, batch)
 
     return at(1.0)._replace(directions=_joined.marked(directions))
-
-
-def _gossip(
-    mix: Mix, compressor: Compressor | None, gamma: Any = 1.0, units: State = None
-) -> Channel:
-    if compressor is None:
-        return channels.exact(mix, gamma)
-    choco = channels.choco if mix.is_fixed() else channels.choco_links
-    made = choco(mix, compressor, gamma)
-    return made._replace(exchange=functools.partial(made.exchange, units=units))
-
-
-def _only_where(moves: Tree, channel: Channel) -> Channel:
-    """Keep the noise of compression out of the leaves that no node has moved."""
-
-    @staged
-    def exchange(key, v, state):
-        change, state, sent = yield from stages(channel.exchange, key, v, state)
-        change = jax.tree.map(lambda m, a: jnp.where(m, a, 0), moves, change)
-        return change, state, sent
-
-    return channel._replace(exchange=exchange)
-
-
-def _consensus_step(mix: Mix, compressor: Compressor | None, like: Tree) -> jax.Array:
-    """Return δ / max(1 - W_ii), at most 1, for the measured contraction δ.
-
-    Compression delays a value by 1 / δ rounds. Such a delay is stable for steps up to
-    2δ Re μ / |μ|², over the eigenvalues μ of I - W, which Gershgorin's discs bound.
-    """
-    outflow = 1 - mix.weights[:, :, 0].min()
-    delta = _measurements.contraction(compressor, like)
-    return delta / jnp.maximum(delta, outflow)
-
-
-def _exp(factor: float, state: State) -> State:
-    """Apply ``exp(factor * a)`` to the copies in the state of a channel."""
-
-    def of_leaf(a: jax.Array) -> jax.Array:
-        return jnp.exp(factor * a) if jnp.issubdtype(a.dtype, jnp.floating) else a
-
-    return jax.tree.map(of_leaf, state)
 
 
 def _given(strategy: Strategy, **extra: Tree) -> Strategy:
@@ -146,179 +128,222 @@ def on_graph(
     inner_steps: int,
 ) -> Algorithm:
     """Return C²DFB+."""
-    c, oracle, n = plan.constants, _differences(problem), len(mix.neighbours)
-    upper, lower = _rule.upper_rule(plan), _rule.lower_rule(c)
-    gossip = functools.partial(_gossip, mix)
-    # A few numbers go up and down a spanning tree, in at most n rounds.
-    delay = _trees.ceil_div(n, 1 + inner_steps)
+    method = _Method(problem, _differences(problem), plan, compressor, mix, inner_steps)
+    on_trees = _joined.algorithm(method.init, method.step, large=True)
+    return _states.checking(*on_trees, _RuleState)
 
-    project = _joined.marked(lambda x: plan.projected(x))
 
-    plain = gossip(compressor)
-    outer, inner = (gradient_tracking(plain, tx) for tx in (upper, lower))
-    at_rest = compose(problem, oracle, Phase(outer, inner, inner))
-    of_x, of_y, of_z = oracle.calls
-    calls = (
-        of_x + (of_y + of_z) * inner_steps + _measurements.CALLS + Calls(gradients=1)
-    )
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Method:
+    """C²DFB+, with the four parts of a step in the order of the manual."""
 
-    def speed(old: _RuleState) -> jax.Array:
-        """Return the factor of the step sizes that slow gossip requires."""
-        # On a directed graph, disagreement circulates and resonates with the momentum.
-        damping = 1 if mix.is_symmetric() else 0.12
-        return jnp.minimum(old.gammas[1] / EXACT_GAMMA, 1) * damping
+    problem: Problem
+    oracle: Oracle
+    plan: _rule.Plan
+    compressor: Compressor | None
+    mix: Mix
+    inner_steps: int
 
-    def upper_round(state: BilevelState) -> Phase:
-        old, like = state.memory, nodes.one(state.x)
-        units = _joined.spread(_arrived(old.numbers, like).units, like)
+    def __post_init__(self) -> None:
+        gossip(self.mix, self.compressor)  # rejects a graph that has no such channel
+
+    def init(self, x: Tree, y: Tree) -> BilevelState:
+        return self._jitted_begin(*_trees.start(x, y))
+
+    @functools.cached_property
+    def _jitted_begin(self) -> Callable[[Tree, Tree], BilevelState]:
+        return jax.jit(lambda x, y: self._begin(x, y))
+
+    def _begin(self, x: Tree, y: Tree) -> BilevelState:
+        plan, mix, plain = self.plan, self.mix, gossip(self.mix, self.compressor)
+        upper = gradient_tracking(plain, _rule.upper_rule(plan))
+        lower = gradient_tracking(plain, _rule.lower_rule(plan.constants))
+        at_rest = compose(self.problem, self.oracle, Phase(upper, lower, lower))
+        state = at_rest.init(nodes.vmap(plan.projected)(x), y)
+        # A few numbers go up and down a spanning tree, in at most n rounds.
+        delay = _trees.ceil_div(len(mix.neighbours), 1 + self.inner_steps)
+        entries = len(Curvatures._fields + Values._fields) + 2 * _joined.count(x)
+        gammas = [consensus_step(mix, self.compressor, nodes.one(v)) for v in (x, y)]
+        zeros = nodes.zeros(_trees.wide(y))
+        rule = _RuleState(
+            monitor=_rule.MonitorState.first(),
+            numbers=jnp.zeros((1 + delay, entries)),
+            gammas=jnp.stack(gammas),
+            log_norms=zeros,
+            channel=plain.init(zeros),
+            power=zeros,
+            dual=zeros,
+        )
+        return _trees.copied(state._replace(memory=rule))
+
+    @_precision.highest_unless_set
+    def step(
+        self, key: jax.Array, state: BilevelState, batch: Tree
+    ) -> tuple[BilevelState, Metrics]:
+        _check.key(key)
+        state = _states.checked(self.init, state, _RuleState)
+        check_batch(self.problem, state, batch, self.inner_steps)
+        key_x, key_probe, key_norms, key_lower = numbered_keys(key, 4)
+        rule, state = state.memory, state._replace(memory=())
+        rounds = self._rounds_on(batch)
+
+        # 1 and 2. x is first: once y and z fit a batch, it gives a biased direction.
+        (state, sent_x, _), (rule, sent_norms) = in_one_round(
+            functools.partial(rounds, self.upper_round(state, rule), key_x, state),
+            functools.partial(self.gossip_preconditioners, key_norms, rule),
+        )
+        state, rule = settled(nodes.one(state[:2]), (state, rule))
+        # 3.
+        own, log_norms, power = self.measure(key_probe, state, rule, batch)
+        rule = self.agree(rule, own, nodes.one(state.x))
+        # 4.
+        lower = self.lower_rounds(state, rule, own.curvatures.largest)
+        state, sent_lower, _ = rounds(lower, key_lower, state)
+
+        rule = rule._replace(log_norms=log_norms, power=power)
+        state = state._replace(memory=rule, step=state.step + 1)
+        state = settled(nodes.one(state[:2]), state)
+        traffic = sent_x + sent_lower * self.inner_steps
+        numbers = one_number(traffic, len(self.mix.neighbours)) * rule.numbers.shape[1]
+        traffic |= sent_norms | numbers
+        return state, self.metrics(state, batch, traffic)
+
+    def upper_round(self, state: BilevelState, rule: _RuleState) -> Phase:
+        """Return the round of x, whose messages are in the units of its leaves."""
+        plan, compressor, like = self.plan, self.compressor, nodes.one(state.x)
+        units = _joined.spread(_arrived(rule.numbers, like).units, like)
         moves = jax.tree.map(lambda a: a > 0, units)
         units = jax.tree.map(lambda m, a: jnp.where(m, a, 1), moves, units)
         # Not the measured slopes: one near zero would amplify the rotation's noise.
         slopes = jax.tree.map(jnp.reciprocal, units)
         value, tracker = (
-            gossip(compressor and in_units(compressor, own), old.gammas[0])
+            gossip(self.mix, compressor and in_units(compressor, own), rule.gammas[0])
             for own in (units, slopes)
         )
-        value = _only_where(moves, value) if plan.optimizer else value
-        slowed = old.monitor._replace(pace=old.monitor.pace * speed(old) ** 0.5)
-        extra = _each(state, {"monitor": slowed, "done": state.step})
-        x = _given(gradient_tracking(value, upper, tracker), **extra)
-        return Phase(x=x if plan.bounds is None else projected(x, project))
-
-    def lower_rounds(state: BilevelState, old: _RuleState, largest: jax.Array) -> Phase:
-        """Return the rounds of y and z; ``largest`` is each node's own L."""
-        monitor = old.monitor
-        # Gradient tracking with momentum is unstable with full consensus steps.
-        gamma = jnp.minimum(old.gammas[1], EXACT_GAMMA)
-        value, tracker = (
-            gossip(compressor, gamma, _exp(power, old.channel)) for power in (-0.5, 0.5)
-        )
-        move = gradient_tracking(value, lower, tracker)
-        # The common L is a step old, and may have grown tenfold since.
-        size = monitor.step_size(c, jnp.maximum(monitor.curvatures.largest, largest))
-        scales = _measurements.preconditioner(old.log_norms)
-        y, z = (
-            _given(move, curvature=a, scales=scales, size=speed(old) * size)
-            for a in _each(state, monitor.curvatures[1:])
-        )
-        return Phase(y=y, z=z, times=inner_steps)
+        value = only_where(moves, value) if plan.optimizer else value
+        pace = rule.monitor.pace * self._speed(rule) ** 0.5
+        extra = {"monitor": rule.monitor._replace(pace=pace), "done": state.step}
+        move = gradient_tracking(value, _rule.upper_rule(plan), tracker)
+        move = _given(move, **_each(state, extra))
+        if plan.bounds is not None:
+            move = projected(move, _joined.marked(lambda x: plan.projected(x)))
+        return Phase(x=move)
 
     @staged
-    def shared(key: jax.Array, old: _RuleState):
-        """Gossip the preconditioners, with the dual variable of exact diffusion.
+    def gossip_preconditioners(
+        self, key: jax.Array, rule: _RuleState
+    ) -> Stages[tuple[_RuleState, Traffic]]:
+        """Gossip their logarithms, with the dual variable of exact diffusion.
 
         Without it, a node would keep far larger steps than its neighbors in entries in
         which only they have curvature, and apply these steps to their gradients.
         """
-        exchange = gossip(compressor, old.gammas[1]).exchange
+        exchange = gossip(self.mix, self.compressor, rule.gammas[1]).exchange
         change, channel, sent = yield from stages(
-            exchange, key, old.log_norms, old.channel
+            exchange, key, rule.log_norms, rule.channel
         )
-        gain = c.dual * old.gammas[1] * mix.is_symmetric()
-        dual = optax.tree.sub(old.dual, _trees.scaled(gain, change))
-        log_norms = optax.tree.add(old.log_norms, change)
-        return old._replace(log_norms=log_norms, channel=channel, dual=dual), sent
+        gain = self.plan.constants.dual * rule.gammas[1] * self.mix.is_symmetric()
+        dual = optax.tree.sub(rule.dual, _trees.scaled(gain, change))
+        log_norms = optax.tree.add(rule.log_norms, change)
+        return rule._replace(log_norms=log_norms, channel=channel, dual=dual), sent
 
-    @jax.jit
-    def begin(x: Tree, y: Tree) -> BilevelState:
-        state = at_rest.init(nodes.vmap(plan.projected)(x), y)
-        zeros = nodes.zeros(_trees.wide(y))
-        entries = len(Curvatures._fields + Values._fields) + 2 * _joined.count(x)
-        gammas = [_consensus_step(mix, compressor, nodes.one(v)) for v in (x, y)]
-        common = (
-            _rule.MonitorState.first(),
-            jnp.zeros((1 + delay, entries)),
-            jnp.stack(gammas),
+    def measure(
+        self, key: jax.Array, state: BilevelState, rule: _RuleState, batch: Tree
+    ) -> tuple[_Numbers, Tree, Tree]:
+        """Return each node's numbers, and its next ``log_norms`` and ``power``."""
+
+        @nodes.on_blocks
+        def at_nodes(*stacked: Tree, monitor: _rule.MonitorState) -> Any:
+            return _trees.by_row(functools.partial(self._measure, monitor), *stacked)
+
+        strategies = {  # the states of channels need not have rows
+            name: own._replace(channel=(), tracker_channel=())
+            for name, own in state.strategies.items()
+        }
+        point = Variables(*state[:3])
+        node = _Node(point, strategies, rule.log_norms, rule.power, rule.dual)
+        samples = batch.outer if isinstance(batch, InnerBatches) else batch
+        return at_nodes(nodes.keys(key, state.y), node, samples, monitor=rule.monitor)
+
+    def _measure(
+        self, monitor: _rule.MonitorState, key: jax.Array, node: _Node, batch: Tree
+    ) -> tuple[_Numbers, Tree, Tree]:
+        c, (x, y, z) = self.plan.constants, node.point
+        adam, lower = node.strategies["x"].optimizer, [node.strategies[n] for n in "yz"]
+        vectors = node.log_norms, node.power, [own.optimizer.velocity for own in lower]
+        curvatures, change, power = _measurements.curvatures(
+            self.problem,
+            key,
+            x,
+            y,
+            batch,
+            *vectors,
+            monitor.probe_weight(c),
+            monitor.age,
         )
-        memory = _RuleState(*common, zeros, plain.init(zeros), zeros, zeros)
-        return _trees.copied(state._replace(memory=memory))
+        trackers = [own.tracker for own in lower]
+        values = _measurements.values(self.problem, x, y, z, trackers, batch)
+        numbers = _Numbers(curvatures, values, adam.units(self.plan, x), adam.slopes(c))
+        change = optax.tree.sub(change, node.dual)
+        return numbers, _measurements.equilibrated(node.log_norms, change), power
 
-    def init(x: Tree, y: Tree) -> BilevelState:
-        return begin(*_trees.start(x, y))
-
-    @nodes.on_blocks
-    def measure(*stacked: Tree, monitor: _rule.MonitorState):
-        def at_node(
-            key, x, y, z, batch, adam, trackers, log_norms, dual, power, velocities
-        ):
-            weight = monitor.probe_weight(c)
-            at = problem, key, x, y, batch, log_norms, power, velocities
-            found, change, power = _measurements.curvatures(*at, weight, monitor.age)
-            values = _measurements.values(problem, x, y, z, trackers, batch)
-            numbers = _Numbers(found, values, adam.units(plan, x), adam.slopes(c))
-            change = optax.tree.sub(change, dual)
-            return numbers, _measurements.equilibrated(log_norms, change), power
-
-        return _trees.by_row(at_node, *stacked)
-
-    def agreed(old: _RuleState, own: _Numbers) -> jax.Array:
-        """Send the nodes' numbers, and return the queue."""
+    def agree(self, rule: _RuleState, own: _Numbers, like: Tree) -> _RuleState:
+        """Send the nodes' numbers, and observe those that arrive; x is ``like``."""
         rows = nodes.gather(jax.vmap(_trees.ravel)(_joined.in_order(own)))
-        newest = rows.mean(0).at[0].set(rows[:, 0].max())[None]
-        queue = jnp.concatenate([old.numbers[1:], newest])
-        return jnp.where(old.monitor.age == 0, newest, queue)
+        newest = rows.mean(0).at[0].set(rows[:, 0].max())
+        queue = delayed(rule.numbers, newest, rule.monitor.age)
+        curvatures, values, units, slopes = _arrived(queue, like)
+        effect = _rule.unit_effect(like, units, slopes)
+        monitor = _rule.observe(self.plan, rule.monitor, curvatures, values, effect)
+        return rule._replace(monitor=monitor, numbers=queue)
 
-    @_precision.highest_unless_set
-    def step(key: jax.Array, state: BilevelState, batch: Tree):
-        _check.key(key)
-        state = _states.checked(init, state, _RuleState)
-        _check_batch(problem, [Phase(times=inner_steps)], state, batch)
-        key_x, key_probe, key_norms, key = (
-            jax.random.fold_in(key, i) for i in range(4)
+    def lower_rounds(
+        self, state: BilevelState, rule: _RuleState, largest: jax.Array
+    ) -> Phase:
+        """Return the rounds of y and z; ``largest`` is each node's own L."""
+        c, monitor = self.plan.constants, rule.monitor
+        # Gradient tracking with momentum is unstable with full consensus steps.
+        gamma = jnp.minimum(rule.gammas[1], EXACT_GAMMA)
+        value = tracker = plain = gossip(self.mix, self.compressor, gamma)
+        if self.compressor is not None:
+            value, tracker = (
+                preconditioned(plain, a, rule.channel) for a in (-0.5, 0.5)
+            )
+        move = gradient_tracking(value, _rule.lower_rule(c), tracker)
+        # The common L is a step old, and may have grown tenfold since.
+        size = monitor.step_size(c, jnp.maximum(monitor.curvatures.largest, largest))
+        scales = _measurements.preconditioner(rule.log_norms)
+        y, z = (
+            _given(move, curvature=a, scales=scales, size=self._speed(rule) * size)
+            for a in _each(state, monitor.curvatures[1:])
         )
-        # One trace serves both phases.
-        directions = jax.jit(
-            _at_all_nodes(_joined.oracle(oracle).directions, ()), inline=True
-        )
+        return Phase(y=y, z=z, times=self.inner_steps)
 
-        # x moves first: once y and z have fitted a batch, it gives a biased direction.
-        both: list[Any] = [
-            _run(
-                directions,
-                upper_round(state),
-                key_x,
-                state._replace(memory=()),
-                batch,
-                {},
-            ),
-            stages(shared, key_norms, state.memory),
-        ]
-        (state, traffic, direction), (old, sent) = finish(together(both))
-
-        x, y, z = (state.strategies[name] for name in "xyz")
-        own, log_norms, power = measure(
-            nodes.keys(key_probe, state.y),
-            *state[:3],
-            batch.outer if isinstance(batch, InnerBatches) else batch,
-            x.optimizer,
-            (y.tracker, z.tracker),
-            old.log_norms,
-            old.dual,
-            old.power,
-            (y.optimizer.velocity, z.optimizer.velocity),
-            monitor=old.monitor,
-        )
-        queue, like = agreed(old, own), nodes.one(state.x)
-        numbers = _arrived(queue, like)
-        effect = _rule.unit_effect(like, numbers.units, numbers.slopes)
-        monitor = _rule.observe(plan, old.monitor, *numbers[:2], effect)
-        old = old._replace(monitor=monitor, numbers=queue, power=power)
-
-        rounds = lower_rounds(state, old, own.curvatures.largest)
-        new, each, _ = finish(_run(directions, rounds, key, state, batch, {}))
-        new = new._replace(memory=old._replace(log_norms=log_norms), step=new.step + 1)
-
-        traffic += each * inner_steps
-        traffic |= sent | one_number(traffic, n) * queue.shape[1]
-        given = problem, Variables(*new[:3]), batch, direction, traffic, calls
+    def metrics(self, state: BilevelState, batch: Tree, traffic: Traffic) -> Metrics:
+        """Return the metrics of a step that has ended in this state."""
+        of_x, of_y, of_z = self.oracle.calls
+        calls = of_x + (of_y + of_z) * self.inner_steps
+        calls += _measurements.CALLS + Calls(gradients=1)
+        direction = state.strategies["x"].direction
+        given = self.problem, Variables(*state[:3]), batch, direction, traffic, calls
         metrics = measured(*given, common=())
-        ends = sketch(new.strategies["x"].optimizer.origin), sketch(new.x)
+        ends = sketch(state.strategies["x"].optimizer.origin), sketch(state.x)
         origin, x = nodes.node_mean(pooled(ends))
-        size = max(1, _trees.size(nodes.one(new.x)))
+        size = max(1, _trees.size(nodes.one(state.x)))
         # `progress` takes means over the entries, of which a sketch has fewer.
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
-        spread = metrics.consensus.x / math.sqrt(n * size)
-        at = monitor, origin, x, spread, new.step
-        return new, metrics._replace(progress=_rule.progress(plan, *at))
+        spread = metrics.consensus.x / math.sqrt(len(self.mix.neighbours) * size)
+        at = state.memory.monitor, origin, x, spread, state.step
+        return metrics._replace(progress=_rule.progress(self.plan, *at))
 
-    return _states.checking(*_joined.algorithm(init, step, large=True), _RuleState)
+    def _rounds_on(self, batch: Tree) -> Callable:
+        """Return ``(phase, key, state) -> (state, traffic, direction of x)``."""
+        local = _joined.oracle(self.oracle).directions
+        directions = jax.jit(at_all_nodes(local, ()), inline=True)  # traced once
+        return functools.partial(run_phase, directions, batch=batch, mask={})
+
+    def _speed(self, rule: _RuleState) -> jax.Array:
+        """Return the factor of the step sizes that slow gossip requires."""
+        # On a directed graph, disagreement circulates and resonates with the momentum.
+        damping = 1 if self.mix.is_symmetric() else 0.12
+        return jnp.minimum(rule.gammas[1] / EXACT_GAMMA, 1) * damping

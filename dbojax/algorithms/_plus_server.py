@@ -11,13 +11,15 @@ import optax
 
 from dbojax import _joined, channels, nodes, oracles
 from dbojax._helpers import _check, _precision, _trees, _vectors
+from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import finish, stages, together
 from dbojax._helpers._traits import declare
 from dbojax.algorithms import _measurements, _rule, _states
 from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured
+from dbojax.algorithms._phases import check_batch
 from dbojax.algorithms._server_step import ServerStep, Signals, with_server_step
-from dbojax.algorithms.compose import BilevelState, Phase, _check_batch
+from dbojax.algorithms.compose import BilevelState
 from dbojax.base import (
     Algorithm,
     Channel,
@@ -224,7 +226,7 @@ def simulated(
     def step(key: jax.Array, state: BilevelState, batch: Tree, mask: Any = None):
         _check.key(key)
         state = _states.checked(init, state, _Memory)
-        _check_batch(problem, [Phase()], state, batch)
+        check_batch(problem, state, batch)
         samples = batch.outer if isinstance(batch, InnerBatches) else batch
         keys, (rule, before) = sides.keys(key), state.memory
         replica = _Replica(axis.first(Variables(*state[:3])), state.step, rule)
@@ -252,7 +254,8 @@ def simulated(
         if mask is not None and not tree:  # absent workers need the means, too
             total = mask.count * traffic.message + n * traffic.down
             traffic = traffic._replace(total=total)
-        variables, done, rule = sides.move(replica, axis.first(means))
+        given = settled(replica.variables[:2], (replica, axis.first(means)))
+        variables, done, rule = sides.move(*given)
         x, y, z = axis.repeated(power, value=variables)
         state = BilevelState(x, y, z, _Memory(rule, power), links, done)
         given = problem, Variables(x, y, z), batch, signals["x"], traffic, calls

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import numbers
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
 import jax
@@ -16,10 +16,18 @@ from jax.core import Tracer
 
 from dbojax import _joined, channels, nodes
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._staging import finish, staged, stages, together
+from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare
 from dbojax.algorithms._lower_level import moved_by, solving
 from dbojax.algorithms._metrics import measured
+from dbojax.algorithms._phases import (
+    at_all_nodes,
+    by_node,
+    check_batch,
+    delayed,
+    numbered_keys,
+    run_phase,
+)
 from dbojax.algorithms._server_step import ServerStep, with_server_step
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
@@ -34,11 +42,7 @@ from dbojax.base import (
     Traffic,
     Tree,
     Variables,
-    by_level,
 )
-from dbojax.hypergradients._common import check_objective
-from dbojax.nodes._summaries import sketch
-from dbojax.nodes.axis import repeated
 from dbojax.oracles import Estimated
 from dbojax.strategies import diffusion_cta, is_common, projected, sides_of
 
@@ -246,11 +250,11 @@ def compose(
                 "`state` is of another method, or was placed on a mesh after "
                 "`method.init`. Write `method.init(*dbo.place((x, y), mesh))`."
             )
-        _check_batch(problem, phases, state, batch)
+        check_batch(problem, state, batch, max(phase.times for phase in phases))
         traffic = Traffic()
         calls = Calls()
         direction = None
-        *keys, key_mask, key_shared = _split(key, len(phases) + 2)
+        *keys, key_mask, key_shared = numbered_keys(key, len(phases) + 2)
         if mask is not None:
             _check.kind(mask, Participation, "mask", "dbo.Participation(present, 2)")
             _check.that(mask.mask is not None, "`mask` must name the participants.")
@@ -260,12 +264,12 @@ def compose(
         mask = {} if mask is None else {"mask": mask}
         if shared is not None:
             state = _agree(shared, common, key_shared, state, batch)
-        directions = _at_all_nodes(oracle.directions, common)
+        directions = at_all_nodes(oracle.directions, common)
         if len(phases) > 1 and isinstance(state.step, Tracer):
             directions = jax.jit(directions, inline=True)  # one trace for all phases
         for phase, key_phase in zip(phases, keys, strict=True):
-            state, sent, along = yield from _run(
-                directions, phase, key_phase, state, batch, mask
+            state, sent, along = yield from stages(
+                run_phase, directions, phase, key_phase, state, batch, mask
             )
             traffic += sent * phase.times
             for name in phase.moves:
@@ -322,8 +326,8 @@ def _server_step(oracle: Oracle, sides: dict, participants: int | None) -> Serve
         return _Replica(x, y, z, common), (memory, own)
 
     def keys(key):
-        key_phase, key_mask = _split(key, 2)
-        moves = zip(("oracle", *sides), _split(key_phase, 4), strict=True)
+        key_phase, key_mask = numbered_keys(key, 2)
+        moves = zip(("oracle", *sides), numbered_keys(key_phase, 4), strict=True)
         return dict(moves, participants=key_mask)
 
     def work(key, worker, replica, state, batch):
@@ -364,10 +368,9 @@ def _agree(shared, common, key, state, batch):
     """Measure the shared number at all nodes, and start to use the next result."""
     batch = batch.outer if isinstance(batch, InnerBatches) else batch
     inputs = nodes.keys(key, state.x), state.x, state.y, state.z, state.memory, batch
-    numbers, memory = _at_all_nodes(shared.local, common)(inputs, {})
+    numbers, memory = at_all_nodes(shared.local, common)(inputs, {})
     newest = shared.reduce(nodes.gather(numbers)).astype(state.shared.dtype)
-    queue = jnp.append(state.shared[1:], newest)
-    queue = jnp.where(state.step == 0, newest, queue)
+    queue = delayed(state.shared, newest, state.step)
     return state._replace(memory=memory, shared=queue)
 
 
@@ -380,106 +383,6 @@ def one_number(traffic: Traffic, n: int) -> Traffic:
     if not links:
         return Traffic()
     return Traffic(size, size * links)
-
-
-def _at_all_nodes(local: Callable, common: Sequence[str]) -> Callable:
-    """Map a node's function, e.g. its directions, over stacked arguments.
-
-    Variables that are ``common`` to all nodes enter once. So whatever depends on them
-    alone is computed once, and the nodes' products with them are one product.
-    """
-
-    def at_device(inputs: tuple, keywords: dict[str, Tree]) -> Tree:
-        keys, *variables, memory, batch = inputs
-        own: dict[str, Tree] = dict(zip(_VARIABLES, variables, strict=True))
-        shared = {name: jax.tree.map(lambda a: a[0], own.pop(name)) for name in common}
-
-        def at_node(key, own, memory, batch, keywords):
-            x, y, z = map((own | shared).get, _VARIABLES)
-            return local(key, x, y, z, memory, batch, **keywords)
-
-        return _trees.by_row(at_node, keys, own, memory, batch, keywords)
-
-    return nodes.on_blocks(at_device)
-
-
-def _run(directions, phase, key, state, batch, mask):
-    """Run all rounds of a phase.
-
-    Return the state, the traffic of one round, and the ``direction`` of `measured`
-    (None if the phase does not move x).
-    """
-    if phase.restart:
-        fresh = {name: _restarted(state.strategies[name]) for name in phase.moves}
-        state = state._replace(strategies=state.strategies | fresh)
-    inner = None
-    if isinstance(batch, InnerBatches):
-        # An estimator of hypergradients gives the inner batches to its own solver.
-        if phase.times == 1 and Estimated.within(state.memory):
-            batch = by_node(batch)
-            return (yield from _round(directions, phase, key, state, batch, mask))
-        inner = jax.tree.map(lambda leaf: leaf[: phase.times], batch.inner)
-        batch = batch.outer
-    if phase.times == 1:
-        return (yield from _round(directions, phase, key, state, batch, mask))
-
-    def one_round(state, per_round):
-        key, samples = per_round
-        samples = batch if samples is None else samples
-        one = _round(directions, phase, key, state, samples, mask)
-        state, traffic, along = finish(one)
-        norm = None if along is None else _trees.norm(nodes.node_mean(sketch(along)))
-        return state, (traffic, norm)
-
-    keys = jax.random.split(key, phase.times)
-    state, (traffic, norms) = jax.lax.scan(one_round, state, (keys, inner))
-    if norms is None:
-        return state, traffic, None
-    return state, traffic, repeated(state.y, value=norms[-1])
-
-
-def by_node(batch: InnerBatches) -> InnerBatches:
-    """Move the node axis of inner batches to axis 0, so that `vmap` maps over it."""
-    inner = jax.tree.map(lambda leaf: jnp.moveaxis(leaf, 1, 0), batch.inner)
-    return batch._replace(inner=inner)
-
-
-def _round(directions, phase, key, state, batch, mask):
-    """Compute directions at the current point and move all variables of the phase."""
-    key_oracle, *key_moves = _split(key, 1 + len(phase.moves))
-    keys = nodes.keys(key_oracle, state.x)
-    inputs = keys, state.x, state.y, state.z, state.memory, batch
-    keywords = {}
-    if len(state.shared):
-        keywords["shared"] = jnp.broadcast_to(state.shared[0], len(keys))
-    computed, memory = directions(inputs, keywords)
-    if mask:  # absent workers keep their state
-        present = nodes.own(mask["mask"].mask, state.x)
-        memory = _trees.where(present, memory, state.memory)
-    along = dict(zip(_VARIABLES, computed, strict=True))
-    moved = {}
-    strategies = dict(state.strategies)
-    traffic = Traffic()
-    results = yield from together(
-        stages(s.update, key, getattr(state, n), along[n], strategies[n], **mask)
-        for (n, s), key in zip(phase.moves.items(), key_moves, strict=True)
-    )
-    for name, result in zip(phase.moves, results, strict=True):
-        moved[name], strategies[name], sent = result
-        traffic |= sent  # all variables of a phase share their packets
-    state = state._replace(memory=memory, strategies=strategies, **moved)
-    return state, traffic, along["x"] if "x" in phase.moves else None
-
-
-def _split(key, count):
-    return [jax.random.fold_in(key, index) for index in range(count)]
-
-
-def _restarted(memory):
-    """Reset the trackers of a strategy to zero, but keep its channels' states."""
-    names = {"tracker", "direction"} & set(getattr(memory, "_fields", ()))
-    zeros = {name: nodes.zeros(getattr(memory, name)) for name in names}
-    return memory._replace(**zeros) if zeros else memory
 
 
 def _check_phases(phases, participants, shared):
@@ -503,27 +406,3 @@ def _check_phases(phases, participants, shared):
                     f"The strategy of {name} needs all nodes in every round. Leave out "
                     "`participants`, or use `dbo.strategies.allreduce`."
                 )
-
-
-def _check_batch(problem, phases, state, batch):
-    n = _check.stacked(state.y, "y")
-    outer = batch
-    if isinstance(batch, InnerBatches):
-        _check.stacked(batch.inner, "batch.inner", n, axis=1)
-        rounds = max(phase.times for phase in phases)
-        got = min((len(leaf) for leaf in jax.tree.leaves(batch.inner)), default=rounds)
-        if got < rounds:
-            raise ValueError(
-                f"`InnerBatches.inner` needs a batch for each of {rounds} rounds on "
-                f"axis 0; got {got}. Use "
-                f"`dbo.data.samplers.fresh_rounds(sampler, {rounds})`."
-            )
-        outer = batch.outer
-    _check.stacked(outer, "batch", n)
-    upper, lower = by_level(outer)
-    if outer is not batch and Estimated.within(state.memory):
-        # The inner solver of the estimator gets the inner batches.
-        lower = by_level(nodes.one(batch.inner))[1]
-    x, y = _joined.split(nodes.one((state.x, state.y)))
-    for name, sample in zip(Problem._fields, (upper, lower), strict=True):
-        check_objective(getattr(problem, name), name, x, y, nodes.one(sample))

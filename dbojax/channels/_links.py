@@ -28,6 +28,7 @@ from dbojax.channels import _codec, _serving
 from dbojax.channels._codec import DENSE, Link, Received, ServerState
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
+from dbojax.compressors._sharded import on_shards
 from dbojax.compressors.sparse import on_vectors
 from dbojax.nodes import axis
 from dbojax.nodes._means import averaging
@@ -246,6 +247,7 @@ class Server(NamedTuple):
                 "backward": self.backward,
             }
             return (yield from _serving.uplink(up, down, key, v, state, **how))
+        up = up._replace(compressor=on_shards(up.compressor, v))
         given = up, nodes.keys(key, v), v, state, present, per_sender
         if alone:
             mean, share, workers = _simulate_upload(*given)
@@ -272,6 +274,9 @@ class Server(NamedTuple):
             served = _serving.downlink(up, down, key, v, arrived, self.backward)
             result, memory, share = yield from served
         else:  # each device computes the server's message, so none is sent
+            down = down._replace(
+                compressor=on_shards(down.compressor, _trees.as_row(v))
+            )
             v, before = settled(v, (v, state.down))
             state = state._replace(down=before)
             if direct.is_direct(down.compressor):
@@ -345,19 +350,21 @@ def _average(link, message, like, per_sender, some, gathers=False):
     whole = vectors.total_like(like) if vectors else like
 
     def plus(message, total, change):
-        """Return ``total + change(decoded message)``."""
+        """Return ``total + change(values)``; only `OnVectors` decode them here."""
         if vectors:
             return vectors.add(message, total, change)
-        decoded = link.compressor.decompress(message, like)
-        return jax.tree.map(lambda t, c: t + change(c), total, decoded)
+        return jax.tree.map(lambda t, c: t + change(c), total, message)
 
     def add(total, message, n):
         sent, senders, share = total
         present: Any = True
+        if not vectors:
+            message = link.compressor.decompress(message, like)
         if some:
-            read = vectors.numbers if vectors else link.compressor.decompress
-            numbers = read(message, jax.tree.map(jnp.zeros_like, sent))
-            present = _trees.finite(numbers)
+            zeros = jax.tree.map(jnp.zeros_like, sent)
+            present = _trees.finite(
+                vectors.numbers(message, zeros) if vectors else message
+            )
             share += present / n
 
         def part(c):

@@ -74,7 +74,7 @@ def pays(up: Link, down: Link, v: Tree, devices: int | None = None) -> bool:
     """
     if (plan := plan_for(up, down, v)) is None:
         return False
-    like, n, _ = plan.cut
+    like, n = plan.cut.like, plan.cut.n
     out, back = (message_bytes(each.whole, like) for each in plan[1:])
     other = n * message_bytes(up.compressor, like)
     if devices:

@@ -12,10 +12,12 @@ import numpy as np
 
 from dbojax import _joined, mixing, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import staged, stages
 from dbojax.base import Channel, Compressor, Traffic, Tree
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
+from dbojax.compressors._sharded import on_shards
 from dbojax.mixing import Mix
 from dbojax.nodes._summaries import is_remote, unless_equal
 
@@ -140,26 +142,35 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         sent = direct.roundtrip(compressor)(key, difference, copy)
         return (), jax.tree.map(jnp.add, copy, direct.multiplied(sent, units))
 
-    def read(message, copy, units=None):
-        return direct.multiplied(compressor.decompress(message, copy), units)
-
-    # `units` is a state of this channel. Differences are compressed in its units.
+    # `units` is a state of this channel. Differences are compressed in the units that
+    # `unit_of` computes from its copies.
     @staged
-    def exchange(key, v, public, units=None):
-        keys, own = nodes.keys(key, v), units and units.own
+    def exchange(key, v, public, units=None, unit_of=lambda copy: copy):
+        codec = on_shards(compressor, v)
+
+        def updated(message, copy, units=None):
+            sent = codec.decompress(message, copy)
+            return jax.tree.map(jnp.add, copy, direct.multiplied(sent, unit_of(units)))
+
+        keys, own, like = nodes.keys(key, v), units and unit_of(units.own), nodes.one(v)
         if direct.is_direct(compressor) and nodes.mesh_of((v, public)) is None:
             _, copies = visit(refresh, keys, (v, own), public.own)  # without payloads
             public = mixing.publish(mix, copies)
             change = mixing.pull(mix, public, v, gamma)
             return change, public, _traffic(mix, compressor, v)
         difference = direct.divided(_trees.difference(v, public.own), own)
-        message = nodes.vmap(compressor.compress)(keys, difference)
-        before = filter(None, (public, units))
-        decoded = yield from stages(mixing.publish, mix, message, read, *before)
+        message = nodes.vmap(codec.compress)(keys, difference)
+        message, public = settled(like, (message, public))
         # A node and its neighbors add the same decoded message to their copies.
-        public = jax.tree.map(jnp.add, public, decoded)
+        before = filter(None, (public, units))
+        public = yield from stages(mixing.publish, mix, message, updated, *before)
         change = mixing.pull(mix, public, v, gamma)
-        return change, public, mix.traffic(message)
+        whole = codec is compressor
+        return (
+            change,
+            public,
+            mix.traffic(message) if whole else _traffic(mix, compressor, v),
+        )
 
     def init(known):
         known = _trees.wide(_trees.floating(known, "v"))
@@ -246,8 +257,8 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         return _LinkCopies(own(known), received, jnp.zeros((), jnp.int32))
 
     @staged
-    def exchange(key, v, state, units=None):  # `units` as in `choco`
-        ours, theirs = units[:2] if units else (None, None)
+    def exchange(key, v, state, units=None, unit_of=lambda copy: copy):  # as `choco`
+        ours, theirs = map(unit_of, units[:2]) if units else (None, None)
         weights = nodes.own(mix.at(key, state.step), v)[:, 1:]
         delivered = weights > 0
         # `mix.at` draws the lost messages from the first half of the key.
@@ -257,7 +268,11 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
             jax.tree.map(lambda a: a[:, None], v), state.sent
         )
         on_one_device = nodes.mesh_of((v, state)) is None
-        codec = direct.without_payload(compressor) if on_one_device else compressor
+        codec = (
+            direct.without_payload(compressor)
+            if on_one_device
+            else on_shards(compressor, v)
+        )
         message = on_links(codec.compress)(keys, direct.divided(difference, ours))
         answer = yield from from_other_end(message, state.step)
         update = on_links(partial(updated, codec.decompress))

@@ -12,6 +12,7 @@ import numpy as np
 
 from dbojax import _joined
 from dbojax._helpers import _trees, _vectors
+from dbojax._helpers._memory import unfused
 from dbojax.base import Compressor, Payload, Tree
 from dbojax.compressors._chunking import Chunked, Cut, wrapping
 from dbojax.compressors.direct import for_joined, roundtrip, with_roundtrip
@@ -147,20 +148,20 @@ def _scaled_leaf(leaf: jax.Array) -> tuple[jax.Array, jax.Array]:
     return leaf, _trees.ravel(exponents)
 
 
-@jax.jit
-def _restored_leaf(leaf: jax.Array, exponents: jax.Array) -> jax.Array:
+@functools.partial(jax.jit, static_argnums=0)
+def _restored_leaf(joined: bool, leaf: jax.Array, exponents: jax.Array) -> jax.Array:
     shapes = [jax.ShapeDtypeStruct(shape, leaf.dtype) for shape in _factor_shapes(leaf)]
     factors = _trees.unravel(_power(exponents, leaf), shapes)
-    product = functools.partial(functools.reduce, jnp.multiply)
-    return (
-        _trees.apart(product, [leaf, *factors[::-1]])
-        if len(shapes) > 1
-        else product([leaf, *factors])
-    )
+
+    def product(leaf: jax.Array) -> jax.Array:
+        return functools.reduce(jnp.multiply, factors[::-1], leaf)
+
+    return unfused(product, leaf) if joined and len(factors) > 1 else product(leaf)
 
 
 def _restored(leaves: Tree, exponents: Tree, like: Tree) -> Tree:
-    restored = _joined.map_leaves(_restored_leaf, leaves, exponents)
+    of_leaf = functools.partial(_restored_leaf, _joined.is_joined(leaves))
+    restored = _joined.map_leaves(of_leaf, leaves, exponents)
     return _trees.shaped(jax.tree.leaves(restored), like)
 
 

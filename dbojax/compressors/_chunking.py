@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
@@ -11,13 +12,15 @@ import jax.numpy as jnp
 
 from dbojax import _joined
 from dbojax._helpers import _trees, _vectors
+from dbojax._helpers._memory import unfused
 from dbojax._helpers._traits import declare, declared
 from dbojax.base import Compressor, Payload, Tree
 
 C = TypeVar("C", bound=Compressor)
 
 
-class Cut(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Cut:
     """The entries of a tree as n chunks of equal length; zeros fill the last ones."""
 
     like: Tree  # shapes, with dtypes of at least float32
@@ -29,11 +32,15 @@ class Cut(NamedTuple):
         """The number of entries of the tree."""
         return _trees.size(self.like)
 
+    def used(self, number: jax.Array, size: int) -> jax.Array:
+        """Return where the padding of a chunk begins, if the tree has this size."""
+        return size - number * self.length
+
     def chunks(self, tree: Tree) -> jax.Array:
         """Return the entries of a tree, ``(n, length)``."""
         dtype = _vectors.vector_like(tree).dtype
         padding = jnp.zeros(self.n * self.length - self.size, dtype)
-        return _trees.apart(_vectors.join, [tree, padding]).reshape(self.n, -1)
+        return unfused(_vectors.join, [tree, padding]).reshape(self.n, -1)
 
     def tree(self, chunks: jax.Array) -> Tree:
         """Undo :meth:`chunks`."""
@@ -88,7 +95,7 @@ def chunk_by_chunk(compress: Callable, decompress: Callable, cut: Cut) -> Chunke
 
     def decompress_all(payload: Payload, like: Tree) -> Tree:
         chunks = jax.vmap(decompress)(payload, jnp.arange(cut.n))
-        return cut._replace(like=like).tree(chunks)
+        return dataclasses.replace(cut, like=like).tree(chunks)
 
     whole = _joined.marked(Compressor(compress_all, decompress_all))
     return Chunked(whole, decompress, compress)

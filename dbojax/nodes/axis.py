@@ -147,6 +147,14 @@ def has_other_axes(tree: Tree) -> bool:
     return any(mesh.explicit_axes or set(mesh.auto_axes) - {axis} for mesh in meshes)
 
 
+def other_axes(tree: Tree) -> tuple[str, ...]:
+    """Return the automatic axes of the nodes' mesh that may shard one node's leaves."""
+    mesh, nodes = mesh_of(tree), _SETTING.get()[0]
+    if mesh is None or mesh.explicit_axes:
+        return ()
+    return tuple(a for a in mesh.auto_axes if a != nodes and mesh.shape[a] > 1)
+
+
 def on_blocks(f: Callable, equal: bool = False) -> Callable:
     """Apply ``f`` to the nodes of each device; on one device, to all nodes.
 

@@ -12,7 +12,7 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._memory import settled
+from dbojax._helpers._memory import is_large, settled
 from dbojax.base import Compressor, State, Traffic, Tree
 from dbojax.channels._codec import Link, Received, ServerState
 from dbojax.channels._links import Server
@@ -239,7 +239,10 @@ def _tolerant(
             lambda: _trees.stays_finite(_joined.like(after, state), after),
         )
         steps = jax.tree.map(lambda a: jnp.where(sound, a, jnp.nan), steps)
-        new = _trees.select(_trees.finite(updates), new, state)
+        present = _trees.finite(updates)
+        select = optax.tree.where if is_large(updates) else _trees.select
+        steps, new, state = settled(steps, (steps, new, state))
+        new = select(present, new, state)
         return settled(steps, (optax.tree.cast_like(steps, updates), new))
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update)
