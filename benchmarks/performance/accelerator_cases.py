@@ -179,7 +179,7 @@ def chunk(make: Callable, averaged: int, steps: int = 50) -> Callable:
         key, state, batch = one.args
         leaves, structure = jax.tree.flatten(state)
         placement = tuple(leaf.sharding for leaf in leaves)
-        step = functools.partial(loop._step, one.step, None)
+        step = functools.partial(loop.take_step, one.step, None)
 
         def run(leaves, key, batch):
             state, first = structure.unflatten(leaves), jnp.int32(0)
@@ -310,6 +310,26 @@ def c2dfb(n: int, params: Tree) -> dbo.Algorithm:
     )
 
 
+def ef_soba_plus(n: int, params: Tree) -> dbo.Algorithm:
+    return dbo.algorithms.ef_soba_plus(PROBLEM, 100)
+
+
+def c2dfb_plus(n: int, params: Tree) -> dbo.Algorithm:
+    return dbo.algorithms.c2dfb_plus(PROBLEM, 100, graph=ring(n))
+
+
+def fg2u_plus(n: int, params: Tree) -> dbo.Algorithm:
+    return dbo.algorithms.fg2u_plus(PROBLEM, **STEPS)
+
+
+def rafbo_plus(n: int, params: Tree) -> dbo.Algorithm:
+    labels = jax.tree.map(lambda leaf: " ".join(leaf.ndim * ["hidden"]), params)
+    capacities = [0.5 if i % 2 else 1.0 for i in range(n)]
+    return dbo.federated.rafbo_plus(
+        PROBLEM, capacities=capacities, labels=(labels, labels), **STEPS
+    )
+
+
 COMPRESSORS = {
     "identity": co.identity(),
     "sign": co.sign(),
@@ -318,6 +338,7 @@ COMPRESSORS = {
     "natural": co.natural(),
     "cast(bfloat16)": co.cast(jnp.bfloat16),
     "ternary": co.ternary(),
+    "blockwise": co.blockwise(),
     "codebook(4)": co.codebook(4),
     "random_k(0.01)": co.random_k(0.01),
     "random_block(0.01)": co.random_block(0.01),
@@ -354,6 +375,13 @@ PROGRAMS = {
         lambda n: ch.choco(ring(n), co.block_top_k(0.1), gamma=0.2)
     ),
     "cd_adam, sign": optimiser(functools.partial(dbo.optim.cd_adam, 1e-3, co.sign())),
+    "cd_adam_plus": optimiser(
+        functools.partial(dbo.optim.cd_adam_plus, optax.adam(1e-3))
+    ),
+    "ef_soba_plus": with_state_alone(method(ef_soba_plus, averaged=3)),
+    "c2dfb_plus, ring": with_state_alone(method(c2dfb_plus)),
+    "fg2u_plus": with_one_node(method(fg2u_plus)),
+    "rafbo_plus": with_one_node(method(rafbo_plus, averaged=1)),
     "soba, server": with_state_alone(method(soba, averaged=3)),
     "ef_soba, random_k(0.01)": with_state_alone(method(ef_soba, averaged=3)),
     "fg2u, 4 directions": with_one_node(method(fg2u)),

@@ -66,7 +66,7 @@ def preconditioner(log_norms: Tree) -> Tree:
 def equilibrated(log_norms: Tree, change: Tree) -> Tree:
     """Add a change to the logarithms of 1 / S², and keep the mean of 1 / S² at 1."""
     new = optax.tree.add(log_norms, change)
-    mean = optax.tree.sum(jax.tree.map(jnp.exp, new)) / _trees.size(new)
+    mean = optax.tree.sum(jax.tree.map(jnp.exp, new)) / float(_trees.size(new))
     new = jax.tree.map(lambda a: jnp.maximum(a - jnp.log(mean), -_WIDEST), new)
     return optax.tree.cast_like(new, log_norms)
 

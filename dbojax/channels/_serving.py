@@ -21,6 +21,7 @@ import optax
 
 from dbojax import nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import Stages
 from dbojax.base import Compressor, Tree
 from dbojax.channels import _codec
@@ -156,6 +157,7 @@ def uplink(
             senders = _trees.node_mean((chunks != 0).astype(mean.dtype))
             mean = _codec.per_sender(mean, senders, cut.n)
         divisor = 1.0 if per_sender or share is None else share
+        mean, server = settled(cut.like, (mean, server))
         estimate, server = _codec.decode(up, cut.alone(mean, number), server, divisor)
         own = cut.alone(jnp.ones_like(mean), number)
         return optax.tree.cast_like(estimate, v), within(own, server), own, share
@@ -177,7 +179,7 @@ def downlink(
     def answer(number: jax.Array, estimate: Tree, residual: Tree) -> tuple:
         memory = _codec.memory_of(down, control, residual)
         content = _codec.content(down, estimate, memory)
-        return plan.down.compress(key, cut.chunks(content)[number], number), content
+        return plan.down.compress(key, cut.chunk(content, number), number), content
 
     def error(received: Tree, own: Tree, content: Tree) -> Tree:
         return within(own, jax.tree.map(jnp.subtract, received, content))
@@ -185,6 +187,7 @@ def downlink(
     rows, content = nodes.vmap(answer)(numbers, v, residual)
     answers = yield _parcels.to_all((rows, share), servers)
     rows, share = jax.tree.map(lambda a: a[order], answers)
+    rows, control = settled(cut.like, (rows, control))
     received = plan.down.whole.decompress(rows, cut.like)
     result, control = _codec.decode(down, received, control)
     if down.residual:

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 
 from dbojax import _joined
 from dbojax._helpers import _trees, _vectors
-from dbojax._helpers._memory import unfused
+from dbojax._helpers._memory import is_large, unfused
 from dbojax._helpers._traits import declare, declared
 from dbojax.base import Compressor, Payload, Tree
 
@@ -38,9 +38,19 @@ class Cut:
 
     def chunks(self, tree: Tree) -> jax.Array:
         """Return the entries of a tree, ``(n, length)``."""
+        return unfused(_vectors.join, self._padded(tree)).reshape(self.n, -1)
+
+    def chunk(self, tree: Tree, number: jax.Array) -> jax.Array:
+        """Return one of the :meth:`chunks`."""
+        if not is_large(tree):
+            return self.chunks(tree)[number]
+        # Fused with the slice, the whole vector needs no memory.
+        flat = _vectors.join(self._padded(tree))
+        return jax.lax.dynamic_slice_in_dim(flat, number * self.length, self.length)
+
+    def _padded(self, tree: Tree) -> Tree:
         dtype = _vectors.vector_like(tree).dtype
-        padding = jnp.zeros(self.n * self.length - self.size, dtype)
-        return unfused(_vectors.join, [tree, padding]).reshape(self.n, -1)
+        return [tree, jnp.zeros(self.n * self.length - self.size, dtype)]
 
     def tree(self, chunks: jax.Array) -> Tree:
         """Undo :meth:`chunks`."""
@@ -49,6 +59,9 @@ class Cut:
     def alone(self, chunk: jax.Array, number: jax.Array) -> Tree:
         """Return the tree that is zero outside one chunk."""
         zeros = jnp.zeros((self.n, self.length), chunk.dtype)
+        if is_large(zeros):  # which would take their memory from the start of the step
+            is_own = jnp.arange(self.n) == number
+            return self.tree(_trees.where(is_own, chunk[None], zeros))
         return self.tree(jax.lax.dynamic_update_index_in_dim(zeros, chunk, number, 0))
 
 

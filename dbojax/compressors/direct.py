@@ -107,7 +107,7 @@ def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
     def chunked(inner: Any, cut: Cut) -> Chunked:
         def own(number: jax.Array) -> jax.Array:
             ones = jax.tree.map(jnp.ones_like, cut.like)
-            chunk = cut.chunks(multiplied(ones, units))[number]
+            chunk = cut.chunk(multiplied(ones, units), number)
             is_entry = jnp.arange(cut.length) < cut.size - number * cut.length
             return jnp.where(is_entry, chunk, 1)
 
