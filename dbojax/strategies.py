@@ -307,16 +307,8 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
             both = yield from together([of_t, of_v])
             (t, memory_t, traffic_t), (mixed, memory_v, traffic_v) = both
             t = _add(t, change)
-            t, state = settled(
-                nodes.one(v),
-                (
-                    t,
-                    state._replace(
-                        tracker=(), direction=(), channel=(), tracker_channel=()
-                    ),
-                ),
-            )
-            step, optimizer_state = _step(optimizer, t, state.optimizer, v, **extra)
+            t, before = settled(nodes.one(v), (t, state.optimizer))
+            step, optimizer_state = _step(optimizer, t, before, v, **extra)
             v, traffic = _add(mixed, step), traffic_t | traffic_v
         state = _Tracking(t, direction, memory_v, memory_t, optimizer_state)
         return v, state, traffic

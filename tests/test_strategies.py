@@ -313,3 +313,16 @@ def test_bad_parts_say_what_to_write():
     ):
         with pytest.raises(kind, match=message):
             call()
+
+
+@pytest.mark.parametrize("name", ["allreduce", "gradient_tracking"])
+def test_one_learning_rate_can_be_set_for_all_nodes(name, key):
+    sgd = optax.inject_hyperparams(optax.sgd)(0.1)
+    move, v = (
+        getattr(dbo.strategies, name)(dbo.channels.server(), sgd),
+        jnp.ones((4, 3)),
+    )
+    state = optax.tree.set(move.init(v), learning_rate=0.25)
+    moved, state, _ = jax.jit(move.update)(key, v, v, state)
+    np.testing.assert_allclose(moved, 0.75)
+    assert optax.tree.get(state, "learning_rate").tolist() == [0.25] * 4

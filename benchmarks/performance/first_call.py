@@ -2,6 +2,7 @@
 
     python -m benchmarks.performance.first_call --save    # beside dense baselines
     python -m benchmarks.performance.first_call --against COMMIT
+    python -m benchmarks.performance.first_call --against COMMIT --only same
 
 Each measurement is a new process without a compilation cache. Times are processor
 seconds of all its threads. The first call has `init`, tracing, compiling and the first
@@ -111,10 +112,21 @@ def transformer_rows(old: Path, repeats: int, baseline: str) -> list[dict]:
     return rows
 
 
+def release_rows(old: Path, repeats: int, name: str) -> list[dict]:
+    before, now = medians(repeats, (old, SMALL, name, "x"), (ROOT, SMALL, name, "x"))
+    ratios = {
+        f"{k} / before": f"{now[k] / before[k]:.2f}"
+        for k in ("first", "step", "memory")
+        if k in before
+    }
+    return [{"method": f"`{name}`"} | ratios]
+
+
 def main() -> None:
     parts: dict[str, tuple[Callable, list]] = {
         "mlp": (mlp_rows, MLPS),
         "transformer": (transformer_rows, list(SYSTEMS)),
+        "same": (release_rows, [name for pair in SYSTEMS.values() for name in pair]),
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--only", nargs="+", choices=parts)

@@ -1,4 +1,4 @@
-"""Two ways to bound the temporary memory of a step. Neither changes a result."""
+"""Buckets and barriers, which bound the temporary memory of a step."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+from jax.core import Tracer
 
 from dbojax._helpers import _trees
 from dbojax.base import Tree
@@ -79,16 +80,16 @@ def settled(variable: Tree, values: Tree) -> Tree:
     stage together with the arrays that it has read and that the next one overwrites.
     Nothing happens unless ``variable``, that of one node, `is_large`.
     """
+    if not is_large(variable):
+        return values
     leaves, structure = jax.tree.flatten(values)
-    floats = {
+    traced = {
         i: leaf
         for i, leaf in enumerate(leaves)
-        if isinstance(leaf, jax.core.Tracer) and jnp.issubdtype(leaf.dtype, jnp.number)
+        if isinstance(leaf, Tracer) and jnp.issubdtype(leaf.dtype, jnp.number)
     }
-    if not (floats and is_large(variable)):
-        return values
-    floats = _barrier(floats)
-    return structure.unflatten(floats.get(i, leaf) for i, leaf in enumerate(leaves))
+    traced = traced and _barrier(traced)
+    return structure.unflatten(traced.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
 def unfused(f: Callable[[Tree], Tree], v: Tree, key: jax.Array | None = None) -> Tree:

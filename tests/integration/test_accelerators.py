@@ -13,7 +13,7 @@ import pytest
 
 import dbojax as dbo
 from benchmarks.performance import accelerator_lowering, accelerators
-from benchmarks.performance.accelerator_cases import Program
+from benchmarks.performance.accelerator_cases import PROGRAMS, Program
 from dbojax.nodes import routes
 
 C = dbo.compressors
@@ -147,6 +147,19 @@ def test_the_search_finds_what_lowering_accepts(f, dtype, lowered_for, platform,
             lambda platforms: [traced.lower(lowering_platforms=platforms)]
         )
         assert found == [f"{platform} refuses {fault}"] * bool(fault)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in PROGRAMS if "_plus" in name])
+def test_our_forms_lower_for_accelerators_with_billions_of_entries(name):
+    params = [jax.ShapeDtypeStruct((35_000, 35_000), jnp.float32)] * 2
+    with jax.enable_x64(False):
+        program = PROGRAMS[name](dbo.mesh(4), params)
+        traced = jax.jit(program.step).trace(*program.args)
+        refused = accelerator_lowering.refusals(
+            lambda platforms: [traced.lower(lowering_platforms=platforms)]
+        )
+    assert refused == []
 
 
 WITHOUT_CPU = """

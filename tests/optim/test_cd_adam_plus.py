@@ -184,3 +184,13 @@ def test_refusals_name_only_what_the_user_called(arguments, place, message):
     with pytest.raises((ValueError, TypeError), match=message) as refusal:
         jax.eval_shape(step, jnp.ones(3))
     assert "communicate" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("name", ["compressor", "downlink"])
+def test_none_still_compresses_and_names_the_dense_spelling(name):
+    def traffic(**given):
+        tx = dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=4, **given)
+        return optax.tree.get(jax.eval_shape(tx.init, jnp.ones(999)), "traffic")
+
+    with pytest.warns(UserWarning, match=rf"{name}=None.*identity\(\)"):
+        assert traffic(**{name: None}) == traffic()

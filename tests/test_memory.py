@@ -1,0 +1,128 @@
+"""The code for large models, on small ones: it changes no result."""
+
+import chex
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import dbojax as dbo
+from dbojax._helpers import _memory, _trees
+from dbojax.compressors import _blockwise, _sharded
+from dbojax.compressors._balanced import balanced
+
+K = dbo.compressors
+SHAPES = [(17,), (4, 40, 21), (), (0, 3), (33, 50), (9, 2)]
+
+
+def drawn(*front, seed=0, shapes=SHAPES):
+    rng = np.random.default_rng(seed)
+    return [jnp.array(rng.standard_t(3, (*front, *shape))) for shape in shapes]
+
+
+@pytest.fixture
+def count_as_large(monkeypatch):
+    """Return a function after which a few thousand entries are a large model."""
+
+    def forget():
+        for name in "_compress", "_decompress", "_roundtrip":
+            getattr(_blockwise, name).clear_cache()
+
+    def switch():
+        monkeypatch.setattr(_memory, "_CPU_BUCKET", 500)
+        monkeypatch.setattr(_memory, "_LARGE", 2000)
+        forget()
+
+    yield switch
+    forget()
+
+
+@pytest.mark.parametrize(
+    "compressor", [K.blockwise(4, 64), K.blockwise(3, 50, rotate=False)]
+)
+def test_buckets_keep_payloads_values_and_derivatives(compressor, key, count_as_large):
+    def results(v):
+        payload = compressor.compress(key, v)
+        sent, pull = jax.vjp(lambda v: compressor.roundtrip(key, v, v), v)
+        return payload, compressor.decompress(payload, v), sent, pull(v)
+
+    whole = jax.jit(lambda v: results(v)).trace(v := drawn())
+    count_as_large()
+    in_buckets = jax.jit(lambda v: results(v)).trace(v)
+    assert "dynamic_update_slice" in str(in_buckets.jaxpr)
+    found = [each.lower().compile()(v) for each in (whole, in_buckets)]
+    chex.assert_trees_all_close(*found, rtol=1e-10, atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "compressor", [balanced(K.blockwise(4, 64)), K.blockwise(3, 50, rotate=False)]
+)
+def test_a_message_stays_sharded_along_a_model_axis(compressor, key, count_as_large):
+    count_as_large()
+    stacked = dbo.place(drawn(2), dbo.mesh(2, model=4))
+    codec = _sharded.on_shards(compressor, stacked)
+
+    @jax.jit
+    def sent(stacked):
+        v = _trees.first(stacked)
+        payload = codec.compress(key, v)
+        words = getattr(payload, "inner", payload).words
+        return words, codec.decompress(payload, v), compressor.roundtrip(key, v, v)
+
+    words, *decoded = sent(stacked)
+    assert words.sharding.shard_shape(words.shape) == (1, words.size // 4)
+    chex.assert_trees_all_close(*decoded, rtol=1e-10, atol=1e-12)
+
+
+def test_one_bad_entry_of_a_long_vector_is_found():
+    v = jnp.full((4, 70_001), 3e38, jnp.float32)
+    v = v.at[1:, 9].set(jnp.array([jnp.nan, jnp.inf, -jnp.inf], jnp.float32))
+    assert jax.jit(jax.vmap(_trees.finite))(v).tolist() == [True, False, False, False]
+
+
+def distance(a, b):
+    return optax.tree.norm(optax.tree.sub(a, b), squared=True)
+
+
+PROBLEM = dbo.Problem(
+    lambda x, y, batch: distance(y, batch),
+    lambda x, y, batch: distance(y, optax.tree.mul(x, batch)),
+)
+A = dbo.algorithms
+METHODS = {
+    "cd_adam": lambda **chunks: A.single_level(
+        PROBLEM, dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, **chunks)
+    ),
+    "ef_soba": lambda **chunks: A.ef_soba_plus(PROBLEM, 5, participants=3, **chunks),
+    "c2dfb": lambda: A.c2dfb_plus(
+        PROBLEM, 5, graph=dbo.topology.ring(4), inner_steps=2
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
+@pytest.mark.parametrize("name", METHODS)
+def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
+    name, key, count_as_large
+):
+    shapes = [(17,), (60, 50)]
+    x, y, data = (
+        drawn(*n, seed=i, shapes=shapes) for i, n in enumerate([(), (), (4,)])
+    )
+
+    def end(method, state, data):
+        state, history = dbo.run(method, key, state, data, 4)
+        return jax.device_get(state[:2]), history["bytes"]
+
+    method = METHODS[name]()
+    wanted = end(method, method.init(*dbo.replicate((x, y), 4)), data)
+    assert np.abs(wanted[0][1][1][0] - y[1]).max() > 0.01
+    count_as_large()
+    settings = [(METHODS[name](), dbo.mesh(4, model=2))]
+    if name != "c2dfb":
+        settings.append((METHODS[name](chunks=True), dbo.mesh(4)))
+    for method, mesh in settings:
+        found = end(method, dbo.start(method, x, y, mesh, 4), dbo.place(data, mesh))
+        chex.assert_trees_all_close(found, wanted, rtol=1e-7, atol=1e-9)
