@@ -28,7 +28,8 @@ def lose(state, history):
     seen.append(len(history))
 
 step = lambda key, v, _: (v / 2 + v.mean() * jax.random.uniform(key), {})
-seen, given = [], (step, jax.random.key(0), dbo.place(np.arange(2.0), dbo.mesh(2)), (), 9)
+seen = []
+given = step, jax.random.key(0), dbo.place(np.arange(2.0), dbo.mesh(2)), (), 9
 resumed, _ = dbo.run(*given, every=1, callbacks=[lose], checkpoint=directory)
 assert seen[0] == 3 and (resumed == dbo.run(*given)[0]).all()
 """

@@ -74,7 +74,7 @@ def run(
 
 
 def report(name, **options):
-    """Return what is raised before the first step, which must be equal at both sites."""
+    """Return what is raised before the first step; both sites must agree."""
     with (
         mock.patch.object(loop._Steps, "trace", side_effect=FirstStep),
         pytest.raises((FirstStep, ValueError, UserWarning)) as raised,

@@ -18,9 +18,7 @@ def fit(x, y, batch):
 
 RIDGE = dbo.Problem(fit, lambda x, y, batch: fit(x, y, batch) + x * y**2)
 SIZES = {"upper_step": 1.0, "lower_step": 0.1}
-RABO = functools.partial(
-    dbo.federated.rabo, capacities=[1] * 4, labels=("", ""), **SIZES
-)
+RABO = functools.partial(dbo.federated.rabo, capacities=[1] * 4, **SIZES)
 FG2U = functools.partial(dbo.algorithms.fg2u, directions=1, **SIZES)
 
 
@@ -40,9 +38,9 @@ def test_weights_of_nodes_do_not_change_their_own_problems(options):
 
 
 def test_nor_do_they_in_a_run_of_rabo(key):
-    method = RABO(RIDGE)
-    state, _ = dbo.run(method, key, method.init(np.ones(1), np.zeros(1)), ragged(), 200)
-    assert state.x[0] == pytest.approx(2, abs=0.02)
+    method = RABO(dbo.Problem(*(lambda x, y, b, h=h: h(x[0], y[0], b) for h in RIDGE)))
+    state, _ = dbo.run(method, key, method.init(*np.ones((2, 1, 1))), ragged(), 200)
+    assert state.x[0, 0] == pytest.approx(2, abs=0.02)
 
 
 @pytest.mark.parametrize(("personal", "y"), [(False, 2), (True, [2, 2, 2, 0])])
