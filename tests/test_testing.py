@@ -110,3 +110,18 @@ def test_a_checked_compressor_works_on_the_trees_of_each_method(name, key):
     metrics = jax.eval_shape(step, *given)
     traffic = metrics["traffic"] if isinstance(metrics, dict) else metrics.traffic
     assert traffic.message >= 6 * 8
+
+
+def test_wrappers_give_a_compressor_arrays_as_like(key):
+    v = jnp.ones(8)
+    wrappers = (
+        C.scaled,
+        C.per_leaf,
+        partial(C.multi_step, rounds=2),
+        partial(C.composed, C.top_k(2)),
+    )
+    for wrapped in (wrap(RAVELED) for wrap in wrappers):
+        payload, like = jax.eval_shape(wrapped.compress, key, v), jax.eval_shape(abs, v)
+        assert jax.eval_shape(
+            partial(wrapped.decompress, like=like), payload
+        ).shape == (8,)

@@ -45,7 +45,7 @@ def scaled(compressor: Compressor) -> Compressor:
     def shrunk(decode, like):
         factor = 1 + omega(_trees.size(like))
         # In float16, values may overflow before the division.
-        sent = decode(_trees.wide_shapes(like))
+        sent = decode(optax.tree.zeros_like(_trees.wide_shapes(like)))
         return optax.tree.cast_like(jax.tree.map(lambda a: a / factor, sent), like)
 
     def decompress(payload, like):
@@ -104,7 +104,7 @@ def composed(sparsifier: Compressor, quantiser: Compressor) -> Compressor:
         return payload._replace(values=quantiser.compress(second, payload.values))
 
     def opened(payload, like):
-        values = quantiser.decompress(payload.values, kept(like))
+        values = quantiser.decompress(payload.values, jnp.zeros_like(kept(like)))
         return payload._replace(values=values)
 
     def decompress(payload, zeros):
@@ -194,17 +194,16 @@ def multi_step(compressor: Compressor, rounds: int) -> Compressor:
         return jax.lax.scan(send, v, keys)[1]
 
     def decompress(payload, like):
-        wide = _trees.wide_shapes(like)
+        wide = optax.tree.zeros_like(_trees.wide_shapes(like))
 
         def add(total, message):
             sent = inner.decompress(message, wide)
             return jax.tree.map(jnp.add, total, sent), None
 
-        zeros = jax.tree.map(jnp.zeros_like, wide)
-        return estimate(jax.lax.scan(add, zeros, payload, rounds)[0], like)
+        return estimate(jax.lax.scan(add, wide, payload, rounds)[0], like)
 
     def direct(key, v, like):
-        wide = _trees.wide_shapes(like)
+        wide = optax.tree.zeros_like(_trees.wide_shapes(like))
 
         def send(carry, key):
             rest, total = carry
@@ -213,9 +212,7 @@ def multi_step(compressor: Compressor, rounds: int) -> Compressor:
             return (rest, jax.tree.map(jnp.add, total, sent)), None
 
         keys = jax.random.split(_trees.threefry(key), rounds)
-        (_, total), _ = jax.lax.scan(
-            send, (v, jax.tree.map(jnp.zeros_like, wide)), keys
-        )
+        (_, total), _ = jax.lax.scan(send, (v, wide), keys)
         return estimate(total, like)
 
     def estimate(total, like):
@@ -264,7 +261,7 @@ def per_leaf(compressor: Compressor, like: Tree | None = None) -> Compressor:
         return tuple(map(compressor.compress, keys, leaves))
 
     def decompress(payload, like):
-        leaves, structure = jax.tree.flatten(_joined.split(like))
+        leaves, structure = jax.tree.flatten(optax.tree.zeros_like(_joined.split(like)))
         decoded = structure.unflatten(map(compressor.decompress, payload, leaves))
         return _joined.like(like, decoded)
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import functools
 import json
 import math
+import zlib
 from collections.abc import Iterator, Mapping
+from hashlib import sha256
 from typing import Any
 
 import jax
@@ -19,6 +21,7 @@ from dbojax._tracing.fingerprint import digest
 from dbojax.base import Tree
 
 _RTOL = 1e-4  # of a leaf's norm; a smaller difference counts as rounding
+_HEAD = 256  # bytes; the packets of a second collective would cost more
 _BLOCK, _NUMBERS = 2**16, 4  # entries that are projected at once, onto so many numbers
 
 
@@ -33,18 +36,22 @@ def spans_all(tree: Tree) -> bool:
 
 
 def gather(value: Any) -> list[Any]:
-    """Return the JSON value of each process; equal ones cost only a digest."""
+    """Return the JSON value of each process; long ones are sent if they differ."""
     if jax.process_count() == 1:
         return [value]
-    text = json.dumps(value, separators=(",", ":")).encode()
-    header = np.frombuffer(bytes.fromhex(digest(text))[:12], np.int32)
-    headers = multihost_utils.process_allgather(np.append(header, np.int32(len(text))))
-    if (headers == headers[0]).all():
-        return [json.loads(text) for _ in headers]
-    lengths = headers[:, -1]
-    padded = np.resize(np.frombuffer(text, np.uint8), lengths.max())
-    pairs = zip(multihost_utils.process_allgather(padded), lengths, strict=True)
-    return [json.loads(text[:length].tobytes()) for text, length in pairs]
+    text = zlib.compress(json.dumps(value).encode())
+
+    def of_all(data: bytes, size: int) -> list[bytes]:
+        padded = np.frombuffer(data[:size].ljust(size, b"\0"), np.uint8)
+        return [row.tobytes() for row in multihost_utils.process_allgather(padded)]
+
+    # A length and a digest in 16 bytes, and then the text if it is short.
+    heads = of_all(len(text).to_bytes(4) + sha256(text).digest()[:12] + text, _HEAD)
+    longest = max(int.from_bytes(head[:4]) for head in heads)
+    texts = [head[16:] for head in heads]
+    if longest > _HEAD - 16:
+        texts = [text] * len(heads) if len(set(heads)) == 1 else of_all(text, longest)
+    return [json.loads(zlib.decompress(text)) for text in texts]
 
 
 def everywhere(condition: bool, tree: Tree) -> bool:

@@ -321,29 +321,23 @@ def _compare_starts(
     remote = _sites.spans_all(jax.NamedSharding(mesh, jax.P()))
     if n is not None and not remote:
         return
-    replicas, averaged = [v for v in starts if v in _sites.replicas(method)], []
+    replicas, items, averaged = _sites.replicas(method), {}, []
     if remote:
         state = begin.eval_shape(*starts.values())
-        items = {"`n`": n and int(n), "The shape of x and y": _sites.shapes(starts)}
-        items["The state of `method`"] = _sites.shapes(state)
-        _sites.require(items, "Call `dbo.start` with equal arguments in all processes.")
+        items = {"`n`": str(n), "The state of `method`": _sites.shapes(state)}
         rows = {v: jax.tree.leaves(getattr(state, v, ())) for v in starts}
         averaged = [v for v in starts if any(a.shape[:1] == (1,) for a in rows[v])]
         if n is None:  # the rows of other processes may hold anything
-            starts = place(starts, mesh)
-    own = {
-        f"`{v}`": _sites.summary(starts[v], stacked=n is None)
-        for v in starts
-        if v in replicas + averaged
-    }
-    found = _sites.differences(_sites.gather(own) if remote else [own])
-    text = " ".join(f"The initial {sentence}" for sentence in found.values())
+            starts, averaged = place(starts, mesh), []
+    names = {v: f"The initial `{v}`" for v in starts if v in (*replicas, *averaged)}
+    items |= {name: _sites.summary(starts[v], n is None) for v, name in names.items()}
+    found = _sites.differences(_sites.gather(items) if remote else [items])
+    text = " ".join(found.values())
     _check.that(
-        not any(f"`{v}`" in found for v in replicas),
-        f"{text} All nodes must start at the same values, because this method averages "
-        "only directions. Draw them with the same seed.",
+        found.keys() <= {names[v] for v in averaged if v not in replicas},
+        f"{text} All nodes must start at the same values, with the same method.",
     )
-    if found and n is not None:
+    if found:
         warnings.warn(f"{text} The server starts at the mean.", stacklevel=3)
 
 

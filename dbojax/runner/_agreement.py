@@ -46,7 +46,12 @@ def require(
         _STEP: fingerprint.of_program(program.content, ())[:8],
     }
     items |= {item: import_module(name).__version__ for item, name in _VERSIONS.items()}
+    every, settings = constants.counted(program.jaxpr, arrays)
+    if not isinstance(method, Algorithm):  # it may hold data outside of its objectives
+        settings.clear()
+    items["settings"] = fingerprint.digest(str(sorted(settings.items())))[:8]
     found = _sites.differences(_sites.gather(items | _copies(method, state)))
+    suspect = found.pop("settings", None)  # or they are only rounded differently
 
     harmless, (ours, *others) = {_STEP, *_VERSIONS}, _VERSIONS
     if _KEY in found and not any(_sites.gather(program.reads_last())):
@@ -55,12 +60,8 @@ def require(
         harmless.remove(ours)
     errors = [found[name] for name in found if name not in harmless]
     # Other releases of JAX write the same step with other constants.
-    if not errors and not found.keys() & others:
-        every, settings = constants.counted(program.jaxpr, arrays)
-        # Any other function may hold data outside of its objectives.
-        errors = _settings(
-            every, settings if isinstance(method, Algorithm) else Counter()
-        )
+    if suspect and not errors and not found.keys() & others:
+        errors = _settings(every, settings)
     _check.that(not errors, " ".join([*errors, ADVICE]))
     if found:
         cause = " Only a site's own data may be the cause." * (_STEP in found)
@@ -110,7 +111,7 @@ def _settings(every: Counter[float], settings: Counter[float]) -> list[str]:
     first = sorted(settings, key=lambda a: (a.is_integer(), abs(a)))[:_CONSTANTS]
     sent = _sites.gather([(float(f"{a:.7g}"), settings[a]) for a in first])
     lacking = [
-        f"Process {process} uses {', '.join(numbers[:4])} where process "
+        f"Process {process} uses {', '.join([*dict.fromkeys(numbers)][:4])} where process "
         f"{jax.process_index()} does not."
         for process, theirs in enumerate(sent)
         if (numbers := [f"{a:.6g}" for a, count in theirs if uses(a) < count])

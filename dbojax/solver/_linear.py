@@ -116,19 +116,16 @@ def least_curvature(product: Callable, scale: Vector, enough: float) -> float:
 
     It ends below ``enough``, or once conjugate gradients would have removed the vector,
     of which they keep all components of negative curvature. Rounding makes the products
-    asymmetric and nonlinear, e.g. in a saturated softmax; the result is raised by that.
+    asymmetric, e.g. in a saturated softmax, so the result is raised by these errors.
     """
     v = held(np.random.default_rng(0).normal(size=scale.size))
     v, before, diagonal, lengths, least = v / norm(v), 0 * v, [], [0.0], 1.0
     error = 0.0
     for _ in range(min(_LANCZOS, scale.size)):
         image = scale * product(scale * v)
-        error = max(error, 2 * abs(dot(before, image) - lengths[-1]))
+        error += 2 * abs(dot(before, image) - lengths[-1])
         diagonal.append(dot(v, image))
         ritz = np.linalg.eigvalsh(np.diag(diagonal) + np.diag(lengths[1:], -1))
-        if ritz[0] + error < enough:
-            again = scale * product(0.7 * scale * v) / 0.7
-            error = max(error, norm(again - image))
         image = image - diagonal[-1] * v - lengths[-1] * before
         lengths.append(norm(image))
         least = float(ritz[0]) + error

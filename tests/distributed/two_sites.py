@@ -2,6 +2,7 @@
 
 import os
 import sys
+import time
 import warnings
 from unittest import mock
 
@@ -14,6 +15,7 @@ from jax.experimental.multihost_utils import process_allgather, sync_global_devi
 
 import dbojax as dbo
 from benchmarks.performance.network import hosts
+from dbojax.nodes import _sites
 from dbojax.runner import loop
 
 dbo.processes.start()
@@ -52,10 +54,10 @@ def sizes(k):
 
 
 def problem(own=np.zeros(3, "f4")):  # noqa: B008
-    """x* is 3 plus the mean of the sites' own data."""
+    """x* is 3 plus twice the mean of the sites' own data."""
     return dbo.Problem(
         lambda x, y, b: jnp.sum((y - b.mean() - jnp.mean(own)) ** 2),
-        lambda x, y, b: jnp.sum((y - x) ** 2),
+        lambda x, y, b: jnp.sum((y - x + jnp.mean(own)) ** 2),
     )
 
 
@@ -75,27 +77,42 @@ def run(
 
 def report(name, **options):
     """Return what is raised before the first step; both sites must agree."""
+    COSTS.clear()
     with (
         mock.patch.object(loop._Steps, "trace", side_effect=FirstStep),
         pytest.raises((FirstStep, ValueError, UserWarning)) as raised,
     ):
         run(name, **options)
+    size = sum(COSTS)
     text = f"{raised.typename}: {raised.value}"
-    assert len(set(dbo.nodes._sites.gather(text))) == 1
-    print(name, *options, "->", text[:170], flush=True)
+    assert len(set(gather(text))) == 1
+    print(name, *options, f"({size} bytes)", text[:170], flush=True)
+    assert size < 10_000 or options  # larger counts vary with the kernel's timing
     return text
 
 
-def sent():
-    sync_global_devices("counting")
-    return hosts.loopback() if hosts.LINK in os.environ else 0
+def counted(value):
+    """Record the kernel's bytes of a comparison, without those of the barriers."""
+
+    def sent():
+        sync_global_devices("counting")
+        time.sleep(0.02)  # so that both read the counter while the link is idle
+        size = hosts.loopback()
+        time.sleep(0.02)
+        return size
+
+    idle, before, result, after = sent(), sent(), gather(value), sent()
+    COSTS.append(after - before - (before - idle))
+    return result
+
+
+COSTS, gather = [], _sites.gather
+if hosts.LINK in os.environ:
+    _sites.gather = counted
 
 
 def differences(name):
-    before = sent()
     assert report(name).startswith("FirstStep")
-    print(name, "bytes:", size := sent() - before)
-    assert size < 10_000
     own = np.full(3, RANK, "f4")
     assert report(name, start=1 + 2e-7 * RANK, own=[own]).startswith("FirstStep")
     apart = {"c2": "FirstStep", "ra": "UserWarning: The initial `x`"}
@@ -122,7 +139,7 @@ def others():
     with pytest.raises(ValueError, match=r"`x0` differs.*`max_rounds` differs"):
         dbo.minimize(problem(), 1.0 + RANK, 0.0, data(), max_rounds=50 + RANK)
 
-    own = [np.full(3, 2 * RANK, "f4")]
+    own = [np.full(3, RANK, "f4")]
     for name, start in ("ef_soba", 1), ("c2dfb", 1 + RANK):
         state, history = run(name, start=start, own=own, num_steps=500)
         np.testing.assert_allclose(process_allgather(state.x, tiled=True), 4, atol=0.1)
