@@ -47,7 +47,7 @@ from dbojax.base import (
     Strategy,
     Traffic,
 )
-from dbojax.checkpoint import restore, save
+from dbojax.checkpoint import migrate, restore, save
 from dbojax.distributed import processes
 from dbojax.hypergradients import implicit_diff
 from dbojax.hypergradients.optimality import optimality
@@ -140,6 +140,7 @@ __all__ = [
     "log_csv",
     "log_tensorboard",
     "mesh",
+    "migrate",
     "minimize",
     "mixing",
     "mixture",

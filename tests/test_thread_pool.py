@@ -107,6 +107,14 @@ def test_sharded_batches(kind):
     assert "all-gather" not in program.as_text()
 
 
+@with_loops
+def test_our_own_programs_loop_over_a_batch_that_all_devices_hold():
+    stack = jax.device_put(STACK, jax.NamedSharding(dbo.mesh(8), jax.P()))
+    with _thread_pool.own_program():
+        assert ".while" in lowered(linalg.cholesky, stack, 2).as_text()
+    assert ".while" not in lowered(linalg.cholesky, stack, 2).as_text()
+
+
 def partly_manual(a):
     specs = {"in_specs": jax.P("a"), "out_specs": jax.P("a"), "axis_names": {"a"}}
     return jax.shard_map(linalg.cholesky, mesh=jax.typeof(a).sharding.mesh, **specs)(a)

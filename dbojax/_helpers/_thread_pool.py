@@ -17,18 +17,19 @@ even a single array, and needs the large pool.
 The loop must move no matrix to another device. Along an automatic mesh axis, sharding
 is decided only after lowering, so each iteration takes matrices from every shard that
 the batch might have. A device that turns out to hold several of these shards is as
-exposed to the deadlock as it is without this module.
+exposed to the deadlock as it is without this module, except in `own_program`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import math
 import os
 import re
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import jax
@@ -50,6 +51,7 @@ _WHOLE_LAPACK, _WHOLE_FFT = 8_000, 25_000
 
 KERNELS: set[str] = set()  # the primitives that need a large pool and had no warning
 is_ours = False  # whether this module has set the variable
+_MAY_GATHER = contextvars.ContextVar("may_gather", default=False)
 
 
 def protect() -> None:
@@ -60,6 +62,16 @@ def protect() -> None:
         elif _VERSION < (0, 12, 1):
             KERNELS.add("fft")
             _enlarge()
+
+
+@contextlib.contextmanager
+def own_program() -> Iterator[None]:
+    """Lower a program of ours, whose loops may move matrices within one process."""
+    token = _MAY_GATHER.set(jax.process_count() == 1)
+    try:
+        yield
+    finally:
+        _MAY_GATHER.reset(token)
 
 
 def _threads() -> int:
@@ -132,12 +144,10 @@ def _loop(context: Any, kernel: Callable) -> Callable | None:
 
 def _possible_shards(context: Any) -> int:
     """Return among how many devices the compiler may divide a kernel's batch."""
-    around, mesh = (
-        context.module_context.axis_context,
-        context.avals_in[0].sharding.mesh,
-    )
+    around = context.module_context.axis_context
+    mesh = context.avals_in[0].sharding.mesh
     manual = getattr(around, "manual_axes", ())
-    if "nodes" in manual:  # a node of our step, whose devices share its data anyway
+    if _MAY_GATHER.get() or "nodes" in manual:  # the devices of a node share its data
         return 1
     if not manual and mesh.empty:
         return getattr(around, "num_devices", 1)

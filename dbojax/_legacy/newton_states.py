@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-_ADDED = {".unit", ".first_error"}  # their initial values hold for such a state
+from collections.abc import Callable
 
 
-def migrates(saved: Iterable, wanted: Iterable) -> bool:
-    """Return whether the names of saved leaves are those of such a state."""
-    return ".server.point.x" in saved and set(wanted) == {*saved, *_ADDED}
+def added(states: Callable[..., list[str]]) -> list[str]:
+    """Return the paths that such a state lacks; their initial values hold for it."""
+    roots = states("server/point/x", "traffic", "settings", "first_error")
+    return [root + field for root in roots for field in ("unit/", "first_error/")]

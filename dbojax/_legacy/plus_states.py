@@ -11,31 +11,64 @@ no error-feedback buffers, which start at zero.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Callable, Collection
 
-# The leaves of a strategy's state that only the earlier rule had.
-_RETIRED = re.compile(
-    r"\.shared$|\.memory\.(curvature|smoothness|first|along_z|oracle)"
-    r"|\.strategies\['[xyz]'\]\.(optimizer|channel\.(workers|down))"
+# Fields -> the paths, such as "1/memory/", of our states in a template that have them.
+States = Callable[..., list[str]]
+
+_RULE = "monitor/ceiling", "monitor/curvatures/largest", "log_norms"
+_OF_RESTARTS = "monitor/restarts/", "monitor/above/", "settled/"
+_OF_0_4 = (
+    "shared/",
+    *(f"memory/{a}" for a in ("curvature", "smoothness", "first", "along_z", "oracle")),
+    *(
+        f"strategies/{variable}/{field}/"
+        for variable in "xyz"
+        for field in ("optimizer", "channel/workers", "channel/down")
+    ),
 )
-_OF_RESTARTS = re.compile(r"\.monitor\.(restarts|above)$|\.(rule|memory)\.settled\[")
 
 
-def migrates(saved: Collection[Any], wanted: Collection[str]) -> bool:
-    """Return whether leaves of these names are an earlier form of the wanted ones."""
-    gone = [str(name) for name in saved if name not in wanted]
-    new = [name for name in wanted if name not in saved]
-    if any(name.endswith(".strategies['x'].optimizer.ease") for name in gone):
-        is_ours = any(name.endswith(".monitor.ceiling") for name in new)
-        return is_ours and all(map(_RETIRED.search, gone))
-    if gone and all(map(_OF_RESTARTS.search, gone)):
-        return all(".memory.dual" in name for name in new)
-    return (
-        bool(new)
-        and not gone
-        and all(
-            re.search(r"\.uplink\['[xyz]'\](?!\.(workers|server|down))", n) for n in new
-        )
-    )
+def changes(states: States, saved: Collection[str]) -> tuple[list[str], list[str]]:
+    """Return the prefixes of retired paths, and of paths that ``saved`` may lack."""
+
+    def has(prefix: str) -> bool:
+        return any(path.startswith(prefix) for path in saved)
+
+    retired, added = [], []
+    for rule in states(*_RULE):
+        if has(f"{rule}monitor/restarts/"):
+            retired += [rule + field for field in _OF_RESTARTS]
+            added += [f"{rule}dual/"]
+        elif has(f"{_around(rule)}strategies/x/optimizer/ease/"):
+            retired += [_around(rule) + field for field in _OF_0_4]
+            added += [_around(rule)]
+    federated = states("x", "y", "z", "uplink", "server", "round")
+    channels = states("workers", "server", "down")
+    for root in federated + states("values/x", "uplink/x", "optimizers/x"):
+        buffers = (f"{root}uplink/{variable}/" for variable in "xyz")
+        added += [path for path in buffers if not has(path) and path not in channels]
+    return retired, added
+
+
+def with_restarts(states: States, paths: list[str]) -> list[str]:
+    """Return the paths of all leaves in 0.5, in order, given those of today."""
+    paths = list(paths)
+
+    def under(*prefixes: str) -> list[int]:
+        return [i for i, path in enumerate(paths) if path.startswith(prefixes)]
+
+    for rule in states(*_RULE):
+        for field, before in ("restarts", "age"), ("above", "ceiling"):
+            [i] = under(f"{rule}monitor/{before}/")
+            paths.insert(i + 1, f"{rule}monitor/{field}/")
+        # y and z came before the speed of EF-SOBA+, or in place of C²DFB+'s dual.
+        i, dual = under(f"{rule}speed/", f"{rule}dual/")[0], under(f"{rule}dual/")
+        count = 2 * len(under(f"{rule}log_norms/"))
+        paths[i : i + len(dual)] = [f"{rule}settled/{n}/" for n in range(count)]
+    return paths
+
+
+def _around(rule: str) -> str:
+    """Return the path of the method's state that holds the state of a rule."""
+    return rule.removesuffix("rule/").removesuffix("memory/")

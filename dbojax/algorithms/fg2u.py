@@ -230,6 +230,7 @@ def fg2u_plus(
     depth: int = 4,
     inner: Inner | None = None,
     channel: Channel | None = None,
+    chunk: int = 16,
 ) -> Algorithm:
     r"""(FG)²U+: forward gradients along guessed directions, in constant memory.
 
@@ -286,7 +287,7 @@ def fg2u_plus(
         problem,
         channel=channel,
         upper_step=upper_step,
-        hyper=subspace(problem, inner, windows, depth),
+        hyper=subspace(problem, inner, windows, depth, chunk),
         upper_rule=strategies.allreduce,
     )
 

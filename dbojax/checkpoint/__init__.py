@@ -5,6 +5,7 @@ Each process commits a *part* with the arrays that it holds, and waits for no ot
 process. The parts of one step form a *save*.
 """
 
+from dbojax.checkpoint._migration import migrate
 from dbojax.checkpoint.saves import restore, save
 
-__all__ = ["restore", "save"]
+__all__ = ["migrate", "restore", "save"]

@@ -14,7 +14,7 @@ import numpy as np
 
 from dbojax._helpers import _check
 from dbojax.base import Tree
-from dbojax.checkpoint import hosts, plan, trees
+from dbojax.checkpoint import _forms, hosts, plan, trees
 from dbojax.checkpoint.manifest import (
     PYTHON,
     Entry,
@@ -25,7 +25,6 @@ from dbojax.checkpoint.manifest import (
     as_bytes,
     checksum,
 )
-from dbojax.nodes import _served
 
 
 class Workers(NamedTuple):
@@ -151,14 +150,14 @@ def _job(where: Any, save: plan.Save, like: Tree, workers: Workers | None) -> _J
         counts = len(present[marker]), len(leaves[workers.leaf][1])
         moves = _moves(where, save, marker, needed, counts)
         copied = moves.copied[needed[jax.process_index()]] if moves else None
-    wanted = {}
+    wanted, forms = {}, _forms.Forms(like)
     for (name, leaf), i in zip(leaves, positions, strict=True):
         if i is None:
             continue
         saved, rows = save.leaves[i], trees.rows_needed(leaf)
         dtype, shape = trees.describe(leaf)
         per_worker = moves and (*saved.shape[:1], *shape[:1]) == counts
-        if _served.differ_in_form(name, shape, saved.shape):
+        if forms.differ_in_rows(name, shape, saved.shape):
             shape, rows = saved.shape, [range(len(present[i]))] * len(rows)
         elif moves and per_worker and (shape != saved.shape or not present[i].all()):
             shape = saved.shape[:1] + shape[1:]
@@ -202,8 +201,8 @@ def _check_leaf(
     _check.that(
         fits and shape == saved.shape,
         f"{where} holds `{name}` as {saved.dtype}{list(saved.shape)}, but this run has "
-        f"{dtype}{list(shape)}. Use another directory, or build the same model and "
-        "optimizer.",
+        f"{dtype}{list(shape)}. Use another checkpoint, or build the same model "
+        "and optimizer.",
     )
 
 
@@ -247,13 +246,13 @@ def _receive(
             blocks[read] = as_block(own, leaf, read.box)
 
 
-def _in_form(value: Any, like: Any) -> Any:
+def _in_form(name: str, value: Any, like: Any) -> Any:
     """Return a leaf of a server's state as the template has it: whole, or in rows."""
     shape = trees.describe(like)[1]
     if np.ndim(value) == len(shape):
         return value
     if np.ndim(value) > len(shape):
-        value = _served.merged(value)
+        value = _forms.merged(name, value)
     rows = trees.rows_needed(like)[jax.process_index()]
     return np.broadcast_to(value, shape)[np.asarray(rows, int)] if shape else value
 
@@ -292,8 +291,10 @@ def _assembled(
                 array[inside, *others] = block[rows[inside] - span.start]
         return array
 
-    pairs = zip(job.positions, templates, strict=True)
-    contents = [like if i is None else _in_form(content(i), like) for i, like in pairs]
+    contents = [
+        leaf if i is None else _in_form(name, content(i), leaf)
+        for i, (name, leaf) in zip(job.positions, trees.named(like), strict=True)
+    ]
     if workers and job.copied is not None:
         renewed = workers.renew(structure.unflatten(contents), job.copied)
         contents = structure.flatten_up_to(renewed)

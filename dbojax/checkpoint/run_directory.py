@@ -16,7 +16,7 @@ from dbojax.base import State, Tree
 from dbojax.checkpoint import hosts, listing, loading, lock, paths, plan, trees
 from dbojax.checkpoint.history_file import HistoryFile, parse
 from dbojax.checkpoint.manifest import Entry
-from dbojax.checkpoint.run_identity import FROM_SCRATCH, Identity, check
+from dbojax.checkpoint.run_identity import FROM_SCRATCH, Identity, check, comparable
 
 
 @contextlib.contextmanager
@@ -82,7 +82,8 @@ class RunDirectory:
             nonlocal saved, content
             saved = min(save.copies, key=lambda c: c.manifest.process).manifest.notes
             ours = identity | {"last_batch": self._last_batch(save.step)}
-            check(self.path, saved, ours, save.step, history.num_steps)
+            theirs, ours = comparable(saved, ours, state)
+            check(self.path, theirs, ours, save.step, history.num_steps)
             content = self._history(save)
             return None if content or "history" in saved else "history.csv has changed."
 

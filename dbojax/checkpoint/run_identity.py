@@ -11,10 +11,9 @@ import jax
 import numpy as np
 
 from dbojax._helpers import _trees
-from dbojax._legacy import plus_states
 from dbojax._tracing.fingerprint import digest, named
 from dbojax.base import State, Tree
-from dbojax.nodes._served import differ_in_form
+from dbojax.checkpoint._forms import Forms
 
 FROM_SCRATCH = "Use another directory, or `resume=False` to start from scratch."
 Identity = dict[str, Any]  # JSON; its keys are part of the checkpoint format
@@ -77,13 +76,6 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
         step: of the checkpoint.
         steps: of the whole run.
     """
-    if plus_states.migrates(saved["leaves"], ours["leaves"]):
-        both = saved["leaves"].keys() & ours["leaves"].keys()
-        saved, ours = _with_leaves(saved, both), _with_leaves(ours, both)
-    if served := _in_other_form(saved["leaves"], ours["leaves"]):
-        saved, ours = (
-            _with_leaves(a, a["leaves"].keys() - served) for a in (saved, ours)
-        )
     changed = [n for n in ("method", "data", "start") if not _agree(saved, ours, n)]
     if saved["last_batch"] != ours["last_batch"] and "data" not in changed:
         changed.append("data")
@@ -116,14 +108,19 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
         )
 
 
-def _in_other_form(saved: dict[str, str], ours: dict[str, str]) -> set[str]:
-    """Return the leaves of a server that have rows in only one of two states."""
+def comparable(saved: Identity, ours: Identity, state: State) -> tuple[Identity, ...]:
+    """Return both identities without the leaves that restoring ``state`` converts."""
 
-    def shape(kind: str) -> tuple[int, ...]:
-        return ast.literal_eval(kind[kind.rindex("(") :])
+    def shapes(run: Identity) -> dict[str, tuple[int, ...]]:
+        kinds = run["leaves"].items()
+        return {n: ast.literal_eval(kind[kind.rindex("(") :]) for n, kind in kinds}
 
-    other = (name for name, kind in saved.items() if ours.get(name, kind) != kind)
-    return {n for n in other if differ_in_form(n, shape(saved[n]), shape(ours[n]))}
+    forms, old, new = Forms(state), shapes(saved), shapes(ours)
+    other = forms.unmatched(old, new)
+    other |= {n for n in old.keys() & new if forms.differ_in_rows(n, old[n], new[n])}
+    if not other:
+        return saved, ours
+    return tuple(_with_leaves(a, a["leaves"].keys() - other) for a in (saved, ours))
 
 
 def _with_leaves(run: Identity, names: set[str]) -> Identity:

@@ -14,8 +14,8 @@ import jax
 import numpy as np
 
 from dbojax._helpers import _check, _trees
-from dbojax._legacy import newton_states, plus_states
 from dbojax.base import Tree
+from dbojax.checkpoint._forms import Forms
 from dbojax.checkpoint.manifest import (
     PYTHON,
     Box,
@@ -28,6 +28,7 @@ from dbojax.checkpoint.manifest import (
 )
 
 _ARRAY = jax.Array | np.ndarray | np.generic | complex
+NUMERIC = _ARRAY | int | float
 _VALUE = int | float | str
 _GENERATOR = (
     np.random.Generator | np.random.RandomState | np.random.BitGenerator | random.Random
@@ -124,21 +125,20 @@ def _refusal(name: str, kind: str) -> str:
 def match(like: Tree, saved: Sequence[Leaf], where: Any) -> list[int | None]:
     """Return for each leaf of ``like`` its position in ``saved``; None for code."""
     leaves = named(like)
-    advice = "Use another directory, or build the same model and optimizer."
+    advice = "Use another checkpoint, or build the same model and optimizer."
     if saved and saved[0].name is None:
         counts = f"{len(saved)} arrays, but this run has {len(leaves)}"
         _check.that(len(saved) == len(leaves), f"{where} holds {counts}. {advice}")
-        numeric = [isinstance(leaf, _ARRAY | int | float) for _, leaf in leaves]
+        numeric = [isinstance(leaf, NUMERIC) for _, leaf in leaves]
         return [i if kept else None for i, kept in enumerate(numeric)]
-    positions = {leaf.name: i for i, leaf in enumerate(saved)}
+    positions = {str(leaf.name): i for i, leaf in enumerate(saved)}
     wanted = {name for name, leaf in leaves if isinstance(leaf, _ARRAY | _VALUE)}
-    if any(old.migrates(positions, wanted) for old in (plus_states, newton_states)):
-        return [positions.get(name) for name, _ in leaves]  # the other leaves stay
+    known = Forms(like).unmatched(positions, wanted)
     for names, fault in (
-        (wanted - positions.keys(), "lacks `{}`"),
-        (positions.keys() - wanted, "holds `{}`, which this run lacks"),
+        (wanted - positions.keys() - known, "lacks `{}`"),
+        (positions.keys() - wanted - known, "holds `{}`, which this run lacks"),
     ):
-        first = min(map(str, names), default="")
+        first = min(names, default="")
         _check.that(not names, f"{where} {fault.format(first)}. {advice}")
     return [positions.get(name) for name, _ in leaves]
 

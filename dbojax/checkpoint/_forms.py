@@ -1,0 +1,106 @@
+"""The other forms in which one of our states may have been saved.
+
+Earlier versions had other fields. And where each worker serves a chunk, what only the
+server knows has a row for each worker. Row j is valid in the chunk of worker j, and its
+other entries are zeros or copies of the valid ones.
+
+Only the template says where our states are. A user's own arrays must match exactly.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+from dbojax._helpers import _check
+from dbojax._legacy import newton_states, plus_states
+from dbojax.base import Traffic, Tree
+
+_KEY = re.compile(r"\.([^.\[]+)|\['(.*?)'\]|\[<flat index (\d+)>\]|\[(.*?)\]")
+
+
+def path_of(name: str) -> str:
+    """Turn ``.a['b'][0]`` into ``a/b/0/``, which all serializers agree on."""
+    return "".join("".join(key).replace("/", "\\/") + "/" for key in _KEY.findall(name))
+
+
+def _nodes(node: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    yield path, node
+    for keys, child in jax.tree.leaves_with_path(node, lambda a: a is not node):
+        if keys:
+            yield from _nodes(child, path + path_of(jax.tree_util.keystr(keys)))
+
+
+class Forms:
+    """The differences between a template and a saved tree that can be bridged."""
+
+    def __init__(self, like: Tree):
+        self.like = like
+
+    @functools.cached_property
+    def nodes(self) -> dict[str, Any]:
+        """The subtrees of the template by path."""
+        return dict(_nodes(self.like))
+
+    def states(self, *fields: str) -> list[str]:
+        """Return the paths of our states that have all these fields.
+
+        ``nnx.state`` and state dicts turn our types into mappings, so ``fields`` must
+        spell out enough of a state's nested structure to identify it.
+        """
+        return [
+            path
+            for path, node in self.nodes.items()
+            if isinstance(node, Mapping) or type(node).__module__.startswith("dbojax.")
+            if all(f"{path}{field}/" in self.nodes for field in fields)
+        ]
+
+    def unmatched(self, saved: Collection[str], wanted: Collection[str]) -> set[str]:
+        """Return the names of retired leaves, and of those that start afresh."""
+        gone, new = set(saved) - set(wanted), set(wanted) - set(saved)
+        if not gone | new:
+            return set()
+        retired, added = plus_states.changes(self.states, set(map(path_of, saved)))
+        added += newton_states.added(self.states)
+        # flax writes these constants, which are no leaves.
+        retired += [p for p, node in self.nodes.items() if isinstance(node, Traffic)]
+        return {
+            name
+            for names, prefixes in ((gone, retired), (new, added))
+            for name in names
+            if path_of(name).startswith(tuple(prefixes))
+        }
+
+    @functools.cached_property
+    def _served(self) -> tuple[str, ...]:
+        """The subtrees of CD-Adam+ and EF-SOBA+ that may have rows."""
+        adam = self.states("exchange/key", "exchange/skipped", "exchange/channel/down")
+        soba = self.states("memory/rule/monitor/ceiling", "memory/power", "strategies")
+        channels = [f"{path}exchange/channel/" for path in adam]
+        names = "x", "y", "z", "values"
+        channels += [f"{path}strategies/{name}/" for path in soba for name in names]
+        return (
+            *(f"{path}optimizer/" for path in adam),
+            *(path + field for path in channels for field in ("server/", "down/")),
+        )
+
+    def differ_in_rows(self, name: str, a: tuple[int, ...], b: tuple[int, ...]) -> bool:
+        """Return whether these are the shapes of a leaf with and without rows."""
+        by_one_axis = a != b and (a == b[1:] or b == a[1:])
+        return by_one_axis and path_of(name).startswith(self._served)
+
+
+def merged(name: str, rows: np.ndarray) -> np.ndarray:
+    """Return the whole of a leaf that has rows."""
+    whole = np.take_along_axis(rows, np.argmax(rows != 0, 0, keepdims=True), 0)[0, ...]
+    _check.that(
+        all(((row == 0) | (row == whole) | np.isnan(whole)).all() for row in rows),
+        f"The saved rows of `{name}` are not the chunks of one array. Build the same "
+        "model and optimizer.",
+    )
+    return whole

@@ -1,0 +1,74 @@
+"""Restore a state that another serializer has read."""
+
+from __future__ import annotations
+
+import jax
+
+from dbojax._helpers import _check
+from dbojax._legacy import plus_states
+from dbojax.base import Tree
+from dbojax.checkpoint import loading, trees
+from dbojax.checkpoint._forms import Forms, path_of
+from dbojax.checkpoint.manifest import Entry, Part
+
+
+def migrate(saved: Tree, like: Tree) -> Tree:
+    """Convert a state that Orbax, flax, equinox or pickle has read to today's form.
+
+    This is :func:`restore` for a tree in memory. It drops the fields that our states
+    have lost since an earlier version, and takes new fields from ``like``. It also
+    converts the server's state of EF-SOBA+ and CD-Adam+ between whole arrays and the
+    chunks of the workers. All other leaves must match in path, shape and dtype.
+
+    With several processes, all of them call this.
+
+    Args:
+        saved: the tree, read without a template. Dictionaries and lists may stand for
+            any container. A flat list of arrays, as in a file of equinox, is matched
+            by position.
+        like: the tree before the first step, with arrays. The result has its placement.
+
+    Returns:
+        A tree like ``like``.
+
+    Raises:
+        ValueError: if ``saved`` does not fit ``like``.
+
+    Examples:
+        >>> like = optax.scale_by_adam().init(jnp.zeros(2))
+        >>> saved = {"count": 5, "mu": jnp.ones(2), "nu": jnp.ones(2)}
+        >>> state = dbo.migrate(saved, like)
+        >>> int(state.count), state.mu.tolist()
+        (5, [1.0, 1.0])
+    """
+    leaves = trees.named(like)
+    abstract = any(isinstance(leaf, jax.ShapeDtypeStruct) for _, leaf in leaves)
+    _check.that(not abstract, "`like` must hold arrays, not only their shapes.")
+    manifest, arrays = trees.snapshot(saved, 0)
+    found = [str(leaf.name) for leaf in manifest.leaves]
+    ours = {path_of(name): name for name, _ in leaves}
+    paths = list(map(path_of, found))
+    is_flat = isinstance(saved, list) and jax.tree_util.all_leaves(saved)
+    if is_flat and not ours.keys() >= set(paths):
+        paths = _by_position(like, len(found))
+    names = {
+        old: ours.get(path, f".{path[:-1]}".replace("/", "."))
+        for old, path in zip(found, paths, strict=True)
+    }
+    manifest = manifest._replace(
+        leaves=tuple(a._replace(name=names[str(a.name)]) for a in manifest.leaves),
+        values={names[old]: value for old, value in manifest.values.items()},
+    )
+    part = Part(manifest, lambda positions: [arrays[i] for i in positions])
+    loaded = loading.load("`saved`", [Entry("save", 0, (), "", lambda: part)], like)
+    assert loaded is not None
+    return loaded[1]
+
+
+def _by_position(like: Tree, count: int) -> list[str]:
+    """Return the paths of so many arrays that were saved without them."""
+    today = [path_of(n) for n, a in trees.named(like) if isinstance(a, trees.NUMERIC)]
+    for paths in today, plus_states.with_restarts(Forms(like).states, today):
+        if len(paths) == count:
+            return paths
+    raise ValueError(f"`saved` holds {count} arrays, but `like` has {len(today)}.")

@@ -1,0 +1,139 @@
+"""States of 6792300e (v0_5) and 4be2ff84 (v0_6) open and resume from all serializers."""
+
+import doctest
+import functools
+import itertools
+import pickle
+import tarfile
+from pathlib import Path
+
+import chex
+import equinox as eqx
+import jax
+import numpy as np
+import optax
+import orbax.checkpoint as ocp
+import pytest
+from flax import serialization
+
+import dbojax as dbo
+from tests.compat import serialized
+from tests.compat.serialized import LAST, SHIFTS, arrays, as_nnx, four
+from tests.compat.test_stored_data import assert_agrees
+from tests.compat.test_systems import without_restarts
+
+pytestmark = pytest.mark.slow
+DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6")
+
+
+@pytest.fixture
+def top(tmp_path):
+    for release in RELEASES:
+        with tarfile.open(DATA / release / "serialized.tar.xz") as archive:
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(tmp_path / release)
+    return tmp_path
+
+
+@functools.cache
+def recipes():
+    """Return the functions that the manual defines."""
+    page, names = (DATA.parents[1] / "docs/howto/resume.rst").read_text("utf-8"), {}
+    for example in doctest.DocTestParser().get_examples(page):
+        if example.source.startswith(("import ", "from ", "def ")):
+            exec(example.source, names)
+    return names
+
+
+@functools.cache
+def start(name, place):
+    mesh = None if place == "one" else four()
+    options = {"chunks": True} if place == "chunks" else {}
+    step, state = serialized.start(name, mesh, **options)
+    return jax.jit(step), state, mesh
+
+
+def migrated(directory, like):
+    for file in "flax", "orbax", "equinox.eqx":
+        read = recipes()[f"read_{Path(file).stem}"]
+        yield dbo.migrate(read(directory / file), like)
+    yield dbo.migrate(pickle.loads((directory / "pickle").read_bytes()), like)
+    _, plain = dbo.restore(directory / "dict", serialization.to_state_dict(like))
+    yield serialization.from_state_dict(like, plain)
+
+
+def unchanged(directory, like):
+    yield pickle.loads((directory / "pickle").read_bytes())
+    yield serialization.from_bytes(like, (directory / "flax").read_bytes())
+    yield ocp.StandardCheckpointer().restore(directory / "orbax", like)
+    yield eqx.tree_deserialise_leaves(directory / "equinox.eqx", like)
+
+
+def assert_equal(*trees):
+    chex.assert_trees_all_equal(*jax.device_get(trees), strict=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "place"),
+    [(name, place) for name in serialized.NAMES for place in ("one", "mesh")]
+    + [(name, "chunks") for name in serialized.NAMES[:2]],
+)
+def test_all_files_give_one_state_and_it_resumes(name, place, top):
+    _, like, _ = given = start(name, place)
+    # Gossip keeps copies of the neighbors' values only on a mesh.
+    places = [place] if name == "c2dfb_plus" else ["one", "mesh"]
+    for release, written in itertools.product(RELEASES, places):
+        directory = top / release / name / written
+        half, end = pickle.loads((directory / "arrays").read_bytes())
+        done, state = dbo.restore(directory / "run", like)
+        assert done == LAST
+        chex.assert_trees_all_equal_shapes_and_dtypes(state, like)
+        found = arrays(state)
+        for path, leaf in without_restarts(half).items():
+            whole = leaf.sum(0) if leaf.ndim > found[path].ndim else leaf
+            assert (found[path] == whole).all(), path
+        assert_equal(state, *migrated(directory, like))
+
+        has_rows = (release, written) == ("v0_6", "mesh") and name != "c2dfb_plus"
+        has_restarts = release == "v0_5" and name != "cd_adam_plus"
+        if has_rows == (place == "chunks") and not has_restarts:
+            assert_equal(state, *unchanged(directory, like))
+        if name == "cd_adam_plus":
+            read, own = recipes()["read_orbax"](directory / "orbax_nnx"), as_nnx(like)
+            _, restored = dbo.restore(directory / "nnx", own)
+            assert_equal(as_nnx(state), restored, dbo.migrate(read, own))
+
+        table = np.genfromtxt(directory / "run/history.csv", delimiter=",", names=True)
+        last, history = serialized.solve(*given, checkpoint=directory / "run")
+        # Times show which steps were not repeated.
+        assert history["seconds"][:LAST].tolist() == table["seconds"].tolist()
+        if (release, name) == ("v0_5", "c2dfb_plus"):  # its step has changed
+            assert history["upper"][-1] < history["upper"][LAST - 1]
+        else:
+            assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
+
+
+def test_cd_adam_plus_resumes_in_a_users_shard_map(top):
+    _, like, mesh = start("cd_adam_plus", "mesh")
+    tx = serialized.optimizer(mesh=mesh)
+    specs = jax.P(), dbo.optim.specs(tx, like[0])
+    like = jax.device_put(
+        like, jax.tree.map(lambda s: jax.NamedSharding(mesh, s), specs)
+    )
+
+    @jax.jit
+    @jax.shard_map(
+        mesh=mesh, in_specs=(specs, jax.P("nodes")), out_specs=specs, check_vma=False
+    )
+    def step(state, shifts):
+        gradient = jax.grad(serialized.loss)(state[0], shifts[0])
+        updates, kept = tx.update(gradient, state[1], state[0])
+        return optax.apply_updates(state[0], updates), kept
+
+    for release, read in ("v0_5", unchanged), ("v0_6", migrated):
+        directory = top / release / "cd_adam_plus/mesh"
+        _, end = pickle.loads((directory / "arrays").read_bytes())
+        for state in dbo.restore(directory / "run", like)[1], *read(directory, like):
+            for _ in range(serialized.STEPS - LAST):
+                state = jax.block_until_ready(step(state, SHIFTS))
+            assert_agrees(arrays(state[0]), end, 1e-6, 1e-7)
