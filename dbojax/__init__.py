@@ -48,7 +48,7 @@ from dbojax.base import (
     Traffic,
     Traits,
 )
-from dbojax.checkpoint import restore, save
+from dbojax.checkpoint import migrate, restore, save
 from dbojax.distributed import processes
 from dbojax.hypergradients import implicit_diff
 from dbojax.hypergradients.optimality import optimality
@@ -142,6 +142,7 @@ __all__ = [
     "log_csv",
     "log_tensorboard",
     "mesh",
+    "migrate",
     "minimize",
     "mixing",
     "mixture",
