@@ -49,9 +49,12 @@ def require(
     every, settings = constants.counted(program.jaxpr, arrays)
     if not isinstance(method, Algorithm):  # it may hold data outside of its objectives
         settings.clear()
-    items["settings"] = fingerprint.digest(str(sorted(settings.items())))[:8]
-    found = _sites.differences(_sites.gather(items | _copies(method, state)))
-    suspect = found.pop("settings", None)  # or they are only rounded differently
+    # Large models add many integers: the sizes and offsets of their leaves.
+    first = sorted(settings, key=lambda a: (a.is_integer(), abs(a)))[:_CONSTANTS]
+    own = [(float(f"{a:.7g}"), settings[a]) for a in first]
+    received = _sites.gather([items | _copies(method, state), own])
+    found = _sites.differences([theirs for theirs, _ in received])
+    sent = [theirs for _, theirs in received]
 
     harmless, (ours, *others) = {_STEP, *_VERSIONS}, _VERSIONS
     if _KEY in found and not any(_sites.gather(program.reads_last())):
@@ -60,8 +63,8 @@ def require(
         harmless.remove(ours)
     errors = [found[name] for name in found if name not in harmless]
     # Other releases of JAX write the same step with other constants.
-    if suspect and not errors and not found.keys() & others:
-        errors = _settings(every, settings)
+    if not (errors or found.keys() & others or all(a == sent[0] for a in sent)):
+        errors = _settings(every, sent)
     _check.that(not errors, " ".join([*errors, ADVICE]))
     if found:
         cause = " Only a site's own data may be the cause." * (_STEP in found)
@@ -101,20 +104,17 @@ def _copies(method: Any, state: State) -> dict[str, Any]:
     return items
 
 
-def _settings(every: Counter[float], settings: Counter[float]) -> list[str]:
+def _settings(every: Counter[float], sent: list[list]) -> list[str]:
     """Name the settings of one process that the step of another one lacks."""
 
     def uses(number: float) -> int:
         return sum(k for a, k in every.items() if math.isclose(a, number, rel_tol=1e-5))
 
-    # Large models add many integers: the sizes and offsets of their leaves.
-    first = sorted(settings, key=lambda a: (a.is_integer(), abs(a)))[:_CONSTANTS]
-    sent = _sites.gather([(float(f"{a:.7g}"), settings[a]) for a in first])
     lacking = [
-        f"Process {process} uses {', '.join([*dict.fromkeys(numbers)][:4])} where process "
+        f"Process {process} uses {', '.join(sorted(numbers)[:4])} where process "
         f"{jax.process_index()} does not."
         for process, theirs in enumerate(sent)
-        if (numbers := [f"{a:.6g}" for a, count in theirs if uses(a) < count])
+        if (numbers := {f"{a:.6g}" for a, count in theirs if uses(a) < count})
     ]
     found = [text for own in _sites.gather(lacking[:1]) for text in own]
     return found and ["The settings of `method` differ.", *found[:2]]

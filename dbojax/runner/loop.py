@@ -14,7 +14,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from dbojax import _joined
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _thread_pool, _trees
 from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
 from dbojax._tracing import fingerprint
@@ -302,7 +302,8 @@ class _Steps:
         placement = self.replicated and tuple(leaf.sharding for leaf in leaves)
         chunk = _jitted(self.replicated, placement)
         on_host = self.source.on_host
-        return chunk.lower(*settings, on_host, leaves, *others).compile()
+        with _thread_pool.own_program():
+            return chunk.lower(*settings, on_host, leaves, *others).compile()
 
 
 def take_step(step, sampler, t, key: jax.Array, state: State, batch: Tree):

@@ -51,7 +51,7 @@ exec "$@"
 
 
 def test_differences_are_reported_before_the_first_step():
-    checks = "ef_soba_plus", "c2dfb", "fg2u", "rafbo_plus", "cd_adam_plus", "others"
+    checks = "ef_soba", "c2dfb", "fg2u", "rabo", "cd_adam", "others"
     command = [*LAUNCH, str(Path(__file__).with_name("two_sites.py")), *checks]
     subprocess.run(
         hosts.isolated(command) if hosts.can_isolate() else command,

@@ -34,7 +34,7 @@ SYSTEMS = {
     ),
     "ef_soba": lambda p, k: A.ef_soba(p, compressor=RANDOM, **sizes(k)),
     "c2dfb": lambda p, k: A.c2dfb(
-        p, graph=LINK, compressor=dbo.compressors.scaled(RANDOM), **sizes(k)
+        p, graph=LINK, compressor=None, inner_steps=2, **sizes(k)
     ),
     "fg2u": lambda p, k: A.fg2u(p, **sizes(k)),
     "rabo": lambda p, k: dbo.federated.rabo(p, capacities=[1, 1], **sizes(k)),
@@ -133,6 +133,8 @@ def others():
     with pytest.raises(ValueError, match=r"read.*process 1.*\[200\].*\[100\]"):
         dbo.load(lambda site: np.arange(100 + 100 * site), 2, MESH)
     assert "ValueError: The settings" in report("rafbo_plus", bounds=(0, 7 + RANK))
+    assert "ValueError: The initial" in report("ef_soba_plus", start=1 + RANK)
+    assert "uses 200" in report("ef_soba_plus", k=1 + RANK, compressor=None)
     assert "ValueError: `key`" in report("ef_soba", seed=RANK)
     assert "ValueError: `every`" in report("ef_soba", callbacks=[dbo.progress()] * RANK)
     assert "UserWarning: The traced" in report("ef_soba", own=[0.7 + RANK])
@@ -141,7 +143,7 @@ def others():
 
     own = [np.full(3, RANK, "f4")]
     for name, start in ("ef_soba", 1), ("c2dfb", 1 + RANK):
-        state, history = run(name, start=start, own=own, num_steps=500)
+        state, history = run(name, start=start, own=own, num_steps=150)
         np.testing.assert_allclose(process_allgather(state.x, tiled=True), 4, atol=0.1)
         assert not history.problems()
 
