@@ -7,6 +7,7 @@ with any estimator of a node's own hypergradient; `fg2u_plus` uses guessed direc
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -16,7 +17,7 @@ import optax
 
 from dbojax import _joined, channels, mixing, nodes, oracles, strategies
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._traits import declare
+from dbojax._helpers._traits import declare, declared
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms.compose import (
@@ -31,13 +32,16 @@ from dbojax.algorithms.single_loop import Rule
 from dbojax.base import (
     Algorithm,
     Channel,
+    Compressor,
     Hypergradient,
     InnerBatches,
     Problem,
     State,
+    Strategy,
     Tree,
     Variables,
 )
+from dbojax.hypergradients._bounds import Bounds, box, check_pair
 from dbojax.hypergradients.forward_gradient import ForwardGradient, forward_scalars
 from dbojax.hypergradients.inner import Inner, descent
 from dbojax.hypergradients.subspace import subspace
@@ -232,6 +236,8 @@ def fg2u_plus(
     depth: int = 4,
     inner: Inner | None = None,
     channel: Channel | None = None,
+    compressor: Compressor | None = None,
+    bounds: Bounds | None = None,
     chunk: int = 16,
 ) -> Algorithm:
     r"""(FG)²U+: forward gradients along guessed directions, in constant memory.
@@ -259,6 +265,13 @@ def fg2u_plus(
             steps support forward and reverse mode.
         channel: sends the estimates through a server, and may compress them; by default
             ``dbo.channels.server()``. On a graph, use :func:`personal`.
+        compressor: instead of ``channel``, compresses the nodes' messages to the
+            server. A biased contraction gets :func:`~dbojax.channels.ef14`.
+        bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
+            x. The start is clipped to them.
+        chunk: largest number of directions at a time, which does not change the
+            result. For a large network, ``chunk=1`` saves memory if it is y, and
+            ``windows=1`` if it is x.
 
     Returns:
         An algorithm. The inner solver starts from its last y (warm start). A batch of
@@ -282,16 +295,46 @@ def fg2u_plus(
     else:
         message = "`inner` replaces `lower_step`. Pass one or the other."
         _check.that(lower_step is None, message)
-    channel = channels.server() if channel is None else channel
+    message = "`channel` replaces `compressor`. Pass one or the other."
+    _check.that(channel is None or compressor is None, message)
+    channel = _uplink(compressor) if channel is None else channel
     _check.kind(channel, Channel, "channel", "dbo.channels.server()")
     _check.server(channel, "fg2u_plus")
-    return personal(
-        problem,
-        channel=channel,
-        upper_step=upper_step,
-        hyper=subspace(problem, inner, windows, depth, chunk),
-        upper_rule=strategies.allreduce,
+    check_pair(bounds)
+
+    def clipped(x: Tree) -> Tree:
+        return jax.tree.map(jnp.clip, x, *box(bounds, x))
+
+    def rule(channel: Channel, optimizer: optax.GradientTransformation) -> Strategy:
+        move = strategies.allreduce(channel, optimizer)
+        return move if bounds is None else strategies.projected(move, clipped)
+
+    hyper = subspace(problem, inner, windows, depth, chunk)
+    method = personal(
+        problem, channel=channel, upper_step=upper_step, hyper=hyper, upper_rule=rule
     )
+    return method if bounds is None else _from_projected_start(method, clipped)
+
+
+def _uplink(compressor: Compressor | None) -> Channel:
+    """Return a server channel, with error feedback for a biased contraction."""
+    if compressor is not None:
+        _check.kind(compressor, Compressor, "compressor", "dbo.compressors.blockwise()")
+        if compressor.delta and compressor.omega is None:
+            return channels.ef14(compressor)
+    return channels.server(compressor)
+
+
+def _from_projected_start(method: Algorithm, project: Callable) -> Algorithm:
+    """Return a method that projects x before its first step."""
+    project = _joined.on_trees(project)
+
+    def init(x: Tree, y: Tree) -> State:
+        x, y = _trees.start(x, y)
+        return method.init(nodes.vmap(project)(x), y)
+
+    declare(init, **vars(declared(method.init)))
+    return method._replace(init=init)
 
 
 def _descent(name: str, problem: Problem, lower_step: Step | None, steps: int) -> Inner:

@@ -43,11 +43,16 @@ def _is_ambiguous(bounds: Any, x: Tree) -> bool:
     return False
 
 
+def check_pair(bounds: Bounds | None) -> None:
+    """Check what can be known of the bounds without x."""
+    pair = bounds is None or (isinstance(bounds, tuple) and len(bounds) == 2)
+    _check.that(pair, f"`bounds` must be a tuple (low, high), got {bounds!r}.")
+
+
 def box(bounds: Bounds | None, x: Tree) -> tuple[Tree, Tree]:
     """Return both bounds with the structure, shapes and dtypes of x."""
     bounds = (None, None) if bounds is None else bounds
-    pair = isinstance(bounds, tuple) and len(bounds) == 2
-    _check.that(pair, f"`bounds` must be a tuple (low, high), got {bounds!r}.")
+    check_pair(bounds)
     low, high = _like(x, bounds[0], -np.inf), _like(x, bounds[1], np.inf)
     pairs = zip(jax.tree.leaves_with_path(low), jax.tree.leaves(high), strict=True)
     for (path, a), b in pairs:

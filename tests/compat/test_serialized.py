@@ -1,4 +1,4 @@
-"""States of 6792300e (v0_5) and 4be2ff84 (v0_6) open and resume from all serializers."""
+"""States of 6792300e (v0_5) and 4be2ff84 (v0_6) resume from all serializers."""
 
 import doctest
 import functools
