@@ -28,7 +28,8 @@ def lose(state, history):
     seen.append(len(history))
 
 step = lambda key, v, _: (v / 2 + v.mean() * jax.random.uniform(key), {})
-seen, given = [], (step, jax.random.key(0), dbo.place(np.arange(2.0), dbo.mesh(2)), (), 9)
+seen = []
+given = step, jax.random.key(0), dbo.place(np.arange(2.0), dbo.mesh(2)), (), 9
 resumed, _ = dbo.run(*given, every=1, callbacks=[lose], checkpoint=directory)
 assert seen[0] == 3 and (resumed == dbo.run(*given)[0]).all()
 """
@@ -50,7 +51,7 @@ exec "$@"
 
 
 def test_differences_are_reported_before_the_first_step():
-    checks = "ef_soba_plus", "c2dfb", "fg2u", "rafbo_plus", "cd_adam_plus", "others"
+    checks = "ef_soba", "c2dfb", "fg2u", "rabo", "cd_adam", "others"
     command = [*LAUNCH, str(Path(__file__).with_name("two_sites.py")), *checks]
     subprocess.run(
         hosts.isolated(command) if hosts.can_isolate() else command,

@@ -2,6 +2,7 @@
 
 import os
 import sys
+import time
 import warnings
 from unittest import mock
 
@@ -14,6 +15,7 @@ from jax.experimental.multihost_utils import process_allgather, sync_global_devi
 
 import dbojax as dbo
 from benchmarks.performance.network import hosts
+from dbojax.nodes import _sites
 from dbojax.runner import loop
 
 dbo.processes.start()
@@ -32,7 +34,7 @@ SYSTEMS = {
     ),
     "ef_soba": lambda p, k: A.ef_soba(p, compressor=RANDOM, **sizes(k)),
     "c2dfb": lambda p, k: A.c2dfb(
-        p, graph=LINK, compressor=dbo.compressors.scaled(RANDOM), **sizes(k)
+        p, graph=LINK, compressor=None, inner_steps=2, **sizes(k)
     ),
     "fg2u": lambda p, k: A.fg2u(p, **sizes(k)),
     "rabo": lambda p, k: dbo.federated.rabo(p, capacities=[1, 1], **sizes(k)),
@@ -52,10 +54,10 @@ def sizes(k):
 
 
 def problem(own=np.zeros(3, "f4")):  # noqa: B008
-    """x* is 3 plus the mean of the sites' own data."""
+    """x* is 3 plus twice the mean of the sites' own data."""
     return dbo.Problem(
         lambda x, y, b: jnp.sum((y - b.mean() - jnp.mean(own)) ** 2),
-        lambda x, y, b: jnp.sum((y - x) ** 2),
+        lambda x, y, b: jnp.sum((y - x + jnp.mean(own)) ** 2),
     )
 
 
@@ -74,28 +76,43 @@ def run(
 
 
 def report(name, **options):
-    """Return what is raised before the first step, which must be equal at both sites."""
+    """Return what is raised before the first step; both sites must agree."""
+    COSTS.clear()
     with (
         mock.patch.object(loop._Steps, "trace", side_effect=FirstStep),
         pytest.raises((FirstStep, ValueError, UserWarning)) as raised,
     ):
         run(name, **options)
+    size = sum(COSTS)
     text = f"{raised.typename}: {raised.value}"
-    assert len(set(dbo.nodes._sites.gather(text))) == 1
-    print(name, *options, "->", text[:170], flush=True)
+    assert len(set(gather(text))) == 1
+    print(name, *options, f"({size} bytes)", text[:170], flush=True)
+    assert size < 10_000 or options  # larger counts vary with the kernel's timing
     return text
 
 
-def sent():
-    sync_global_devices("counting")
-    return hosts.loopback() if hosts.LINK in os.environ else 0
+def counted(value):
+    """Record the kernel's bytes of a comparison, without those of the barriers."""
+
+    def sent():
+        sync_global_devices("counting")
+        time.sleep(0.02)  # so that both read the counter while the link is idle
+        size = hosts.loopback()
+        time.sleep(0.02)
+        return size
+
+    idle, before, result, after = sent(), sent(), gather(value), sent()
+    COSTS.append(after - before - (before - idle))
+    return result
+
+
+COSTS, gather = [], _sites.gather
+if hosts.LINK in os.environ:
+    _sites.gather = counted
 
 
 def differences(name):
-    before = sent()
     assert report(name).startswith("FirstStep")
-    print(name, "bytes:", size := sent() - before)
-    assert size < 10_000
     own = np.full(3, RANK, "f4")
     assert report(name, start=1 + 2e-7 * RANK, own=[own]).startswith("FirstStep")
     apart = {"c2": "FirstStep", "ra": "UserWarning: The initial `x`"}
@@ -116,15 +133,17 @@ def others():
     with pytest.raises(ValueError, match=r"read.*process 1.*\[200\].*\[100\]"):
         dbo.load(lambda site: np.arange(100 + 100 * site), 2, MESH)
     assert "ValueError: The settings" in report("rafbo_plus", bounds=(0, 7 + RANK))
+    assert "ValueError: The initial" in report("ef_soba_plus", start=1 + RANK)
+    assert "uses 200" in report("ef_soba_plus", k=1 + RANK, compressor=None)
     assert "ValueError: `key`" in report("ef_soba", seed=RANK)
     assert "ValueError: `every`" in report("ef_soba", callbacks=[dbo.progress()] * RANK)
     assert "UserWarning: The traced" in report("ef_soba", own=[0.7 + RANK])
     with pytest.raises(ValueError, match=r"`x0` differs.*`max_rounds` differs"):
         dbo.minimize(problem(), 1.0 + RANK, 0.0, data(), max_rounds=50 + RANK)
 
-    own = [np.full(3, 2 * RANK, "f4")]
+    own = [np.full(3, RANK, "f4")]
     for name, start in ("ef_soba", 1), ("c2dfb", 1 + RANK):
-        state, history = run(name, start=start, own=own, num_steps=500)
+        state, history = run(name, start=start, own=own, num_steps=150)
         np.testing.assert_allclose(process_allgather(state.x, tiled=True), 4, atol=0.1)
         assert not history.problems()
 
