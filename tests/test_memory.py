@@ -114,7 +114,7 @@ def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
 
     def end(method, state, data):
         state, history = dbo.run(method, key, state, data, 4)
-        return jax.device_get(state[:2]), history["bytes"]
+        return jax.device_get(state[:2]), history["total_bytes"]
 
     method = METHODS[name]()
     wanted = end(method, method.init(*dbo.replicate((x, y), 4)), data)

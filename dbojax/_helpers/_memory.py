@@ -15,7 +15,7 @@ from dbojax.base import Tree
 # Entries of a bucket. On a CPU it fits into the cache; elsewhere it fills the device.
 _CPU_BUCKET, _BUCKET = 2**15, 2**23
 _FEW_BUCKETS = 4  # are not worth a loop
-_LARGE = 2**24  # entries of a variable from which memory counts more than compile time
+_LARGE = 2**25  # entries of a variable from which memory counts more than compile time
 
 
 def is_large(tree: Tree) -> bool:

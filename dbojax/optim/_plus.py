@@ -232,12 +232,7 @@ def _tolerant(
     def update(updates, state, params=None, **extra) -> Any:
         updates, state = settled(updates, (updates, state))
         steps, new = optimizer.update(updates, state, params, **extra)
-        after = _joined.join(new, large=True) if _joined.is_joined(updates) else new
-        sound = jax.lax.cond(
-            _trees.finite(after),
-            lambda: jnp.array(True),
-            lambda: _trees.stays_finite(_joined.like(after, state), after),
-        )
+        sound = _stays_finite(state, new, _joined.is_joined(updates))
         steps = jax.tree.map(lambda a: jnp.where(sound, a, jnp.nan), steps)
         present = _trees.finite(updates)
         select = optax.tree.where if is_large(updates) else _trees.select
@@ -246,3 +241,15 @@ def _tolerant(
         return settled(steps, (optax.tree.cast_like(steps, updates), new))
 
     return optax.GradientTransformationExtraArgs(optimizer.init, update)
+
+
+def _stays_finite(before: State, after: State, joins: bool) -> jax.Array:
+    """Return `_trees.stays_finite`; join the old state only if the new one is not."""
+    flat = _joined.join(after, large=True) if joins else after
+    if not _joined.is_joined(flat):
+        return _trees.stays_finite(before, after)
+    return jax.lax.cond(
+        _trees.finite(flat),
+        lambda: jnp.array(True),
+        lambda: _trees.stays_finite(_joined.like(flat, before), flat),
+    )
