@@ -12,7 +12,6 @@ import numpy as np
 
 from dbojax import _joined
 from dbojax._helpers import _trees, _vectors
-from dbojax._helpers._memory import unfused
 from dbojax.base import Compressor, Payload, Tree
 from dbojax.compressors._chunking import Chunked, Cut, wrapping
 from dbojax.compressors.direct import for_joined, roundtrip, with_roundtrip
@@ -156,7 +155,8 @@ def _restored_leaf(joined: bool, leaf: jax.Array, exponents: jax.Array) -> jax.A
     def product(leaf: jax.Array) -> jax.Array:
         return functools.reduce(jnp.multiply, factors[::-1], leaf)
 
-    return unfused(product, leaf) if joined and len(factors) > 1 else product(leaf)
+    # Fused with its writing to a vector, it would take a CPU four times as long.
+    return _trees.apart(product, leaf) if joined and len(factors) > 1 else product(leaf)
 
 
 def _restored(leaves: Tree, exponents: Tree, like: Tree) -> Tree:

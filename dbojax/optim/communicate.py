@@ -15,6 +15,7 @@ import optax
 from dbojax import _joined
 from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._memory import needs_buckets
 from dbojax.base import Channel, State, Traffic, Tree
 from dbojax.channels import ServerState
 from dbojax.optim._places import find_mesh, is_apart, leave_out
@@ -270,17 +271,25 @@ def _stacked(
             trees = _trees.as_row(trees) if apart else trees
             rows = joined(trees, 1)
             form = _fitting(state, start, rows, updates)
-            finite = node_axis.vmap(_trees.finite)(rows)
-            state = state._replace(skipped=state.skipped + ~finite)
-            if _joined.accepted(step):
+            if _joined.accepted(step) or rows is trees:
+                finite = node_axis.vmap(_trees.finite)(rows)
                 state = _joined.like(form, state)
             else:
-                rows = trees
+                finite, rows = node_axis.vmap(_is_finite)(trees), trees
+            state = state._replace(skipped=state.skipped + ~finite)
             out, state = step(rows, state, finite, mask, **extra)
             out = _trees.first(out) if apart and not shared else out
             return _joined.split((out, state))
 
     return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _is_finite(update: Tree) -> jax.Array:
+    """Return `_trees.finite` in few kernels, without a copy of the large leaves."""
+    leaves = jax.tree.leaves(update)
+    small = _joined.join([a for a in leaves if not needs_buckets(a)], large=True)
+    parts = small, *filter(needs_buckets, leaves)
+    return jnp.stack(list(map(_trees.finite, parts))).all()
 
 
 def _zeros(params, nodes, shared, apart):
