@@ -20,6 +20,7 @@ import numpy as np
 from dbojax._helpers import _check
 from dbojax._legacy import newton_states, plus_states
 from dbojax.base import Traffic, Tree
+from dbojax.channels import ServerState
 
 _KEY = re.compile(r"\.([^.\[]+)|\['(.*?)'\]|\[<flat index (\d+)>\]|\[(.*?)\]")
 
@@ -78,12 +79,15 @@ class Forms:
 
     @functools.cached_property
     def _served(self) -> tuple[str, ...]:
-        """The subtrees of CD-Adam+ and EF-SOBA+ that may have rows."""
+        """The subtrees that may have rows."""
+        channels = [p for p, a in self.nodes.items() if isinstance(a, ServerState)]
+        # As a mapping, a channel's state is known only by the state around it.
+        for path in self.states("key", "skipped", "channel/workers"):
+            channels += [f"{path}channel/"]
+        for path in self.states("x", "y", "z", "memory", "strategies", "step"):
+            own = [f"{path}strategies/{name}/" for name in ("x", "y", "z", "values")]
+            channels += own + [f"{strategy}channel/" for strategy in own]
         adam = self.states("exchange/key", "exchange/skipped", "exchange/channel/down")
-        soba = self.states("memory/rule/monitor/ceiling", "memory/power", "strategies")
-        channels = [f"{path}exchange/channel/" for path in adam]
-        names = "x", "y", "z", "values"
-        channels += [f"{path}strategies/{name}/" for path in soba for name in names]
         return (
             *(f"{path}optimizer/" for path in adam),
             *(path + field for path in channels for field in ("server/", "down/")),

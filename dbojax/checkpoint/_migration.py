@@ -17,7 +17,7 @@ def migrate(saved: Tree, like: Tree) -> Tree:
 
     This is :func:`restore` for a tree in memory. It drops the fields that our states
     have lost since an earlier version, and takes new fields from ``like``. It also
-    converts the server's state of EF-SOBA+ and CD-Adam+ between whole arrays and the
+    converts a server's state, as in EF-SOBA+ and CD-Adam+, between whole arrays and the
     chunks of the workers. All other leaves must match in path, shape and dtype.
 
     With several processes, all of them call this.

@@ -82,6 +82,18 @@ def test_rows_of_any_moment_are_merged_unless_they_conflict(tmp_path):
 
 
 @pytest.mark.slow
+def test_the_chunks_of_a_channel_open_on_one_device(key):
+    channel = dbo.channels.ef14(*[serialized.BLOCKS()] * 2, chunks=True)
+    v = np.random.default_rng(0).normal(size=(4, 64))
+    whole, rows = (
+        jax.jit(channel.exchange)(key, a, channel.init(0 * a))[1]
+        for a in (v, dbo.place(v, four()))
+    )
+    assert rows.down.shape == v.shape
+    chex.assert_trees_all_close(dbo.migrate(rows, channel.init(0 * v)), whole)
+
+
+@pytest.mark.slow
 def test_an_optimizer_moves_between_one_device_and_a_mesh_unchanged(tmp_path):
     def state(mesh):
         tx = dbo.optim.cd_adam_plus(

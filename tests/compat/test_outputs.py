@@ -3,6 +3,7 @@
 Their runs are kept, but computed again.
 """
 
+import itertools
 import json
 import math
 import shutil
@@ -87,7 +88,11 @@ def test_stored_models_predict_the_same(label, top):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", outputs.FILES)
+@pytest.mark.parametrize(
+    ("top", "name"),
+    [*itertools.product(RELEASES[:3], outputs.FILES), ("v0_6", "single")],
+    indirect=["top"],
+)
 def test_an_experiment_file_runs_in_its_output_directory(name, top):
     out = top / name
     stored, released = poison(out), emptied(out / "results.csv")
