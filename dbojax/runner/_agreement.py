@@ -30,9 +30,13 @@ def require(
     key: jax.Array,
     state: State,
     source: Source,
+    changing: bool,
     **options: Any,
-) -> None:
-    """Raise in all processes if a difference gives a wrong result; warn of others."""
+) -> bool:
+    """Raise in all processes if a difference gives a wrong result; warn of others.
+
+    Return whether the callbacks of any process are ``changing`` what the step reads.
+    """
     batch = _batch_types(source, key)
     program, arrays = cache.trace(lambda s, b, key: step(key, s, b), state, batch, key)
     results = program.results.unflatten([0] * program.results.num_leaves)
@@ -52,9 +56,9 @@ def require(
     # Large models add many integers: the sizes and offsets of their leaves.
     first = sorted(settings, key=lambda a: (a.is_integer(), abs(a)))[:_CONSTANTS]
     own = [(float(f"{a:.7g}"), settings[a]) for a in first]
-    received = _sites.gather([items | _copies(method, state), own])
-    found = _sites.differences([theirs for theirs, _ in received])
-    sent = [theirs for _, theirs in received]
+    received = _sites.gather([items | _copies(method, state), own, changing])
+    described, sent, changes = map(list, zip(*received, strict=True))
+    found = _sites.differences(described)
 
     harmless, (ours, *others) = {_STEP, *_VERSIONS}, _VERSIONS
     if _KEY in found and not any(_sites.gather(program.reads_last())):
@@ -69,6 +73,7 @@ def require(
     if found:
         cause = " Only a site's own data may be the cause." * (_STEP in found)
         warnings.warn(" ".join(found.values()) + cause, stacklevel=3)
+    return any(changes)
 
 
 def drift(method: Any, state: State) -> str:

@@ -142,18 +142,25 @@ def run(
     source = batching.source(batches, key, replicated, num_steps - 1)
     if checkpoint is None and not callbacks and not source.on_host:
         every = max(every, _LONGEST)
+    # Callbacks of the user may change what the step reads, e.g. a learning rate.
+    changing = not all(isinstance(each, Watcher) for each in callbacks)
     if remote := _sites.spans_all(replicated):
         options = {"num_steps": num_steps, "measure": measure, "seeds": seeds}
         options["every"] = every if every < num_steps else "one chunk"
         options["checkpoint"] = checkpoint is not None and f"{resume=}"
-        _agreement.require(method, step, key, state, source, **options)
+        changing = _agreement.require(
+            method, step, key, state, source, changing, **options
+        )
     key, state = _seeded(key, state, seeds)
     history = History(num_steps=num_steps)
     history.measure, history.runs = measure, runs or seeds
     steps = _Steps(step, source, replicated, history)
-    steps.donated = donated
-    # Callbacks of the user may change what the step reads, e.g. a learning rate.
-    changing = not all(isinstance(each, Watcher) for each in callbacks)
+    steps.donated, steps.changing = donated, changing
+
+    def stops(tree: State, names: set) -> bool:
+        own = call(callbacks, tree, history, names)
+        return any(_sites.gather(own)) if remote and changing else own
+
     stopped = False
     with opened(checkpoint, resume) as folder:
         if folder is not None:
@@ -167,7 +174,7 @@ def run(
             state = _joined.like(state, tree)
             if len(history):
                 # Callbacks may be new, or set the learning rate of the next step.
-                stopped = call(callbacks, tree, history, set())
+                stopped = stops(tree, set())
             del tree
         while len(history) < num_steps and not stopped:
             done = len(history)
@@ -183,7 +190,7 @@ def run(
             if stop_on_nonfinite and (not finite or is_stuck(rows)):
                 raise diverged(as_tree(state), rows, history, steps.growth, folder)
             tree = as_tree(state) if callbacks or folder is not None else None
-            stopped = call(callbacks, tree, history, set(rows))
+            stopped = stops(tree, set(rows))
             if folder is not None:
                 folder.save(tree, history, done, stopped)
             del tree  # the next chunk may need its memory
@@ -252,6 +259,7 @@ class _Steps:
         self.arrays: list[jax.Array] = []  # that the step reads from elsewhere
         self.chunks: dict[int, Any] = {}  # compiled, by their length
         self.donated: list[jax.Array] = []  # the user's state, until the first chunk
+        self.changing = False  # whether any process may compile before any chunk
         self.read: list = []  # the originals of `arrays`
 
     def trace(self, key: jax.Array, state: State, data: Tree) -> None:
@@ -271,13 +279,14 @@ class _Steps:
         """Return state, metrics, whether all is finite, and the time in seconds."""
         leaves, structure = jax.tree.flatten(state)
         given = self.arrays, key, data, np.int32(len(self.history))
-        if length not in self.chunks:
+        if compiles := length not in self.chunks:
             begin = time.perf_counter()
             self.chunks[length] = self._compiled(length, structure, leaves, *given)
             self.history.compile_seconds += time.perf_counter() - begin
-            if self.replicated and not self.replicated.is_fully_addressable:
-                # New links between CPUs time out after 30 s; compiling may take longer.
-                multihost_utils.sync_global_devices("dbojax.run")
+        remote = self.replicated and not self.replicated.is_fully_addressable
+        if remote and (compiles or self.changing):
+            # New links between CPUs time out after 30 s; compiling may take longer.
+            multihost_utils.sync_global_devices("dbojax.run")
         if self.donated:
             read = given, self.read
             leaves = batching.take_over(self.donated, leaves, read, self.replicated)
@@ -288,7 +297,7 @@ class _Steps:
         results = jax.block_until_ready(self.chunks[length](leaves, *given))
         seconds = time.perf_counter() - begin
         leaves, metrics, (before, sizes) = results
-        if self.replicated and not self.replicated.is_fully_addressable:
+        if remote:
             before, sizes = over_own_rows(before, 0), over_own_rows(sizes, 1)
         self.faults = found = faults(leaves)
         is_worse = found[:, 0].any() or (found[:, 1] > infinities).any()

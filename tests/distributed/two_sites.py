@@ -155,6 +155,12 @@ def others():
         _, history = run("changing", callbacks=[lambda *_: rate.fill(0.01 * RANK)])
     assert "The sites disagree" in history.problems()[-1]
 
+    stop = (
+        [mock.Mock(side_effect=dbo.Stop)] if RANK else [dbo.early_stopping("step", 99)]
+    )
+    given = lambda key, v, _: (v + v.mean(), {}), jax.random.key(0), data(), (), 9
+    assert len(dbo.run(*given, every=2, callbacks=stop)[1]) == 2
+
 
 for argument in sys.argv[1:]:
     others() if argument == "others" else differences(argument)

@@ -97,6 +97,7 @@ OPTIONS = {
         "inner_steps": [16],
         "windows": [2],
         "depth": [2],
+        "chunk": [2],
         "inner": [dbo.hypergradients.descent(PROBLEM, optax.sgd(0.1), 12)],
         "channel": [C.ef21(K.top_k(0.5))],
     },
