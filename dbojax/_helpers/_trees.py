@@ -423,7 +423,9 @@ def node_mean(tree: Tree) -> Tree:
 @jax.jit(inline=True)  # traced once for each shape
 def _mean_of_rows(leaf: jax.Array) -> jax.Array:
     n, dtype = leaf.shape[0], jnp.result_type(leaf, float)  # 1 / n is no integer
-    rows = widened(leaf.astype(dtype))
+    # Flattening would gather a sharded leaf. Numbers become a column, as in the
+    # programs whose digests Newton's checkpoints hold.
+    rows = widened(leaf.reshape(n, *(leaf.shape[1:] or [1])).astype(dtype))
     mean = jnp.tensordot(
         jnp.full((1, n), 1 / n, rows.dtype), rows, 1, precision="highest"
     )

@@ -17,7 +17,7 @@ from dbojax.algorithms.settings import Step
 from dbojax.base import Algorithm, Compressor, Problem
 from dbojax.channels._serving import check_compressors
 from dbojax.channels.relay import flooding
-from dbojax.hypergradients._bounds import Bounds
+from dbojax.hypergradients._bounds import Bounds, check_pair
 from dbojax.mixing import Mix
 from dbojax.nodes._spanning import SpanningTree
 
@@ -214,8 +214,7 @@ def _plan(
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check.count(steps, "steps", "steps")
     _check.positive(reach, "reach")
-    pair = bounds is None or (isinstance(bounds, tuple) and len(bounds) == 2)
-    _check.that(pair, f"`bounds` must be a tuple (low, high), got {bounds!r}.")
+    check_pair(bounds)
     if upper_step is None:
         return Plan(c, steps, reach, bounds)
     _check.that(

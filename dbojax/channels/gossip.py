@@ -9,7 +9,6 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.experimental.shard_alike import shard_alike
 
 from dbojax import _joined, mixing, nodes
 from dbojax._helpers import _check, _trees
@@ -147,7 +146,7 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
     # `unit_of` computes from its copies.
     @staged
     def exchange(key, v, public, units=None, unit_of=lambda copy: copy):
-        codec, old = on_shards(compressor, v), public
+        codec = on_shards(compressor, v)
 
         def updated(message, copy, units=None):
             sent = codec.decompress(message, copy)
@@ -165,11 +164,9 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         # A node and its neighbors add the same decoded message to their copies.
         before = filter(None, (public, units))
         public = yield from stages(mixing.publish, mix, message, updated, *before)
-        if codec is compressor:
-            return mixing.pull(mix, public, v, gamma), public, mix.traffic(message)
-        # Otherwise XLA shards the copies like the blocks, and moves them in each round.
-        public, _ = shard_alike(public, old)
-        return mixing.pull(mix, public, v, gamma), public, _traffic(mix, compressor, v)
+        is_whole = codec is compressor
+        traffic = mix.traffic(message) if is_whole else _traffic(mix, compressor, v)
+        return mixing.pull(mix, public, v, gamma), public, traffic
 
     def init(known):
         known = _trees.wide(_trees.floating(known, "v"))
