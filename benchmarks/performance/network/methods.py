@@ -33,6 +33,7 @@ def built(
     """Return a method; all settings but ``steps`` may be traced."""
     problem, ring = example.problem, dbo.topology.ring(n)
     adam = optax.adam(lambda t: rate * jnp.clip(1 - t / steps, 0, 1))
+    clip = optax.clip_by_global_norm(1.0)
     tuned = {"upper_step": adam, "lower_step": lower_step}
     server = C.server(HALF, HALF, chunks=True)
     mix = dbo.mixing.mixer(dbo.topology.metropolis(ring))
@@ -40,6 +41,9 @@ def built(
         "channel": C.choco(mix, HALF, 1.0),
         "lower_channel": C.choco(mix, HALF, 0.6),
     }
+
+    def plus(*transforms: Any) -> optax.GradientTransformation:
+        return dbo.optim.cd_adam_plus(optax.chain(*transforms), nodes=n, chunks=True)
 
     def whole(*transforms: Any) -> dbo.Algorithm:
         def loss(_: Any, network: Any, batch: Any) -> jax.Array:
@@ -50,13 +54,14 @@ def built(
     return {
         "SOBA": lambda: A.soba(problem, channel=server, **tuned),
         "EF-SOBA": lambda: A.ef_soba(problem, compressor=K.random_k(0.1), **SIZES),
-        "EF-SOBA+": lambda: A.ef_soba_plus(problem, steps, reach=reach),
+        "EF-SOBA+": lambda: A.ef_soba_plus(problem, steps, reach=reach, chunks=True),
         "C²DFB, dense": lambda: A.c2dfb(problem, penalty=penalty, **gossip, **tuned),
         "C²DFB": lambda: A.c2dfb(problem, graph=ring, compressor=K.top_k(0.3), **SIZES),
         "C²DFB+": lambda: A.c2dfb_plus(problem, steps, graph=ring, reach=reach),
         "Adam": lambda: whole(dbo.communicate(server, nodes=n), adam),
         "CD-Adam": lambda: whole(dbo.optim.cd_adam(rate, K.sign(), nodes=n)),
-        "CD-Adam+": lambda: whole(dbo.optim.cd_adam_plus(adam, nodes=n)),
+        "CD-Adam+": lambda: whole(plus(adam)),
+        "CD-Adam+, clipped AdamW": lambda: whole(plus(clip, optax.adamw(rate))),
         "RAFBO": lambda: dbo.federated.rafbo(problem, **SUBMODELS),
         "RAFBO+": lambda: dbo.federated.rafbo_plus(problem, **SUBMODELS),
         "(FG)²U": lambda: A.fg2u(

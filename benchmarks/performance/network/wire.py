@@ -23,6 +23,7 @@ CALLS = {
     "checkpoints": "with progress and checkpoints",
     "minimize": "`minimize`",
 }
+CLIPPED = "CD-Adam+, clipped AdamW"
 FURTHER = {"EF-SOBA+": 2, "C²DFB+": 2, "CD-Adam+": 1}  # calls after the first
 
 
@@ -81,11 +82,11 @@ def flat(tree: tuple) -> np.ndarray:
 
 
 def main(out: Path) -> None:
-    cases = [(name, n) for name in ("EF-SOBA+", "CD-Adam+") for n in (4, 32)]
+    cases = [(name, n) for name in ("EF-SOBA+", "CD-Adam+", CLIPPED) for n in (4, 32)]
     rows = [record.once(out, f"program {a} {n}", in_program, a, n) for a, n in cases]
     record.write("programs", rows)
     names = [system + form for system in SYSTEMS for form in ("+", "")]
-    record.write("kernel", [in_kernel(name, out) for name in names])
+    record.write("kernel", [in_kernel(name, out) for name in [*names, CLIPPED]])
 
 
 if __name__ == "__main__":
