@@ -98,10 +98,12 @@ def subspace(
         chunks = _trees.ceil_div(len(basis), chunk)
         width = _trees.ceil_div(len(basis), chunks)
 
-        def rows(numbers):  # numbers beyond the last row give zeros
-            return basis.at[numbers].get(mode="fill", fill_value=0)
+        # Slices, since an index into more than 2^31 entries would need int64.
+        def row(number):  # numbers beyond the last row give zeros
+            found = jax.lax.dynamic_index_in_dim(basis, number, keepdims=False)
+            return jnp.where(number < len(basis), found, 0)
 
-        swept = sweep(push(h, x), x, rows, chunks * width, width)
+        swept = sweep(push(h, x), x, jax.vmap(row), chunks * width, width)
         hypergrad = _vectors.split(swept.total, like_x)
         ends = y, _joined.like(y, swept.aux)
         return _common.finish(hypergrad, ends, swept.value, calls(len(basis)), state)
@@ -129,7 +131,9 @@ def _guesses(run: Unroll, x: Tree, windows: int, depth: int) -> jax.Array:
             return optax.tree.sub(pulled, adjoint), flat(term)
 
         _, terms = jax.lax.scan(power, adjoint, length=depth)
-        return state, sums.at[t * windows // steps].add(terms)
+        window = t * windows // steps
+        terms += jax.lax.dynamic_index_in_dim(sums, window, keepdims=False)
+        return state, jax.lax.dynamic_update_index_in_dim(sums, terms, window, 0)
 
     like = flat(x)
     sums = jnp.zeros((windows, depth, like.size), like.dtype)
