@@ -51,5 +51,5 @@ def _number(value: Any) -> float | None:
     values = np.asarray(value)
     if not values.dtype.itemsize:  # the tangents of integers
         return None
-    values = np.nan_to_num(values.real.astype(float).ravel(), posinf=0, neginf=0)
+    values = np.nan_to_num(np.real(values).astype(float).ravel(), posinf=0, neginf=0)
     return as_number(values[:1] if (values == values[:1]).all() else values)

@@ -338,7 +338,7 @@ def launch(command: Sequence[str], n: int, devices: int | None = None) -> int:
             output = subprocess.DEVNULL if rank else None
             child = subprocess.Popen([sys.executable, *command], env=own, stdout=output)
             children.append(child)
-        codes = [None]
+        codes: list[int | None] = [None]
         while None in codes and not any(codes):
             time.sleep(0.05)
             codes = [child.poll() for child in children]

@@ -59,7 +59,7 @@ def everywhere(condition: bool, tree: Tree) -> bool:
     return all(gather(condition)) if spans_all(tree) else condition
 
 
-def differences(every: list[Mapping[str, Any]]) -> dict[str, str]:
+def differences(every: list[dict[str, Any]]) -> dict[str, str]:
     """Return a sentence for each item that differs, given those of each process.
 
     An item is a number, a text, or a `summary`.
@@ -111,7 +111,7 @@ def summary(tree: Tree, stacked: bool = False) -> list[list[float]]:
         rtol = max(_RTOL, 4 * float(jnp.finfo(rows.dtype).eps)) if is_float else 1e-10
         sums, squares = 0.0, 1e-4 * rows.shape[1]  # entries near zero are rounded, too
         for first in range(0, rows.shape[1], _BLOCK):
-            block = rows[:, first : first + _BLOCK].real.astype(float)
+            block = np.real(rows[:, first : first + _BLOCK]).astype(float)
             block = np.nan_to_num(block, nan=2.0, posinf=1.0, neginf=-1.0)
             sums += block @ _normal()[: block.shape[1]] * rng.normal(size=_NUMBERS)
             squares += np.square(block).sum(1, keepdims=True)
