@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.core import Tracer
 
 from dbojax._helpers import _trees
@@ -29,47 +30,78 @@ def needs_buckets(tree: Tree) -> bool:
 
 
 def in_buckets(f: Callable[..., Tree], *rows: jax.Array) -> Tree:
-    """Return ``f(*rows)`` for a function that treats each row by itself.
-
-    The first array is a matrix. A result of its shape and dtype takes its memory.
-    """
+    """Return ``f(*rows)`` for a function that treats each row by itself."""
     if not needs_buckets(rows[0]):
         return f(*rows)
-    cpu, other = (functools.partial(_in_turn, f, n) for n in (_CPU_BUCKET, _BUCKET))
-    return jax.lax.platform_dependent(*rows, cpu=cpu, default=other)
+    return _by_platform(functools.partial(_in_turn, f), *rows)
 
 
+def overwritten(f: Callable, width: int, vector: jax.Array) -> jax.Array:
+    """Return a vector whose rows are ``f(rows, their numbers)``, in its own memory.
+
+    Zeros fill the last row. As in `in_buckets`, f treats each row by itself.
+    """
+    return _by_platform(functools.partial(_in_place, f, width), vector)
+
+
+def _by_platform(loop: Callable, *arrays: jax.Array) -> Tree:
+    cpu, other = (functools.partial(loop, n) for n in (_CPU_BUCKET, _BUCKET))
+    return jax.lax.platform_dependent(*arrays, cpu=cpu, default=other)
+
+
+# Both loops read a bucket one turn ahead: fused with that, f would not be vectorized.
 def _in_turn(f: Callable, entries: int, first: jax.Array, *others: jax.Array) -> Tree:
     count = min(len(first), _trees.ceil_div(first.size, entries))
     if count <= _FEW_BUCKETS:
         return f(first, *others)
     f, length = jax.jit(f, inline=True), _trees.ceil_div(len(first), count)
-    like = f.eval_shape(*(a[:length] for a in (first, *others)))
-    in_place = isinstance(like, jax.ShapeDtypeStruct) and (
-        (like.shape[1:], like.dtype) == (first.shape[1:], first.dtype)
-    )
     read = functools.partial(jax.lax.dynamic_slice_in_dim, slice_size=length)
     write = functools.partial(jax.lax.dynamic_update_slice_in_dim, axis=0)
 
     def one(carry: tuple, start: jax.Array) -> tuple[tuple, None]:
-        # Each bucket is read a turn ahead: fused with its reading, it would not be
-        # vectorized. The last one may overlap the one before.
-        results, bucket = carry
+        results, bucket = carry  # the last one may overlap the one before
         new = f(bucket, *(read(a, start) for a in others))
-        if in_place:
-            is_new = jnp.arange(length, 0, -1, dtype=jnp.uint32) <= len(first) - start
-            new = _trees.where(is_new, new, bucket)
         results = jax.tree.map(lambda a, b: write(a, b, start), results, new)
-        return (results, read(results if in_place else first, start + length)), None
+        return (results, read(first, start + length)), None
 
     def empty(a: jax.ShapeDtypeStruct) -> jax.Array:
         # A constant would take its memory from the start of the program.
         value = (first[0, 0] > 0).astype(a.dtype)
         return jnp.broadcast_to(value, (len(first), *a.shape[1:]))
 
+    results = jax.tree.map(empty, f.eval_shape(*(a[:length] for a in (first, *others))))
     starts = jnp.arange(0, len(first), length, dtype=jnp.uint32)
-    results = first if in_place else jax.tree.map(empty, like)
     return jax.lax.scan(one, (results, first[:length]), starts)[0][0]
+
+
+def _in_place(f: Callable, width: int, entries: int, vector: jax.Array) -> jax.Array:
+    rows = _trees.ceil_div(vector.size, width * _trees.ceil_div(vector.size, entries))
+    size = rows * width
+    last, used = divmod(vector.size - 1, size)
+
+    def of_bucket(number: jax.Array | int, bucket: jax.Array) -> jax.Array:
+        return f(bucket.reshape(rows, width), number * rows + jnp.arange(rows)).ravel()
+
+    def one(number: jax.Array, carry: tuple) -> tuple:
+        # A result is written a turn later, so that the padded one stays outside.
+        vector, bucket, before = carry
+        at = size * jnp.stack([jnp.maximum(number - 1, 0), number + 1]).astype("uint32")
+        vector = jax.lax.dynamic_update_slice(vector, before, [at[0]])
+        following = jax.lax.dynamic_slice(vector, [at[1]], [size])
+        following = jnp.where(number + 1 < last, following, padded)
+        return vector, following, of_bucket(number, bucket)
+
+    padded = jnp.pad(
+        jax.lax.slice_in_dim(vector, last * size, None), (0, size - used - 1)
+    )
+    if not last:
+        return of_bucket(0, padded)[: used + 1]
+    vector, _, end = jax.lax.fori_loop(
+        0, last + 1, one, (vector, vector[:size], padded)
+    )
+    return jax.lax.dynamic_update_slice(
+        vector, end[: used + 1], [np.uint32(last * size)]
+    )
 
 
 def settled(variable: Tree, values: Tree) -> Tree:
