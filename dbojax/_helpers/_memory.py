@@ -29,6 +29,15 @@ def needs_buckets(tree: Tree) -> bool:
     return _trees.size(tree) > _FEW_BUCKETS * _CPU_BUCKET
 
 
+def empty(source: jax.Array, like: jax.ShapeDtypeStruct) -> jax.Array:
+    """Return an array to fill with results of ``source``; its entries mean nothing."""
+    if not (needs_buckets(like) and source.size):
+        return jnp.zeros_like(source, like.dtype, like.shape)
+    # A constant would take its memory from the start of the program.
+    value = source[(0,) * source.ndim] != 0
+    return jnp.broadcast_to(value.astype(like.dtype), like.shape)
+
+
 def in_buckets(f: Callable[..., Tree], *rows: jax.Array) -> Tree:
     """Return ``f(*rows)`` for a function that treats each row by itself."""
     if not needs_buckets(rows[0]):
@@ -64,12 +73,9 @@ def _in_turn(f: Callable, entries: int, first: jax.Array, *others: jax.Array) ->
         results = jax.tree.map(lambda a, b: write(a, b, start), results, new)
         return (results, read(first, start + length)), None
 
-    def empty(a: jax.ShapeDtypeStruct) -> jax.Array:
-        # A constant would take its memory from the start of the program.
-        value = (first[0, 0] > 0).astype(a.dtype)
-        return jnp.broadcast_to(value, (len(first), *a.shape[1:]))
-
-    results = jax.tree.map(empty, f.eval_shape(*(a[:length] for a in (first, *others))))
+    like = f.eval_shape(*(a[:length] for a in (first, *others)))
+    whole = jax.tree.map(lambda a: a.update(shape=(len(first), *a.shape[1:])), like)
+    results = jax.tree.map(functools.partial(empty, first), whole)
     starts = jnp.arange(0, len(first), length, dtype=jnp.uint32)
     return jax.lax.scan(one, (results, first[:length]), starts)[0][0]
 

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from dbojax._helpers import _memory
 from dbojax._joined.variables import Joined, Layout, is_joined
 from dbojax.base import Tree
 
@@ -67,7 +68,7 @@ def _by_shape(f: Any, trees: tuple[Joined, ...], tables: list[jax.Array]) -> Any
         for i in leaves:
             kinds[i] = kind
     each = zip(*map(jax.tree.leaves, kinds), strict=True)
-    layouts, vectors = zip(*(_zeros(trees[0], own) for own in each), strict=True)
+    layouts, vectors = zip(*(_targets(trees[0], own) for own in each), strict=True)
 
     for (k, shapes), leaves in groups.items():
         sources = [tree.vectors[k] for tree in trees]
@@ -96,13 +97,15 @@ def _loop(f: Callable, sources: list, shapes: tuple, targets: list, given: Any) 
     return jax.lax.scan(one, targets, given)[0]
 
 
-def _zeros(model: Joined, kinds: tuple) -> tuple[Layout, list[jax.Array]]:
+def _targets(model: Joined, kinds: tuple) -> tuple[Layout, list[jax.Array]]:
     """Return the layout and the vectors for leaves of other shapes and dtypes."""
     layout = model.layout._replace(shapes=tuple(kind.shape for kind in kinds))
-    return layout, [
-        jnp.zeros_like(vector, kinds[own[0]].dtype, sum(kinds[i].size for i in own))
-        for vector, own in zip(model.vectors, layout.members, strict=True)
-    ]
+
+    def empty(vector: jax.Array, own: tuple[int, ...]) -> jax.Array:
+        dtype, size = kinds[own[0]].dtype, sum(kinds[i].size for i in own)
+        return _memory.empty(vector, jax.ShapeDtypeStruct((size,), dtype))
+
+    return layout, list(map(empty, model.vectors, layout.members))
 
 
 def _starts(layout: Layout) -> np.ndarray:

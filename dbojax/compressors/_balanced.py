@@ -149,14 +149,15 @@ def _scaled_leaf(leaf: jax.Array) -> tuple[jax.Array, jax.Array]:
 
 @functools.partial(jax.jit, static_argnums=0)
 def _restored_leaf(joined: bool, leaf: jax.Array, exponents: jax.Array) -> jax.Array:
-    shapes = [jax.ShapeDtypeStruct(shape, leaf.dtype) for shape in _factor_shapes(leaf)]
-    factors = _trees.unravel(_power(exponents, leaf), shapes)
+    shapes = [jax.ShapeDtypeStruct(shape, np.uint8) for shape in _factor_shapes(leaf)]
 
     def product(leaf: jax.Array) -> jax.Array:
-        return functools.reduce(jnp.multiply, factors[::-1], leaf)
+        own = _trees.unravel(exponents, shapes)
+        return functools.reduce(lambda a, e: a * _power(e, a), own[::-1], leaf)
 
     # Fused with its writing to a vector, it would take a CPU four times as long.
-    return _trees.apart(product, leaf) if joined and len(factors) > 1 else product(leaf)
+    is_slow = joined and len(shapes) > 1 and leaf.size >= 2**13
+    return _trees.apart(product, leaf) if is_slow else product(leaf)
 
 
 def _restored(leaves: Tree, exponents: Tree, like: Tree) -> Tree:
