@@ -125,7 +125,10 @@ class Algorithm(NamedTuple):
         also trains on the validation data.
         """
         for function in (self.step, self.init):
-            if named := declared(function).solution:
+            # The step of a sweep is an object with this method.
+            if named := declared(function).solution or getattr(
+                function, "solution", None
+            ):
                 return named(state)
         return state.x, state.y
 

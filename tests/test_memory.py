@@ -81,6 +81,26 @@ def test_one_bad_entry_of_a_long_vector_is_found():
     assert jax.jit(jax.vmap(_trees.finite))(v).tolist() == [True, False, False, False]
 
 
+def test_workers_that_stay_trees_take_the_steps_of_joined_ones(count_as_large):
+    params, gradients = drawn(), drawn(4, seed=1)
+    gradients[1] = gradients[1].at[0, 1, 2, 3].set(jnp.inf)  # in a large leaf
+    gradients[0] = gradients[0].at[1, 5].set(jnp.nan)  # and in a small one
+    mask = dbo.Participation(jnp.array([True, True, False, True]), 3)
+
+    def updated():
+        tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, axis_name=None)
+        return jax.jit(lambda g: tx.update(g, tx.init(params), params, mask=mask))(
+            gradients
+        )
+
+    joined = updated()
+    count_as_large()
+    chex.assert_trees_all_close(updated(), joined, rtol=1e-9, atol=1e-12)
+    assert optax.tree.get(joined[1], "skipped").tolist() == [1, 1, 0, 0]
+    workers = optax.tree.get(joined[1], "workers")
+    assert workers[4].any((1, 2)).tolist() == [False, False, False, True]
+
+
 def distance(a, b):
     return optax.tree.norm(optax.tree.sub(a, b), squared=True)
 

@@ -79,10 +79,11 @@ def roundtrip(compressor: Compressor) -> Roundtrip:
 def without_payload(compressor: Compressor) -> Compressor:
     """Return a compressor with the same results, whose messages are already decoded."""
     compressor = for_joined(compressor)
-    return compressor._replace(
+    made = compressor._replace(
         compress=lambda key, v: roundtrip(compressor)(key, v, v),
         decompress=lambda decoded, like: decoded,
     )
+    return _joined.marked(made)
 
 
 def message_bytes(compressor: Compressor, like: Tree) -> int:

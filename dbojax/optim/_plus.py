@@ -136,7 +136,7 @@ def _at_server(
     guard = guarded(optax.identity())
 
     def send(key, gradients, channel, finite, mask, *, optimize, lost):
-        # Only the server's arrays are joined: the workers' would take n copies.
+        # Of a large model, join only the server's arrays: the workers have n copies.
         form = _joined.join(gradients, 1, large=True)
         channel = _joined.like(ServerState(0, form, form), channel)
         present, _ = counted(finite, mask, shared=True)
@@ -148,7 +148,7 @@ def _at_server(
         steps, lost = guard.update(optax.tree.cast_like(steps, form), lost)
         return (steps, inner, lost), channel
 
-    exchange = sending(server.channel(), send, place)
+    exchange = sending(server.channel(), send, place, joins_all=False)
     chunked = sending(server._replace(chunks=True).channel(), send, place)
 
     def start(params: Tree) -> _ServedState:
@@ -244,7 +244,7 @@ def _tolerant(
 
 
 def _stays_finite(before: State, after: State, joins: bool) -> jax.Array:
-    """Return `_trees.stays_finite`; join the old state only if the new one is not."""
+    """Return `_trees.stays_finite`; it joins the old state only after an overflow."""
     flat = _joined.join(after, large=True) if joins else after
     if not _joined.is_joined(flat):
         return _trees.stays_finite(before, after)

@@ -112,11 +112,14 @@ def communicate(
 
     if place is None:
         place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
-    return sending(channel, _joined.marked(send, channel), place)
+    return sending(channel, send, place)
 
 
 def sending(
-    channel: Channel, send: Callable[..., tuple[Tree, State]], place: Place
+    channel: Channel,
+    send: Callable[..., tuple[Tree, State]],
+    place: Place,
+    joins_all: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transform with the state and the keywords of :func:`communicate`.
 
@@ -125,6 +128,7 @@ def sending(
         send: ``(key, rows, the channel's state, finite, mask, **extra) -> (updates,
             state)``; see `leave_out` for ``finite`` and the user's ``mask``.
         place: of the workers.
+        joins_all: False leaves it to ``send`` which arrays of a large model to join.
     """
 
     def start(key, zeros):
@@ -149,9 +153,8 @@ def sending(
         memory = memory_like(channel, placeholder)
         return state_like(_CommunicateState, channel=memory)
 
-    _joined.marked(start, channel)
-    _joined.marked(step, send)
-    tx = _stacked(start, step, like, channel.kind == "server", **place)
+    _joined.marked((start, step), channel)
+    tx = _stacked(start, step, like, channel.kind == "server", joins_all, **place)
     return with_sides(tx, functools.partial(_sides, channel, place))
 
 
@@ -216,7 +219,7 @@ def over_workers(
         return step(rows, state, present, **extra)
 
     given = start, _joined.marked(of_present, step), like, shared
-    return _stacked(*given, nodes, mesh, seed, axis_name, place)
+    return _stacked(*given, True, nodes, mesh, seed, axis_name, place)
 
 
 def _stacked(
@@ -224,20 +227,25 @@ def _stacked(
     step: Callable[..., tuple[Tree, Any]],
     like: Callable[[Any], Any],
     shared: bool,
+    joins_all: bool,
     nodes: int | None = None,
     mesh: jax.sharding.Mesh | None = None,
     seed: int | jax.Array = 0,
     axis_name: str | None = "nodes",
     place: Place | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Return `over_workers` for a ``step(rows, state, finite, mask, **extra)``."""
+    """Return `over_workers` for a ``step(rows, state, finite, mask, **extra)``.
+
+    Without ``joins_all``, it gets a large model and its state as trees.
+    """
     if place is not None:
-        return _stacked(start, step, like, shared, **place)
+        return _stacked(start, step, like, shared, joins_all, **place)
     if "flax" in sys.modules:  # otherwise `init` imports it, which real clients skip
         register_with_flax()
 
     def joined(tree: Tree, axes: int) -> Tree:
-        return _joined.join(tree, axes, large=True) if _joined.accepted(start) else tree
+        joins = _joined.accepted(start, step)
+        return _joined.join(tree, axes, large=True) if joins else tree
 
     def init(params) -> Any:
         register_with_flax()
@@ -271,7 +279,7 @@ def _stacked(
             trees = _trees.as_row(trees) if apart else trees
             rows = joined(trees, 1)
             form = _fitting(state, start, rows, updates)
-            if _joined.accepted(step) or rows is trees:
+            if joins_all or rows is trees or not needs_buckets(node_axis.one(rows)):
                 finite = node_axis.vmap(_trees.finite)(rows)
                 state = _joined.like(form, state)
             else:

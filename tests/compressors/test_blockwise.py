@@ -40,7 +40,9 @@ def test_against_a_loop(levels, rotate, unbiased, key):
     if rotate:
         fourier = scipy.linalg.dft(19)
         mixing = np.kron(scipy.linalg.hadamard(4), fourier.real - fourier.imag)
-        signs = np.asarray(_blockwise._signs(seed, np.zeros((1, 76))))
+        signs = np.asarray(
+            _blockwise._signs(_blockwise._Code(3, 76, True, False), seed, 76, float)
+        )
         assert abs(signs.mean()) < 0.4
         rotation = mixing * signs / 76**0.5
         blocks = [(part, rotation) for part in np.split(np.pad(v, (0, 7)), 3)]
