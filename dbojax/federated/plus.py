@@ -39,7 +39,8 @@ def rafbo_plus(
     changes three defaults:
 
     - z takes 0.3 times the step of y. It is clipped only at the server, so with the
-      full step it overshoots within a round, and x jumps.
+      full step it overshoots within a round, and x jumps. With
+      ``estimator="perturbed"``, z is a second lower solution, and keeps the step of y.
     - In groups of units that occur only in y, a client holds the first units in every
       round. Groups that occur in x keep their rolling windows, as do vectors without
       ``labels``.
@@ -81,7 +82,7 @@ def rafbo_plus(
         (2021), arXiv:2010.01264.
     """
     _check.positive(lower_step, "lower_step")
-    if settings.get("linear_step") is None:
+    if settings.get("linear_step") is None and settings.get("estimator") != "perturbed":
         settings["linear_step"] = _scaled(_LINEAR, lower_step)
     if settings.get("rule") is None and labels is not None:
         is_pair = isinstance(labels, tuple | list) and len(labels) == 2

@@ -16,6 +16,7 @@ PAIRS, ALL = pairs.pairs(), os.environ.get("DBOJAX_PAIRS") == "all"
 SAMPLE = [name for function in pairs.OPTIONS for name in pairs.sample(function, 1)]
 SAMPLE += [
     "minimize-key-hold_out",
+    "rafbo_plus-bounds-estimator",
     "minimize-method3-bounds",
     "minimize-checkpoint-resume",
 ]
@@ -48,7 +49,7 @@ def test_a_pair_gives_the_solution_or_a_listed_refusal(name, tmp_path):
     try:
         with jax.enable_x64(False):
             assert pairs.error(function, tmp_path, **options) < 0.1
-    except ValueError as refusal:
+    except (ValueError, UserWarning) as refusal:
         listed = re.findall(r'- "(.+)"$', PAGE.read_text("utf-8"), re.MULTILINE)
         if not any(text in str(refusal).replace("`", "") for text in listed):
             raise
