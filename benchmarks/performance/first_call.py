@@ -113,7 +113,10 @@ def transformer_rows(old: Path, repeats: int, baseline: str) -> list[dict]:
 
 
 def release_rows(old: Path, repeats: int, name: str) -> list[dict]:
-    before, now = medians(repeats, (old, SMALL, name, "x"), (ROOT, SMALL, name, "x"))
+    """Run both at once: on one core, they then meet the same speed of the machine."""
+    cases = [(package, SMALL, name, "x") for package in (old, ROOT)]
+    with ThreadPoolExecutor(2) as pool:
+        [before], [now] = pool.map(functools.partial(medians, repeats), cases)
     ratios = {
         f"{k} / before": f"{now[k] / before[k]:.2f}"
         for k in ("first", "step", "memory")

@@ -1,7 +1,7 @@
 """The memory of a step at 50 million entries, and the time of CD-Adam+'s update.
 
     python -m benchmarks.performance.memory --save
-    python -m benchmarks.performance.memory --against COMMIT
+    taskset -c 0 python -m benchmarks.performance.memory --against COMMIT --only update
 
 Memory is what the compiler reserves on one of four virtual CPU devices, each with one
 node; nothing is allocated. With 150 leaves, a step takes minutes to compile.

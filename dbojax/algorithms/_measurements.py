@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from dbojax import _joined
@@ -124,7 +123,7 @@ def curvatures(
     even = step % 2 == 0
     velocity = direction_of(optax.tree.div(optax.tree.where(even, *velocities), scales))
     # A loop compiles the model once for all three products.
-    start, numbers = (_signs(key, scales), power), np.arange(3, dtype=np.int32)
+    start, numbers = (_signs(key, scales), power), jnp.arange(3, dtype=jnp.int32)
     (probed, power), (gains, alongs) = jax.lax.scan(turn, start, numbers)
     found = Curvatures(gains[1].astype(float), alongs[2] * even, alongs[2] * ~even)
 

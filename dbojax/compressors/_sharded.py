@@ -25,9 +25,10 @@ def on_shards(compressor: Compressor, stacked: Tree) -> Compressor:
     like, chunking = _trees.wide_shapes(axis.one(stacked)), chunking_of(compressor)
     if not (chunking and needs_buckets(like) and (names := axis.other_axes(stacked))):
         return compressor
-    size, mesh = _trees.size(like), axis.mesh_of(stacked)
+    size = _trees.size(like)
     if (block := chunking.block(size)) == 1:
         return compressor
+    mesh: Any = axis.mesh_of(stacked)
     n = math.prod(mesh.shape[name] for name in names)
     length = block * _trees.ceil_div(size, n * block)
     return chunking.at(_Shards(like, n, length, block, mesh, names)).whole

@@ -104,7 +104,7 @@ def communicate(
     def send(key, rows, memory, finite, mask, serve=None, **extra):
         del extra
         rows, mask = leave_out(rows, finite, mask, shared)
-        options = {"mask": mask} if shared else {}
+        options: dict[str, Any] = {"mask": mask} if shared else {}
         if serve is not None:  # see `over_server`
             options["serve"] = _joined.on_trees(serve)
         received, memory, _ = channel.send(key, rows, memory, **options)
