@@ -16,7 +16,7 @@ from dbojax import _joined
 from dbojax._helpers import _trees
 from dbojax.algorithms._measurements import Curvatures, Values, direction_of
 from dbojax.base import Progress, State, Tree
-from dbojax.hypergradients._bounds import Bounds, box
+from dbojax.hypergradients._bounds import Bounds, clip
 
 
 class Constants(NamedTuple):
@@ -54,10 +54,7 @@ class Plan(NamedTuple):
 
     def projected(self, x: Tree) -> Tree:
         """Clip x to the bounds."""
-        if self.bounds is None:
-            return x
-        limits = box(self.bounds, _joined.shapes(x))
-        return jax.tree.map(jnp.clip, x, *_joined.like((x, x), limits))
+        return clip(self.bounds, x)
 
 
 def _average(old: Tree, new: Tree, weight: Any, count: jax.Array) -> Tree:

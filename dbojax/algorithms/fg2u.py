@@ -41,7 +41,7 @@ from dbojax.base import (
     Tree,
     Variables,
 )
-from dbojax.hypergradients._bounds import Bounds, box, check_pair
+from dbojax.hypergradients._bounds import Bounds, check_pair, clip
 from dbojax.hypergradients.forward_gradient import ForwardGradient, forward_scalars
 from dbojax.hypergradients.inner import Inner, descent
 from dbojax.hypergradients.subspace import subspace
@@ -303,7 +303,7 @@ def fg2u_plus(
     check_pair(bounds)
 
     def clipped(x: Tree) -> Tree:
-        return jax.tree.map(jnp.clip, x, *box(bounds, x))
+        return clip(bounds, x)
 
     def rule(channel: Channel, optimizer: optax.GradientTransformation) -> Strategy:
         move = strategies.allreduce(channel, optimizer)

@@ -2,25 +2,12 @@
 
 from __future__ import annotations
 
-import json
-from typing import Any
-
 import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
 from dbojax._helpers import _trees
-
-
-def gather(value: Any) -> list[Any]:
-    """Return the JSON value of each process."""
-    if jax.process_count() == 1:
-        return [value]
-    text = np.frombuffer(json.dumps(value).encode(), np.uint8)
-    lengths = multihost_utils.process_allgather(np.int32(len(text)))
-    texts = multihost_utils.process_allgather(np.resize(text, lengths.max()))
-    pairs = zip(texts, lengths, strict=True)
-    return [json.loads(text[:length].tobytes()) for text, length in pairs]
+from dbojax.nodes._sites import gather as gather
 
 
 def broadcast(content: bytes | None) -> bytes | None:

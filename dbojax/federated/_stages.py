@@ -14,14 +14,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _joined
 from dbojax._helpers._staging import Stages, finish, stages, together
 from dbojax.base import Oracle, Payload, State, Tree, Variables
 from dbojax.federated._clients import Client, Local, Round, checking_client
 from dbojax.federated._exchange import average, decode, encode, submodel, uplink_memory
 from dbojax.federated._local_steps import LocalSettings, Quality, take_local_steps
 from dbojax.federated.submodels import FederatedChannel, Kept, put, take
-from dbojax.hypergradients._bounds import Bounds, box
+from dbojax.hypergradients._bounds import Bounds, clip
 
 
 class Method(NamedTuple):
@@ -43,10 +42,7 @@ class Method(NamedTuple):
 
     def clipped(self, x: Tree) -> Tree:
         """Return the server's x within the bounds."""
-        if self.bounds is None:
-            return x
-        limits = box(self.bounds, _joined.shapes(x))
-        return jax.tree.map(jnp.clip, x, *_joined.like((x, x), limits))
+        return clip(self.bounds, x)
 
 
 class Shared(NamedTuple):

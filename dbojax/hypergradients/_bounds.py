@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
+from dbojax import _joined
 from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 
@@ -41,6 +42,14 @@ def _is_ambiguous(bounds: Any, x: Tree) -> bool:
             if all(n is None or np.isscalar(n) for n in (a, b, c, d)):
                 return b != c and all(None in p or p[0] < p[1] for p in bounds)
     return False
+
+
+def clip(bounds: Bounds | None, x: Tree) -> Tree:
+    """Return one node's x, which may be joined, within the bounds."""
+    if bounds is None:
+        return x
+    limits = box(bounds, _joined.shapes(x))
+    return jax.tree.map(jnp.clip, x, *_joined.like((x, x), limits))
 
 
 def check_pair(bounds: Bounds | None) -> None:

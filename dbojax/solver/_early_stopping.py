@@ -50,7 +50,7 @@ class EarlyStopping:
         self.held = held
         self.loss = cache.jit(functools.partial(_loss, problem.upper, y0))
         self.directory = checkpoint and paths.resolve(checkpoint) / "best"
-        self.problem = given.identity()
+        self.problem = given.problem_digest()
         self.start: Best | None = None  # of a method, whose history has no row for it
         self.best: Best | None = None
         _check.that(

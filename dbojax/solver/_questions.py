@@ -119,7 +119,7 @@ class Nodes:
         program, arrays = self.objectives
         return fingerprint.of_program(program.content, arrays)
 
-    def identity(self) -> str:
+    def problem_digest(self) -> str:
         """Return a digest of both objectives and of this process's data."""
         return fingerprint.digest(self.digest(), self.data)
 

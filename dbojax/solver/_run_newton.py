@@ -50,7 +50,7 @@ def run_newton(
     earlier: Run | None,
 ) -> Run:
     """Ask the nodes until the server, the budget, a callback or the user ends a run."""
-    problem = nodes.identity()
+    problem = nodes.problem_digest()
     state = _begin(nodes, settings, earlier, problem)
     history = History(earlier and earlier.history, max_rounds)
     stopped, end, advice = False, None, _ADVICE

@@ -18,8 +18,9 @@ from benchmarks.performance.network import hosts
 from dbojax.nodes import _sites
 from dbojax.runner import loop
 
-dbo.processes.start()
-warnings.simplefilter("error", UserWarning)
+if __name__ == "__main__":  # pytest imports this file, too
+    dbo.processes.start()
+    warnings.simplefilter("error", UserWarning)
 A, RANK, MESH, SIZE = dbo.algorithms, jax.process_index(), dbo.mesh(2), 4000
 LINK = dbo.topology.complete(2)
 SYSTEMS = {
@@ -162,5 +163,6 @@ def others():
     assert len(dbo.run(*given, every=2, callbacks=stop)[1]) == 2
 
 
-for argument in sys.argv[1:]:
-    others() if argument == "others" else differences(argument)
+if __name__ == "__main__":
+    for argument in sys.argv[1:]:
+        others() if argument == "others" else differences(argument)
