@@ -75,6 +75,12 @@ def test_a_message_stays_sharded_along_a_model_axis(compressor, key, count_as_la
     chex.assert_trees_all_close(*decoded, rtol=1e-10, atol=1e-12)
 
 
+def test_a_message_beyond_32_bits_is_refused(key):
+    v = jax.ShapeDtypeStruct((2**16, 2**16), jnp.float32)
+    with pytest.raises(ValueError, match=r"fewer than 2\^32 entries"):
+        jax.eval_shape(K.blockwise().roundtrip, key, v, v)
+
+
 def test_one_bad_entry_of_a_long_vector_is_found():
     v = jnp.full((4, 70_001), 3e38, jnp.float32)
     v = v.at[1:, 9].set(jnp.array([jnp.nan, jnp.inf, -jnp.inf], jnp.float32))

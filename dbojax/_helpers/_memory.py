@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from dbojax._helpers import _trees
+from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 
 # Entries of a bucket. On a CPU it fits into the cache; elsewhere it fills the device.
@@ -50,6 +50,10 @@ def overwritten(f: Callable, width: int, vector: jax.Array) -> jax.Array:
 
     Zeros fill the last row. As in `in_buckets`, f treats each row by itself.
     """
+    _check.that(
+        vector.size < 2**32,  # offsets have 32 bits
+        f"A message must have fewer than 2^32 entries, got {vector.size}.",
+    )
     return _by_platform(functools.partial(_in_place, f, width), vector)
 
 

@@ -13,7 +13,7 @@ FEW = 8  # pieces or leaves that may each have their own kernels
 
 
 def cut(vector: jax.Array, sizes: tuple[int, ...]) -> list[jax.Array]:
-    """Return consecutive pieces of the last axis, which may go on after them."""
+    """Return consecutive pieces of the last axis, which may extend beyond them."""
     if len(sizes) <= FEW or sum(sizes) >= 2**32:
         return _at_constants(sizes, vector)
     return _at_variables(sizes, vector)
