@@ -50,18 +50,18 @@ def valley(n):
 
 def trainer(task, error, graph, on_tree):
     """Return ``(key, steps) -> (mean error of the nodes, traffic of a step)``."""
-    of_x, of_y = plus._compressors("blockwise")
 
     @jax.jit  # the public factories would compile each number of steps
     def train(key, steps):
         plan = plus.Plan(plus.SERVER if on_tree else plus.GRAPH, steps, 1.0, None)
+        of_x, of_y = plus._compressors("blockwise", plan)
         if on_tree:
             sides = _plus_server.server_step(task.problem, plan, of_x, of_y, None)
             tree = plus.SpanningTree(plus.flooding(graph))
             method = _plus_server.simulated(task.problem, plan, sides, tree)
         else:
             mix = plus.mix_of(graph, "gossip")
-            method = _plus_graph.on_graph(task.problem, plan, of_y, mix, 10)
+            method = _plus_graph.on_graph(task.problem, plan, of_x, of_y, mix, 10)
         sent = []
 
         def step(t, state):

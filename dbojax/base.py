@@ -184,6 +184,11 @@ class Progress(NamedTuple):
     rise: jax.Array | None = None  # of f, since x began to move
     restarts: jax.Array | None = None
     overrun: jax.Array | None = None  # number of steps beyond the method's `steps`
+    # The error of f's linear prediction for a step of x, relative to what the default
+    # rule accepts; 0 if f does not read x.
+    overshoot: jax.Array | None = None
+    # That of g along the velocity of z, relative to the largest. Convex g: not below 0.
+    curvature: jax.Array | None = None
 
 
 class Metrics(NamedTuple):

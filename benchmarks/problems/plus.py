@@ -46,13 +46,13 @@ REMOVED = {
 def train(form, case, constants, key, start, data):
     problem, steps = dbo.Problem(case.upper, case.lower), FORMS[form][1]
     plan = _rule.Plan(constants, steps, 1.0, case.bounds)
-    of_x, of_y = plus._compressors("blockwise")
+    of_x, of_y = plus._compressors("blockwise", plan)
     if form == "EF-SOBA+":
         sides = _plus_server.server_step(problem, plan, of_x, of_y, None)
         method = _plus_server.simulated(problem, plan, sides)
     else:
         mix = plus.mix_of(dbo.topology.ring(case.nodes), form)
-        method = _plus_graph.on_graph(problem, plan, of_y, mix, 10)
+        method = _plus_graph.on_graph(problem, plan, of_x, of_y, mix, 10)
     with jax.ensure_compile_time_eval():
         sampler = case.batch_size and dbo.data.samplers.minibatches(
             dbo.Batch(*case.data), case.batch_size

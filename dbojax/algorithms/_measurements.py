@@ -78,6 +78,39 @@ def values(problem: Problem, x: Tree, y: Tree, z: Tree, d: Any, batch: Tree) -> 
     return Values(jnp.asarray(f, float), inner(z, d[0]), inner(z, d[1]), inner(z, f_y))
 
 
+def first_order(f: jax.Array) -> tuple[Curvatures, Values]:
+    """Return the numbers of a node that measures neither curvatures nor residuals."""
+    zeros = [jnp.zeros_like(f)] * 3
+    return Curvatures(*zeros), Values(f, *zeros)
+
+
+def prediction_error(
+    problem: Problem, x: Tree, moved: Tree, y: Tree, batch: Tree
+) -> tuple[jax.Array, jax.Array]:
+    """Return f, and the error of its linear prediction at ``moved``, for the same y.
+
+    The error is positive unless f is flat in x.
+    """
+    (x, moved, y), rows = _joined.split((x, moved, y)), by_level(batch)[0]
+    f, f_x = jax.value_and_grad(problem.upper)(x, y, rows)
+    change = inner(f_x, _trees.difference(moved, x))
+    error = abs(problem.upper(moved, y, rows) - f - change) + 1e-6 * abs(change)
+    return jnp.asarray(f, float), jnp.where(change == 0, 0, error).astype(float)
+
+
+def packed(found: Curvatures, number: jax.Array, step: jax.Array) -> Curvatures:
+    """Put a number in the place of the curvature that this step does not measure."""
+    return optax.tree.where(
+        step % 2 == 0, found._replace(z=number), found._replace(y=number)
+    )
+
+
+def unpacked(sent: Curvatures, step: jax.Array) -> tuple[Curvatures, jax.Array]:
+    """Undo :func:`packed`."""
+    number = jnp.where(step % 2 == 0, sent.z, sent.y)
+    return packed(sent, jnp.zeros_like(number), step), number
+
+
 def curvatures(
     problem: Problem,
     key: jax.Array,

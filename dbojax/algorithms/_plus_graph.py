@@ -38,7 +38,13 @@ from dbojax.algorithms._plus_gossip import (
     preconditioned,
 )
 from dbojax.algorithms.c2dfb import EXACT_GAMMA
-from dbojax.algorithms.compose import BilevelState, Phase, compose, one_number
+from dbojax.algorithms.compose import (
+    BilevelState,
+    Phase,
+    compose,
+    one_number,
+    solution_of,
+)
 from dbojax.base import (
     Algorithm,
     Calls,
@@ -62,7 +68,7 @@ from dbojax.strategies import gradient_tracking, projected
 class _Numbers(NamedTuple):
     """What the nodes agree on: the largest L, and the means of the others."""
 
-    curvatures: Curvatures
+    curvatures: Curvatures  # packed with the bend of f
     values: Values
     units: Tree  # of each leaf of x
     slopes: Tree  # the magnitude of each leaf's direction
@@ -72,7 +78,7 @@ class _RuleState(NamedTuple):
     monitor: _rule.MonitorState
     numbers: jax.Array  # (1 + delay, entries), oldest first; the oldest are in use
     gammas: jax.Array  # (2,), the largest stable consensus steps of x, and of y and z
-    log_norms: Tree  # (n, ...), of each node's preconditioner
+    log_norms: Tree  # (n, ...), of each node's preconditioner; () with the penalty
     channel: State  # of `log_norms`
     power: Tree  # (n, ...), the vectors of the power iterations
     dual: Tree  # (n, ...), what a node's probes add to `log_norms` beyond the mean
@@ -123,14 +129,19 @@ def _arrived(queue: jax.Array, x: Tree) -> _Numbers:
 def on_graph(
     problem: Problem,
     plan: _rule.Plan,
-    compressor: Compressor | None,
+    of_x: Compressor | None,
+    of_y: Compressor | None,
     mix: Mix,
     inner_steps: int,
 ) -> Algorithm:
-    """Return C²DFB+."""
-    method = _Method(problem, _differences(problem), plan, compressor, mix, inner_steps)
+    """Return C²DFB+, given the compressors of x, and of y and z."""
+    if plan.lower:
+        oracle, kind = oracles.penalty(problem, plan.penalty), _Penalized
+    else:
+        oracle, kind = _differences(problem), _Method
+    method = kind(problem, oracle, plan, of_x, of_y, mix, inner_steps)
     on_trees = _joined.algorithm(method.init, method.step, large=True)
-    return _states.checking(*on_trees, _RuleState)
+    return _states.checking(*on_trees, _RuleState).with_solution(solution_of(oracle))
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -140,12 +151,13 @@ class _Method:
     problem: Problem
     oracle: Oracle
     plan: _rule.Plan
-    compressor: Compressor | None
+    of_x: Compressor | None
+    of_y: Compressor | None
     mix: Mix
     inner_steps: int
 
     def __post_init__(self) -> None:
-        gossip(self.mix, self.compressor)  # rejects a graph that has no such channel
+        gossip(self.mix, self.of_y)  # rejects a graph that has no such channel
 
     def init(self, x: Tree, y: Tree) -> BilevelState:
         return self._jitted_begin(*_trees.start(x, y))
@@ -155,22 +167,23 @@ class _Method:
         return jax.jit(lambda x, y: self._begin(x, y))
 
     def _begin(self, x: Tree, y: Tree) -> BilevelState:
-        plan, mix, plain = self.plan, self.mix, gossip(self.mix, self.compressor)
-        upper = gradient_tracking(plain, _rule.upper_rule(plan))
-        lower = gradient_tracking(plain, _rule.lower_rule(plan.constants))
+        plan, mix, plain = self.plan, self.mix, gossip(self.mix, self.of_y)
+        upper = gradient_tracking(gossip(mix, self.of_x), _rule.upper_rule(plan))
+        lower = gradient_tracking(plain, _rule.lower_transform(plan))
         at_rest = compose(self.problem, self.oracle, Phase(upper, lower, lower))
         state = at_rest.init(nodes.vmap(plan.projected)(x), y)
         # A few numbers go up and down a spanning tree, in at most n rounds.
         delay = _trees.ceil_div(len(mix.neighbours), 1 + self.inner_steps)
         entries = len(Curvatures._fields + Values._fields) + 2 * _joined.count(x)
-        gammas = [consensus_step(mix, self.compressor, nodes.one(v)) for v in (x, y)]
-        zeros = nodes.zeros(_trees.wide(y))
+        pairs = (self.of_x, nodes.one(x)), (self.of_y, nodes.one(y))
+        gammas = [consensus_step(mix, *pair) for pair in pairs]
+        zeros = () if plan.lower else nodes.zeros(_trees.wide(y))
         rule = _RuleState(
             monitor=_rule.MonitorState.first(),
             numbers=jnp.zeros((1 + delay, entries)),
             gammas=jnp.stack(gammas),
             log_norms=zeros,
-            channel=plain.init(zeros),
+            channel=() if plan.lower else plain.init(zeros),
             power=zeros,
             dual=zeros,
         )
@@ -195,7 +208,7 @@ class _Method:
         state, rule = settled(nodes.one(state[:2]), (state, rule))
         # 3.
         own, log_norms, power = self.measure(key_probe, state, rule, batch)
-        rule = self.agree(rule, own, nodes.one(state.x))
+        rule, bend = self.agree(rule, own, nodes.one(state.x))
         # 4.
         lower = self.lower_rounds(state, rule, own.curvatures.largest)
         state, sent_lower, _ = rounds(lower, key_lower, state)
@@ -206,11 +219,11 @@ class _Method:
         traffic = sent_x + sent_lower * self.inner_steps
         numbers = one_number(traffic, len(self.mix.neighbours)) * rule.numbers.shape[1]
         traffic |= sent_norms | numbers
-        return state, self.metrics(state, batch, traffic)
+        return state, self.metrics(state, batch, traffic, bend)
 
     def upper_round(self, state: BilevelState, rule: _RuleState) -> Phase:
         """Return the round of x, whose messages are in the units of its leaves."""
-        plan, compressor, like = self.plan, self.compressor, nodes.one(state.x)
+        plan, compressor, like = self.plan, self.of_x, nodes.one(state.x)
         units = _joined.spread(_arrived(rule.numbers, like).units, like)
         moves = jax.tree.map(lambda a: a > 0, units)
         units = jax.tree.map(lambda m, a: jnp.where(m, a, 1), moves, units)
@@ -238,7 +251,7 @@ class _Method:
         Without it, a node would keep far larger steps than its neighbors in entries in
         which only they have curvature, and apply these steps to their gradients.
         """
-        exchange = gossip(self.mix, self.compressor, rule.gammas[1]).exchange
+        exchange = gossip(self.mix, self.of_y, rule.gammas[1]).exchange
         change, channel, sent = yield from stages(
             exchange, key, rule.log_norms, rule.channel
         )
@@ -268,8 +281,23 @@ class _Method:
     def _measure(
         self, monitor: _rule.MonitorState, key: jax.Array, node: _Node, batch: Tree
     ) -> tuple[_Numbers, Tree, Tree]:
+        plan, (x, y, _), adam = self.plan, node.point, node.strategies["x"].optimizer
+        f, bend = _rule.bend(self.problem, plan, monitor, adam, x, y, batch)
+        found, values, *vectors = self._measure_lower(monitor, key, node, batch, f)
+        sizes = adam.units(plan, x), adam.slopes(plan.constants)
+        found = _measurements.packed(found, bend, monitor.age)
+        return _Numbers(found, values, *sizes), vectors[0], vectors[1]
+
+    def _measure_lower(
+        self,
+        monitor: _rule.MonitorState,
+        key: jax.Array,
+        node: _Node,
+        batch: Tree,
+        f: jax.Array,
+    ) -> tuple[Curvatures, Values, Tree, Tree]:
         c, (x, y, z) = self.plan.constants, node.point
-        adam, lower = node.strategies["x"].optimizer, [node.strategies[n] for n in "yz"]
+        lower = [node.strategies[n] for n in "yz"]
         vectors = node.log_norms, node.power, [own.optimizer.velocity for own in lower]
         curvatures, change, power = _measurements.curvatures(
             self.problem,
@@ -283,19 +311,30 @@ class _Method:
         )
         trackers = [own.tracker for own in lower]
         values = _measurements.values(self.problem, x, y, z, trackers, batch)
-        numbers = _Numbers(curvatures, values, adam.units(self.plan, x), adam.slopes(c))
         change = optax.tree.sub(change, node.dual)
-        return numbers, _measurements.equilibrated(node.log_norms, change), power
+        return (
+            curvatures,
+            values,
+            _measurements.equilibrated(node.log_norms, change),
+            power,
+        )
 
-    def agree(self, rule: _RuleState, own: _Numbers, like: Tree) -> _RuleState:
-        """Send the nodes' numbers, and observe those that arrive; x is ``like``."""
+    def agree(
+        self, rule: _RuleState, own: _Numbers, like: Tree
+    ) -> tuple[_RuleState, jax.Array]:
+        """Send the nodes' numbers, and observe those that arrive; x is ``like``.
+
+        Also return the bend of f that has arrived.
+        """
         rows = nodes.gather(jax.vmap(_trees.ravel)(_joined.in_order(own)))
         newest = rows.mean(0).at[0].set(rows[:, 0].max())
         queue = delayed(rule.numbers, newest, rule.monitor.age)
-        curvatures, values, units, slopes = _arrived(queue, like)
+        sent, values, units, slopes = _arrived(queue, like)
+        then = jnp.maximum(rule.monitor.age - (len(queue) - 1), 0)
+        found, bend = _measurements.unpacked(sent, then)
         effect = _rule.unit_effect(like, units, slopes)
-        monitor = _rule.observe(self.plan, rule.monitor, curvatures, values, effect)
-        return rule._replace(monitor=monitor, numbers=queue)
+        monitor = _rule.observe(self.plan, rule.monitor, found, values, effect, bend)
+        return rule._replace(monitor=monitor, numbers=queue), bend
 
     def lower_rounds(
         self, state: BilevelState, rule: _RuleState, largest: jax.Array
@@ -304,8 +343,8 @@ class _Method:
         c, monitor = self.plan.constants, rule.monitor
         # Gradient tracking with momentum is unstable with full consensus steps.
         gamma = jnp.minimum(rule.gammas[1], EXACT_GAMMA)
-        value = tracker = plain = gossip(self.mix, self.compressor, gamma)
-        if self.compressor is not None:
+        value = tracker = plain = gossip(self.mix, self.of_y, gamma)
+        if self.of_y is not None:
             value, tracker = (
                 preconditioned(plain, a, rule.channel) for a in (-0.5, 0.5)
             )
@@ -319,21 +358,24 @@ class _Method:
         )
         return Phase(y=y, z=z, times=self.inner_steps)
 
-    def metrics(self, state: BilevelState, batch: Tree, traffic: Traffic) -> Metrics:
+    def metrics(
+        self, state: BilevelState, batch: Tree, traffic: Traffic, bend: jax.Array
+    ) -> Metrics:
         """Return the metrics of a step that has ended in this state."""
         of_x, of_y, of_z = self.oracle.calls
         calls = of_x + (of_y + of_z) * self.inner_steps
-        calls += _measurements.CALLS + Calls(gradients=1)
+        if not self.plan.lower:
+            calls += _measurements.CALLS + Calls(gradients=1)
         direction = state.strategies["x"].direction
         given = self.problem, Variables(*state[:3]), batch, direction, traffic, calls
-        metrics = measured(*given, common=())
+        metrics = measured(*given, common=(), solution=self.oracle.solution)
         ends = sketch(state.strategies["x"].optimizer.origin), sketch(state.x)
         origin, x = nodes.node_mean(pooled(ends))
         size = max(1, _trees.size(nodes.one(state.x)))
         # `progress` takes means over the entries, of which a sketch has fewer.
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
         spread = metrics.consensus.x / math.sqrt(len(self.mix.neighbours) * size)
-        at = state.memory.monitor, origin, x, spread, state.step
+        at = state.memory.monitor, origin, x, spread, state.step, bend
         return metrics._replace(progress=_rule.progress(self.plan, *at))
 
     def _rounds_on(self, batch: Tree) -> Callable:
@@ -347,3 +389,27 @@ class _Method:
         # On a directed graph, disagreement circulates and resonates with the momentum.
         damping = 1 if self.mix.is_symmetric() else 0.12
         return jnp.minimum(rule.gammas[1] / EXACT_GAMMA, 1) * damping
+
+
+class _Penalized(_Method):
+    """C²DFB+ with a user's transform for y and z, which needs no preconditioner."""
+
+    def gossip_preconditioners(self, key: jax.Array, rule: _RuleState) -> Any:
+        return rule, Traffic()
+
+    def _measure_lower(
+        self,
+        monitor: _rule.MonitorState,
+        key: jax.Array,
+        node: _Node,
+        batch: Tree,
+        f: jax.Array,
+    ) -> tuple[Curvatures, Values, Tree, Tree]:
+        return *_measurements.first_order(f), (), ()
+
+    def lower_rounds(
+        self, state: BilevelState, rule: _RuleState, largest: jax.Array
+    ) -> Phase:
+        channel = gossip(self.mix, self.of_y, jnp.minimum(rule.gammas[1], EXACT_GAMMA))
+        move = gradient_tracking(channel, _rule.lower_transform(self.plan))
+        return Phase(y=move, z=move, times=self.inner_steps)

@@ -19,12 +19,14 @@ from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import check_batch
 from dbojax.algorithms._server_step import ServerStep, Signals, with_server_step
-from dbojax.algorithms.compose import BilevelState
+from dbojax.algorithms.compose import BilevelState, solution_of
 from dbojax.base import (
     Algorithm,
+    Calls,
     Channel,
     Compressor,
     InnerBatches,
+    Oracle,
     Problem,
     Traffic,
     Tree,
@@ -45,9 +47,9 @@ class _RuleState(NamedTuple):
     """State of the step sizes, equal at all workers."""
 
     monitor: _rule.MonitorState
-    log_norms: Tree  # of the preconditioner
+    log_norms: Tree  # of the preconditioner; () with the penalty
     upper: _rule.Upper
-    lower: tuple[_rule.Lower, ...]  # of y and z
+    lower: tuple[Any, ...]  # of y and z
     speed: jax.Array  # factor of all rates that error feedback delays
 
 
@@ -68,13 +70,27 @@ def _turns(tree: Tree) -> jax.Array:
     return jnp.pad(flat, (0, -flat.size % _TURNS)).reshape(-1, _TURNS)
 
 
-def _zero_signals(variables: Variables) -> Signals:
+def _probed(log_norms: Tree, change: jax.Array, step: jax.Array) -> Tree:
+    """Add a change to the entries whose turn it is."""
+    turn = jnp.arange(_TURNS)[None] == step % _TURNS
+    whole = _vectors.split(jnp.where(turn, change[:, None], 0).ravel(), log_norms)
+    return _measurements.equilibrated(log_norms, whole)
+
+
+def _zero_signals(plan: _rule.Plan, variables: Variables) -> Signals:
     zeros = optax.tree.zeros_like(_trees.wide(variables))
-    return zeros._asdict() | {
-        "probe": _turns(zeros.y)[:, 0],
+    return {
+        **zeros._asdict(),
+        **({} if plan.lower else {"probe": _turns(zeros.y)[:, 0]}),
         "curvatures": jnp.zeros(len(Curvatures._fields)),
         "values": jnp.zeros(len(Values._fields)),
     }
+
+
+def _oracle(problem: Problem, plan: _rule.Plan) -> Oracle:
+    if plan.lower:
+        return oracles.penalty(problem, plan.penalty)
+    return oracles.soba(problem)
 
 
 def server_step(
@@ -86,8 +102,8 @@ def server_step(
     chunks: bool = False,
 ) -> ServerStep:
     """Return the two sides of EF-SOBA+, given the compressors of x, and of y and z."""
-    c, oracle = plan.constants, oracles.soba(problem)
-    lower: Any = _rule.lower_rule(c)
+    c, oracle = plan.constants, _oracle(problem, plan)
+    lower = _rule.lower_transform(plan)
 
     def floored(rule: _RuleState) -> _rule.Constants:
         # Sparse messages fill small entries with noise, which Adam must not amplify.
@@ -114,19 +130,20 @@ def server_step(
         if replica is not None:
             x = replica.rule.upper.denominator(floored(replica.rule))
             rate = rate * replica.rule.speed
+        if replica is not None and not plan.lower:
             y = jax.tree.map(lambda a: jnp.exp(a / 2), replica.rule.log_norms)
         return {
             "x": feedback(of_x, x, rate),
             "y": feedback(of_y, y, rate),
             "z": feedback(of_y, y, rate, backward=True),
-            "probe": plain(of_x),
+            **({} if plan.lower else {"probe": plain(of_x)}),
             "curvatures": plain(),
             "values": plain(rate=lambda size: 1.0) if participants else plain(),
         }
 
     def init(x: Tree, y: Tree) -> tuple[_Replica, Tree]:
         x, (z, _) = plan.projected(x), oracle.init(x, y)
-        zeros = optax.tree.zeros_like(_trees.wide(y))
+        zeros = () if plan.lower else optax.tree.zeros_like(_trees.wide(y))
         upper: Any = _rule.upper_rule(plan)
         moves = upper.init(x), (lower.init(y), lower.init(z))
         speed = jnp.minimum(1, _measurements.contraction(of_y, y) / 0.6)
@@ -141,14 +158,20 @@ def server_step(
         (x, y, z), step, rule = replica
         key = jax.random.fold_in(_trees.threefry(jax.random.fold_in(key, 0)), worker)
         (d_x, *d), _ = oracle.directions(key, x, y, z, (), batch)
-        vectors = rule.log_norms, power, [state.velocity for state in rule.lower]
-        found, change, power = _measurements.curvatures(
-            problem, key, x, y, batch, *vectors, rule.monitor.probe_weight(c), step
-        )
         signals = dict(zip("xyz", _trees.widened((d_x, *d)), strict=True))
-        signals["probe"] = _turns(change)[:, step % _TURNS]
-        signals["curvatures"] = jnp.stack(found)
-        signals["values"] = jnp.stack(_measurements.values(problem, x, y, z, d, batch))
+        own = plan._replace(constants=floored(rule))
+        f, bend = _rule.bend(problem, own, rule.monitor, rule.upper, x, y, batch)
+        if plan.lower:
+            found, values = _measurements.first_order(f)
+        else:
+            vectors = rule.log_norms, power, [state.velocity for state in rule.lower]
+            found, change, power = _measurements.curvatures(
+                problem, key, x, y, batch, *vectors, rule.monitor.probe_weight(c), step
+            )
+            values = _measurements.values(problem, x, y, z, d, batch)
+            signals["probe"] = _turns(change)[:, step % _TURNS]
+        signals["curvatures"] = jnp.stack(_measurements.packed(found, bend, step))
+        signals["values"] = jnp.stack(values)
         return signals, power
 
     def move_lower(
@@ -158,7 +181,8 @@ def server_step(
         extra = {"scales": _measurements.preconditioner(rule.log_norms), "size": size}
         given = zip("yz", ws, rule.lower, monitor.curvatures[1:], strict=True)
         for name, w, state, curvature in given:
-            move, state = lower.update(means[name], state, curvature=curvature, **extra)
+            own = {} if plan.lower else extra | {"curvature": curvature}
+            move, state = lower.update(means[name], state, w, **own)
             yield optax.apply_updates(w, move), state
 
     @_precision.highest_unless_set
@@ -167,17 +191,13 @@ def server_step(
         own = floored(rule)
         upper: Any = _rule.upper_rule(plan._replace(constants=own))
         sizes = rule.upper.units(plan, x), rule.upper.slopes(own)
-        seen = Curvatures(*means["curvatures"]), Values(*means["values"])
-        effect = _rule.unit_effect(x, *sizes)
-        monitor = _rule.observe(plan, rule.monitor, *seen, effect)
+        found, bend = _measurements.unpacked(Curvatures(*means["curvatures"]), step)
+        values, effect = Values(*means["values"]), _rule.unit_effect(x, *sizes)
+        monitor = _rule.observe(plan, rule.monitor, found, values, effect, bend)
         moved, states = zip(*move_lower(rule, monitor, ws, means), strict=True)
         move, adam = upper.update(means["x"], rule.upper, x, monitor=monitor, done=step)
         variables = Variables(plan.projected(optax.apply_updates(x, move)), *moved)
-
-        turn = jnp.arange(_TURNS)[None] == step % _TURNS
-        change = jnp.where(turn, means["probe"][:, None], 0).ravel()
-        change = _vectors.split(change, rule.log_norms)
-        log_norms = _measurements.equilibrated(rule.log_norms, change)
+        log_norms = () if plan.lower else _probed(rule.log_norms, means["probe"], step)
         rule = _RuleState(monitor, log_norms, adam, states, rule.speed)
         return _Replica(variables, step + 1, rule)
 
@@ -186,7 +206,7 @@ def server_step(
         *given,
         lambda replica: replica.variables,
         channels_at,
-        lambda replica: _zero_signals(replica.variables),
+        lambda replica: _zero_signals(plan, replica.variables),
     )
 
 
@@ -197,24 +217,24 @@ def simulated(
 
     With a ``tree``, its root takes the place of the server.
     """
-    oracle = oracles.soba(problem)
-    calls = sum(oracle.calls, _measurements.CALLS)
+    oracle = _oracle(problem, plan)
+    calls = sum(oracle.calls, Calls() if plan.lower else _measurements.CALLS)
 
     def routed(channel: Channel) -> Channel:
         return over_tree(tree, channel) if tree else channel
 
     @nodes.on_blocks
-    def work(power: Tree, batch: Tree, *, key: jax.Array, replica: _Replica):
+    def work(y: Tree, power: Tree, batch: Tree, *, key: jax.Array, replica: _Replica):
         def at_worker(worker, power, batch):
             return sides.work(key, worker, replica, power, batch)
 
-        workers = nodes.own(jnp.arange(nodes.count(power)), power)
+        workers = nodes.own(jnp.arange(nodes.count(y)), y)
         return _trees.by_row(at_worker, workers, power, batch)
 
     @jax.jit
     def begin(x: Tree, y: Tree) -> BilevelState:
         (variables, step, rule), power = sides.init(*axis.first((x, y)))
-        signals = _zero_signals(variables)
+        signals = _zero_signals(plan, variables)
         (x, y, z), power, signals = axis.repeated(y, value=(variables, power, signals))
         links = {n: routed(own).init(signals[n]) for n, own in sides.channels.items()}
         return _trees.copied(BilevelState(x, y, z, _Memory(rule, power), links, step))
@@ -230,12 +250,12 @@ def simulated(
         samples = batch.outer if isinstance(batch, InnerBatches) else batch
         keys, (rule, before) = sides.keys(key), state.memory
         replica = _Replica(axis.first(Variables(*state[:3])), state.step, rule)
-        signals, power = work(before, samples, key=key, replica=replica)
-        n = nodes.count(power)
+        signals, power = work(state.y, before, samples, key=key, replica=replica)
+        n = nodes.count(state.y)
         if mask is None and sides.participants is not None:
             mask = nodes.participation(keys["participants"], n, sides.participants)
         if mask is not None:
-            power = _trees.where(nodes.own(mask.mask, power), power, before)
+            power = _trees.where(nodes.own(mask.mask, state.y), power, before)
         means, links, traffic = {}, {}, Traffic()
         exchanges = {
             n: stages(
@@ -256,13 +276,16 @@ def simulated(
             traffic = traffic._replace(total=total)
         given = settled(replica.variables[:2], (replica, axis.first(means)))
         variables, done, rule = sides.move(*given)
-        x, y, z = axis.repeated(power, value=variables)
+        x, y, z = axis.repeated(state.y, value=variables)
         state = BilevelState(x, y, z, _Memory(rule, power), links, done)
         given = problem, Variables(x, y, z), batch, signals["x"], traffic, calls
-        metrics = measured(*given, common="xyz")
-        at = rule.monitor, rule.upper.origin, variables.x, 0.0, done
+        metrics = measured(*given, common="xyz", solution=oracle.solution)
+        sent = Curvatures(*axis.first(means["curvatures"]))
+        _, bend = _measurements.unpacked(sent, replica.step)
+        at = rule.monitor, rule.upper.origin, variables.x, 0.0, done, bend
         return state, metrics._replace(progress=_rule.progress(plan, *at))
 
     method = _states.checking(*_joined.algorithm(init, step, large=True), _Memory)
+    method = method.with_solution(solution_of(oracle))
     declare(*method, replicas=Variables._fields)
     return method if tree else with_server_step(method, sides)

@@ -14,8 +14,14 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _trees
-from dbojax.algorithms._measurements import Curvatures, Values, direction_of
-from dbojax.base import Progress, State, Tree
+from dbojax.algorithms._measurements import (
+    Curvatures,
+    Values,
+    direction_of,
+    inner,
+    prediction_error,
+)
+from dbojax.base import Problem, Progress, State, Tree
 from dbojax.hypergradients._bounds import Bounds, clip
 
 
@@ -41,6 +47,12 @@ class Constants(NamedTuple):
     floor: Any = 0.2  # of Adam's denominator, relative to that of the leaf
     shift: Any = 0.1  # rate of the control variates of a server's links
     dual: Any = 0.1  # gain of the dual variable that keeps nodes' preconditioners equal
+    # A step of x may miss f's linear prediction by these shares of its gain and of |f|.
+    of_gain: Any = 0.03
+    of_loss: Any = 0.01
+    first_pace: Any = 0.02  # of an x that f reads
+    adapt: Any = 0.25  # exponent with which the pace follows that error
+    rise: Any = 1.5  # the largest factor by which it then grows in a step
 
 
 class Plan(NamedTuple):
@@ -51,6 +63,15 @@ class Plan(NamedTuple):
     reach: Any
     bounds: Bounds | None
     optimizer: optax.GradientTransformation | None = None  # replaces the rule of x
+    # Replaces the rule of y and z, which are then the two copies of the penalty.
+    lower: optax.GradientTransformation | None = None
+    penalty: Any = None
+
+    def rate(self) -> jax.Array:
+        """Return the learning rate of x before its decay, in units."""
+        c = self.constants
+        rate = c.rate * (300 / jnp.maximum(self.steps, c.short)) ** 0.75
+        return rate * jnp.minimum(self.reach, 1)
 
     def projected(self, x: Tree) -> Tree:
         """Clip x to the bounds."""
@@ -100,6 +121,10 @@ class MonitorState(NamedTuple):
         """Return the weight of a probe in the preconditioner."""
         return jnp.minimum(0.6, c.equilibration * 10 / jnp.sqrt(self.age + 1))
 
+    def trial_pace(self, c: Constants) -> jax.Array:
+        """Return the multiplier with which :func:`bend` tries a step of x."""
+        return jnp.where(self.pace > 0, jnp.maximum(self.pace, 1e-4), c.first_pace)
+
     def residuals(self) -> tuple[jax.Array, jax.Array]:
         """Return the residual of y in units of f, and the relative residual of z.
 
@@ -117,11 +142,12 @@ def observe(
     curvatures: Curvatures,
     values: Values,
     effect: jax.Array,
+    bend: jax.Array,
 ) -> MonitorState:
     """Return the monitor after a step's measurements.
 
     x waits until y and z have small residuals, for at most a fifth of the run.
-    ``effect`` is that of :func:`unit_effect`.
+    ``effect`` is that of :func:`unit_effect`, and ``bend`` the mean of :func:`bend`.
     """
     c, absolute = plan.constants, Values(*map(jnp.abs, values))
     (largest, *along), (before, *known) = curvatures, old.curvatures
@@ -138,8 +164,10 @@ def observe(
     waiting = (old.clock < c.wait) & (5 * old.age < plan.steps)
     bound = values.upper + absolute.y
     bound = jnp.where(2 * old.clock > c.wait, jnp.maximum(old.ceiling, bound), bound)
+    tried = old.trial_pace(c)
+    limit = tried * jnp.clip((bend * tried) ** -c.adapt, 0.25, c.rise)
     new = new._replace(
-        pace=jnp.where(waiting, 0, pace),
+        pace=jnp.where(waiting, 0, jnp.minimum(pace, jnp.where(bend > 0, limit, 1))),
         clock=old.clock + pace,
         ceiling=jnp.where(waiting, bound, old.ceiling),
     )
@@ -161,6 +189,19 @@ class Lower(NamedTuple):
     velocity: Tree
     heading: Tree  # moving average of the normalized directions
     age: jax.Array  # number of updates
+
+
+def lower_transform(plan: Plan) -> Any:
+    """Return the user's transform of y and z in at least float32, or else our rule."""
+    if plan.lower is None:
+        return lower_rule(plan.constants)
+    given = _joined.transform(plan.lower)
+
+    def update(updates, state, params=None) -> Any:
+        return given.update(_trees.widened(updates), state, _trees.widened(params))
+
+    made = optax.GradientTransformation(lambda y: given.init(_trees.wide(y)), update)
+    return _joined.marked(made)
 
 
 def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
@@ -237,6 +278,43 @@ class Upper(NamedTuple):
 
         return _joined.map_leaves(unit, self.origin, _trees.difference(x, self.origin))
 
+    def move(self, plan: Plan, x: Tree, rate: jax.Array) -> Tree:
+        """Return Adam's step for a learning rate in units."""
+
+        def of_leaf(unit, mean, denominator):
+            return _trees.times(-rate * unit, jnp.clip(mean / denominator, -1, 1))
+
+        units = _joined.spread(self.units(plan, x), x)
+        return jax.tree.map(of_leaf, units, self.mean, self.denominator(plan.constants))
+
+
+def bend(
+    problem: Problem,
+    plan: Plan,
+    monitor: MonitorState,
+    state: Upper,
+    x: Tree,
+    y: Tree,
+    batch: Tree,
+) -> tuple[jax.Array, jax.Array]:
+    """Try a step of x; return f, and the inverse of the multiplier that f tolerates.
+
+    The batch and y stay the same, so neither noise nor a lag of y counts against it.
+    """
+    c, wide = plan.constants, _trees.widened(x)
+    pace = monitor.trial_pace(c)
+    if plan.optimizer:
+        move, _ = _joined.transform(plan.optimizer).update(
+            state.mean, state.given, wide
+        )
+    else:
+        move = state.move(plan, wide, pace * plan.rate())
+    moved = plan.projected(optax.apply_updates(x, move))
+    f, error = prediction_error(problem, x, moved, y, batch)
+    gain = inner(state.mean, _trees.difference(moved, x))
+    excess = _ratio(error, c.of_gain * abs(gain) + c.of_loss * abs(f))
+    return f, jnp.nan_to_num(excess, nan=1e6) / pace  # the step may leave f's domain
+
 
 def unit_effect(x: Tree, units: Tree, slopes: Tree) -> jax.Array:
     """Return the change of F if all entries of x move by a unit, to first order."""
@@ -269,15 +347,8 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
             return steps, Upper(mean, square, state.origin, own)
         at_start = (monitor.pace == 0) & (monitor.age > 0)
         state = Upper(mean, square, optax.tree.where(at_start, x, state.origin))
-        rate = c.rate * (300 / jnp.maximum(plan.steps, c.short)) ** 0.75
-        rate *= jnp.clip(2 * (1 - jnp.asarray(done, float) / plan.steps), 0, 1) ** 2
-        rate *= monitor.pace * jnp.minimum(plan.reach, 1)
-
-        def move(unit, mean, denominator):
-            return _trees.times(-rate * unit, jnp.clip(mean / denominator, -1, 1))
-
-        units = _joined.spread(state.units(plan, x), x)
-        return jax.tree.map(move, units, mean, state.denominator(c)), state
+        decay = jnp.clip(2 * (1 - jnp.asarray(done, float) / plan.steps), 0, 1) ** 2
+        return state.move(plan, x, plan.rate() * decay * monitor.pace), state
 
     return _joined.marked(optax.GradientTransformationExtraArgs(init, update))
 
@@ -289,6 +360,7 @@ def progress(
     x: Tree,
     spread: Any,
     done: jax.Array,
+    bend: jax.Array,
 ) -> Progress:
     """Return what a history keeps; ``spread`` is the nodes' distance from x."""
     (y, z), zero = monitor.residuals(), jnp.zeros(())
@@ -306,4 +378,6 @@ def progress(
         rise=jax.nn.relu(_rise(monitor)) * (monitor.pace > 0) * is_ours,
         restarts=zero,
         overrun=jax.nn.relu(done - plan.steps).astype(float) * is_ours,
+        overshoot=bend * monitor.pace,
+        curvature=_ratio(monitor.curvatures.z, monitor.curvatures.largest),
     )

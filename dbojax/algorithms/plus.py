@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+import jax.numpy as jnp
 import numpy as np
 
 from dbojax import compressors
@@ -12,7 +13,7 @@ from dbojax.algorithms._plus_graph import on_graph
 from dbojax.algorithms._plus_server import server_step, simulated
 from dbojax.algorithms._rule import Constants, Plan
 from dbojax.algorithms.c2dfb import mix_of
-from dbojax.algorithms.compose import as_optimizer
+from dbojax.algorithms.compose import as_optimizer, as_optimizers
 from dbojax.algorithms.settings import Step
 from dbojax.base import Algorithm, Compressor, Problem
 from dbojax.channels._serving import check_compressors
@@ -52,6 +53,14 @@ GRAPH = Constants(
     wait=4,
     forget=3.0,
 )
+PENALTY = 1.0
+
+
+class _Omitted(int):
+    """A default that differs from the same number as an argument."""
+
+
+_TEN = _Omitted(10)
 
 
 def ef_soba_plus(
@@ -65,6 +74,8 @@ def ef_soba_plus(
     upper_step: Step | None = None,
     graph: np.ndarray | Mix | None = None,
     chunks: bool = False,
+    lower_step: Step | None = None,
+    penalty: float | None = None,
 ) -> Algorithm:
     r"""EF-SOBA+: SOBA with a server, without step sizes, compressed in both directions.
 
@@ -121,9 +132,10 @@ def ef_soba_plus(
         (True, [])
     """
     plan = _plan(SERVER, problem, steps, reach, bounds, upper_step)
+    plan = _with_lower(plan, lower_step, penalty, 1)
     if participants is not None:
         _check.count(participants, "participants", "workers")
-    messages = _compressors(compressor)
+    messages = _compressors(compressor, plan)
     if chunks:
         _check.that(
             graph is None, "A `graph` has no server to cut. Omit `chunks=True`."
@@ -141,9 +153,11 @@ def c2dfb_plus(
     graph: np.ndarray | Mix,
     compressor: Messages = "blockwise",
     reach: float = 1.0,
-    inner_steps: int = 10,
+    inner_steps: int = _TEN,
     bounds: Bounds | None = None,
     upper_step: Step | None = None,
+    lower_step: Step | None = None,
+    penalty: float | None = None,
 ) -> Algorithm:
     """C²DFB+: C²DFB without step sizes, and with all messages compressed.
 
@@ -195,12 +209,15 @@ def c2dfb_plus(
     """
     plan = _plan(GRAPH, problem, steps, reach, bounds, upper_step)
     _check.count(inner_steps, "inner_steps", "rounds")
+    if isinstance(inner_steps, _Omitted):
+        inner_steps = int(inner_steps) if lower_step is None else 1
+    plan = _with_lower(plan, lower_step, penalty, inner_steps)
     mix = mix_of(graph, "c2dfb_plus")
     _check.that(
         compressor is None or mix.is_fixed() or mix.is_symmetric(),
         "A directed `graph` that changes over time needs `compressor=None`.",
     )
-    return on_graph(problem, plan, _compressors(compressor)[1], mix, inner_steps)
+    return on_graph(problem, plan, *_compressors(compressor, plan), mix, inner_steps)
 
 
 def _plan(
@@ -216,14 +233,30 @@ def _plan(
     _check.positive(reach, "reach")
     check_pair(bounds)
     if upper_step is None:
-        return Plan(c, steps, reach, bounds)
+        # As arrays, they are arguments of the program that `run` compiles.
+        return Plan(c, jnp.asarray(steps), jnp.asarray(reach, float), bounds)
     _check.that(
         reach == 1, "`upper_step` replaces the rule that `reach` scales. Pass one."
     )
     return Plan(c, steps, reach, bounds, as_optimizer(upper_step))
 
 
-def _compressors(given: Messages) -> tuple[Compressor | None, Compressor | None]:
+def _with_lower(
+    plan: Plan, step: Step | None, penalty: float | None, rounds: int
+) -> Plan:
+    """Add the user's transform of y and z, which take ``rounds`` updates per step."""
+    if step is None:
+        _check.that(penalty is None, "`penalty` needs a `lower_step`.")
+        return plan
+    penalty = PENALTY if penalty is None else penalty
+    _check.positive(penalty, "penalty")
+    _, lower, _ = as_optimizers(step, step, None, rounds, rounds)
+    return plan._replace(lower=lower, penalty=penalty)
+
+
+def _compressors(
+    given: Messages, plan: Plan
+) -> tuple[Compressor | None, Compressor | None]:
     """Return the compressors of x, and of y and z."""
     if given is None:
         return None, None
@@ -234,4 +267,6 @@ def _compressors(given: Messages) -> tuple[Compressor | None, Compressor | None]
         given == "blockwise",
         f"`compressor` must be 'blockwise', None or a Compressor, got {given!r}.",
     )
-    return compressors.blockwise(rotate=False), compressors.blockwise()
+    # Adam would turn the noise of a rotation into full steps of unused entries.
+    plain = compressors.blockwise(rotate=False)
+    return plain, plain if plan.lower else compressors.blockwise()

@@ -1,0 +1,1 @@
+"""Networks as x and as y, against what a practitioner would run."""
