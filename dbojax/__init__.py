@@ -4,9 +4,10 @@ __version__ = "0.7.0"
 
 from typing import TYPE_CHECKING
 
-from dbojax._helpers import _thread_pool
+from dbojax._helpers import _convolutions, _thread_pool
 
 _thread_pool.protect()
+_convolutions.register()
 
 from dbojax import (
     algorithms,

@@ -51,7 +51,7 @@ _WHOLE_LAPACK, _WHOLE_FFT = 8_000, 25_000
 
 KERNELS: set[str] = set()  # the primitives that need a large pool and had no warning
 is_ours = False  # whether this module has set the variable
-_MAY_GATHER = contextvars.ContextVar("may_gather", default=False)
+IS_OWN_PROGRAM = contextvars.ContextVar("is_own_program", default=False)
 
 
 def protect() -> None:
@@ -66,12 +66,16 @@ def protect() -> None:
 
 @contextlib.contextmanager
 def own_program() -> Iterator[None]:
-    """Lower a program of ours, whose loops may move matrices within one process."""
-    token = _MAY_GATHER.set(jax.process_count() == 1)
+    """Lower a program of ours, whose loops may move matrices within one process.
+
+    It also gets the rule of `_convolutions`. JAX's caches ignore this context, so use
+    it only around jitted functions that users do not hold.
+    """
+    token = IS_OWN_PROGRAM.set(True)
     try:
         yield
     finally:
-        _MAY_GATHER.reset(token)
+        IS_OWN_PROGRAM.reset(token)
 
 
 def _threads() -> int:
@@ -132,7 +136,8 @@ def _loop(context: Any, kernel: Callable) -> Callable | None:
             axis_names=set(mesh.explicit_axes),
             check_vma=False,
         )
-    shards = _possible_shards(context)
+    may_gather = IS_OWN_PROGRAM.get() and jax.process_count() == 1
+    shards = 1 if may_gather else possible_shards(context)
     for axis, length in enumerate(shapes[0][:axes]):
         if length > shards and length % shards == 0:
             # A remainder would be compiled separately.
@@ -142,12 +147,12 @@ def _loop(context: Any, kernel: Callable) -> Callable | None:
     return None
 
 
-def _possible_shards(context: Any) -> int:
+def possible_shards(context: Any) -> int:
     """Return among how many devices the compiler may divide a kernel's batch."""
     around = context.module_context.axis_context
     mesh = context.avals_in[0].sharding.mesh
     manual = getattr(around, "manual_axes", ())
-    if _MAY_GATHER.get() or "nodes" in manual:  # the devices of a node share its data
+    if "nodes" in manual:  # the devices of a node share its data
         return 1
     if not manual and mesh.empty:
         return getattr(around, "num_devices", 1)

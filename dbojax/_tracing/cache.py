@@ -288,11 +288,15 @@ class Jitted:
 
     def __call__(self, *args: Tree) -> Tree:
         """Call the function."""
-        return self._compiled(*self._trace(args), *args)
+        program, read = self._trace(args)
+        with _thread_pool.own_program():
+            return self._compiled(program, read, *args)
 
     def lower(self, *args: Tree) -> jax.stages.Lowered:
         """Return the program for arguments, or for their shapes, before it runs."""
-        return self._compiled.lower(*self._trace(args), *args)
+        program, read = self._trace(args)
+        with _thread_pool.own_program():
+            return self._compiled.lower(program, read, *args)
 
     def read(self, *args: Tree) -> list:
         """Return the arrays that the function reads from elsewhere.

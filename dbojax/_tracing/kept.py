@@ -1,7 +1,7 @@
 """Keep traces between the processes of one run, which all execute the same code.
 
 Flower starts a process for each message, whose time would go mostly into tracing.
-Outside `keeping`, these functions add nothing.
+Outside `keeping`, these functions keep nothing.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import jax
 import jax.export
 
+from dbojax._helpers import _thread_pool
 from dbojax._tracing.fingerprint import digest
 
 T = TypeVar("T")
@@ -60,6 +61,7 @@ def jit(name: str, function: Callable) -> Callable:
             return None
         return (program, results) if len(program) <= room else None
 
+    @_thread_pool.own_program()
     def call(*args: Any) -> Any:
         if (store := _STORE.get()) is None:
             return jitted(*args)

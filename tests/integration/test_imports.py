@@ -20,6 +20,7 @@ LAYERS = (
         "_lazy",
         "_private_jax",
         "_thread_pool",
+        "_convolutions",
         "_files",
         "_text",
         "_traits",

@@ -27,7 +27,8 @@ def compiled(jitted: Any, *args: Any) -> jax.stages.Compiled:
             _known.clear()
             jax.clear_caches()  # which hold the executables, too
             gc.collect()
-        found = _known[key] = jitted.lower(*args).compile(_options())
+        with _thread_pool.own_program():
+            found = _known[key] = jitted.lower(*args).compile(_options())
     return found
 
 
