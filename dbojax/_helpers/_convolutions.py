@@ -43,9 +43,12 @@ def _rewrite(context: Any, params: dict[str, Any]) -> Callable | None:
     if params["dimension_numbers"] != _channels_last(images.ndim):
         return _transposed
     groups = params["feature_group_count"] * params["batch_group_count"]
-    # A loop over the groups of several devices would gather the data of all nodes.
+    # A loop over the groups of several devices would make each compute them all.
     if groups > 1 and _thread_pool.possible_shards(context) == 1:
         return _by_group
+    is_padded = np.any(params["padding"]) or set(params["lhs_dilation"]) - {1}
+    if is_padded and np.greater(kernel.shape[:-2], images.shape[1:-1]).any():
+        return _padded
     return None
 
 
@@ -60,6 +63,16 @@ def _transposed(images: jax.Array, kernel: jax.Array, **params: Any) -> jax.Arra
     operands = images.transpose(n, *pixels, c), kernel.transpose(*window, i, o)
     result = conv_general_dilated_p.bind(*operands, **params)
     return result.transpose(np.argsort([out[0], *out[2:], out[1]]).tolist())
+
+
+def _padded(images: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:
+    """Pad first: XLA swaps an image with a larger kernel, which undoes the order."""
+    pairs = zip(params["padding"], params["lhs_dilation"], strict=True)
+    widths, none = [(*ends, dilation - 1) for ends, dilation in pairs], (0, 0, 0)
+    images = jax.lax.pad(images, np.zeros((), images.dtype), [none, *widths, none])
+    params |= {"padding": ((0, 0),) * len(widths), "lhs_dilation": (1,) * len(widths)}
+    images = jax.lax.optimization_barrier(images)
+    return conv_general_dilated_p.bind(images, kernel, **params)
 
 
 def _by_group(images: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:

@@ -35,7 +35,7 @@ def loss(images, kernel, window_strides=(1, 1), padding="SAME", **options):
 
 
 PLAIN = (2, 4, 5, 6), (6, 4, 3, 2)
-gradients = jax.vmap(jax.grad(loss, (0, 1)))
+gradients = dbo.nodes.vmap(jax.grad(loss, (0, 1)))
 
 
 @pytest.mark.parametrize(
@@ -47,6 +47,7 @@ gradients = jax.vmap(jax.grad(loss, (0, 1)))
         (((2, 4, 5, 6), (4, 1, 3, 2)), {"feature_group_count": 4}),
         (((4, 4, 5, 6), (6, 4, 3, 2)), {"batch_group_count": 2}),
         (((5, 4, 6, 2), (3, 6, 2, 4)), {"dimension_numbers": ("HCWN", "WOHI", "CWNH")}),
+        (((2, 4, 2, 2), (6, 4, 3, 3)), {}),
         (((2, 3, 7), (4, 3, 2)), {"window_strides": (2,)}),
         (((2, 3, 4, 3, 5), (4, 3, 2, 2, 3)), {"window_strides": (1, 1, 2)}),
     ],
