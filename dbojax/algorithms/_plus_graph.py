@@ -227,7 +227,7 @@ class _Method:
         units = _joined.spread(_arrived(rule.numbers, like).units, like)
         moves = jax.tree.map(lambda a: a > 0, units)
         units = jax.tree.map(lambda m, a: jnp.where(m, a, 1), moves, units)
-        # Not the measured slopes: one near zero would amplify the rotation's noise.
+        # Not the measured slopes: one near zero would amplify a rotation's noise.
         slopes = jax.tree.map(jnp.reciprocal, units)
         value, tracker = (
             gossip(self.mix, compressor and in_units(compressor, own), rule.gammas[0])

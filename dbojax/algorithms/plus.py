@@ -52,6 +52,9 @@ GRAPH = Constants(
     lag_y=0.06,
     wait=4,
     forget=3.0,
+    # A node tries its own step, of which gossip averages much away.
+    of_gain=0.02,
+    of_loss=0.2,
 )
 PENALTY = 1.0
 
@@ -88,14 +91,18 @@ def ef_soba_plus(
     - x moves by Adam. The learning rate of each leaf is scaled by its first size plus
       the distance that it has gone, and decays to zero in the second half of the run.
     - x slows down while y or z has a large residual.
+    - If f reads x, its steps start small, and grow only while f follows its linear
+      prediction. So x may be a pretrained network.
 
-    Multiplying an objective by a positive constant does not change the iterates.
-    ``history.problems()`` reports large residuals, and :func:`dbojax.minimize` checks
+    If y is a network, pass the optimizer that you train it with as ``lower_step``.
+    Without one, multiplying an objective by a positive constant changes no iterate.
+    ``history.problems()`` names some failures, and :func:`dbojax.minimize` checks
     whether the result is a solution. Matrix products have the highest precision, unless
     you set ``jax_default_matmul_precision`` or a product's own ``precision``.
 
     Args:
-        problem: objectives of one worker; the lower one is strongly convex in y.
+        problem: objectives of one worker. Without ``lower_step``, the lower one must be
+            strongly convex in y.
         steps: number of steps of the run. x does not move after them.
         compressor: a contraction for all messages, or None. By default they have three
             levels in blocks of 256, see :func:`~dbojax.compressors.blockwise`. Those of
@@ -116,11 +123,19 @@ def ef_soba_plus(
         chunks: on a mesh within one process, let each worker serve one chunk, as in
             :func:`~dbojax.channels.ef14`. The server's arrays in the state then have a
             row for each worker. Workers in several processes always do this.
+        lower_step: step size of y, a schedule, or an optax transform. It replaces the
+            rule of y and z, and selects the directions of
+            :func:`~dbojax.oracles.penalty`, which take no second derivatives. y and z
+            are then two copies of the model, and no message is rotated. Read the
+            result with ``method.solution(state)``: ``state.y`` also trains on f.
+        penalty: lambda of these directions, 1 by default. It suits an f and a g of one
+            scale, such as two mean losses. A larger one has less bias and more noise.
 
     Returns:
         An algorithm whose metrics have ``progress``. A step takes three Hessian-vector
         products more than SOBA's. It sends seven more numbers in each direction, and a
-        compressed vector of a quarter of the size of y.
+        compressed vector of a quarter of the size of y. With ``lower_step``, it takes
+        three gradients, and does not send that vector.
 
     Examples:
         >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
@@ -179,20 +194,26 @@ def c2dfb_plus(
         graph: adjacency matrix of the nodes, e.g. ``dbo.topology.ring(10)``, which gets
             Metropolis weights. For other weights, and for directed, time-varying or
             lossy graphs, pass a ``dbo.mixing.Mix``.
-        compressor: a contraction for all messages, or None; by default
-            :func:`~dbojax.compressors.blockwise`. The consensus steps follow from the
+        compressor: a contraction for all messages, or None; by default that of
+            :func:`ef_soba_plus`. The consensus steps follow from the
             weights and from its measured contraction. Sparse messages and directed
             graphs lower all step sizes, so take more steps.
         reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`.
-        inner_steps: number of rounds of y and z per step.
+        inner_steps: number of rounds of y and z per step. With ``lower_step``, the
+            default is 1.
         bounds: ``(low, high)`` of x, as in :func:`ef_soba_plus`.
         upper_step: replaces the rule of x, as in :func:`ef_soba_plus`. Each node
             applies it to its tracker of the hypergradient. Gossip does not change a
             leaf that the transform freezes.
+        lower_step: replaces the rule of y and z, and selects the directions of
+            :func:`c2dfb`, as in :func:`ef_soba_plus`. Pass it if y is a network. A
+            schedule gets the number of steps; one inside an optax transform gets the
+            number of inner rounds.
+        penalty: lambda of these directions, 1 by default.
 
     Returns:
-        An algorithm whose metrics have ``progress``. Beside gradients it takes three
-        Hessian-vector products per step, for its step sizes.
+        An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes
+        three Hessian-vector products per step, for its step sizes.
 
     Raises:
         ValueError: if a directed graph loses messages, or changes over time and has a

@@ -73,6 +73,9 @@ METHODS = {
         PROBLEM, compressor=C.random_k(0.5), oracle=noisy(), clip=0.3, **STEPS
     ),
     "ef_soba_plus, replicas": lambda: A.ef_soba_plus(PROBLEM, ROUNDS, participants=2),
+    "ef_soba_plus with a penalty, replicas": lambda: A.ef_soba_plus(
+        PROBLEM, ROUNDS, participants=2, lower_step=0.05
+    ),
 }
 
 

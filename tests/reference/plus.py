@@ -9,9 +9,9 @@ from numpy.linalg import norm
 from tests.reference.gossip import gossip, identity
 from tests.reference.pages import copies, means, soba_directions
 
-Constants = collections.namedtuple("Constants", "eta t_w m t_h b s e theta y t_x f")
-SERVER = Constants(0.7, 15, 1, 20, 25, 25, 0.3, 0.17, 0.05, 15, 1)
-GRAPH = Constants(0.3, 3, 0.4, 130, 6, 80, 0.15, 0.3, 0.06, 4, 3)
+Constants = collections.namedtuple("Constants", "eta t_w m t_h b s e theta y t_x f g l")
+SERVER = Constants(0.7, 15, 1, 20, 25, 25, 0.3, 0.17, 0.05, 15, 1, 0.03, 0.01)
+GRAPH = Constants(0.3, 3, 0.4, 130, 6, 80, 0.15, 0.3, 0.06, 4, 3, 0.02, 0.2)
 
 
 def unit(v):
@@ -85,8 +85,8 @@ class Monitor:
         self.c, self.N = c, N
         self.L = self.kappa = self.tau = self.p = self.r_bar = self.r_hat = 0.0
 
-    def observe(self, t, largest, k, r, E):
-        c = self.c
+    def observe(self, t, largest, k, r, E, beta=0):
+        c, tried = self.c, self.tried()
         self.L, self.kappa = max(largest, 0.9 * self.L), np.where(k, k, self.kappa)
         r_bar = self.r_bar = avg(self.r_bar, r, c.theta, t)
         r_hat = self.r_hat = avg(self.r_hat, abs(r), c.theta, t)
@@ -94,8 +94,12 @@ class Monitor:
         lag_y = rho(s[0], E) / c.y
         lag_z = rho(s[1], min(abs(r_bar[1] + r_bar[2]), r_hat[2])) / 2
         speed = warm(c, t) / (1 + lag_y**2 + lag_z**2)
-        self.p = 0 if self.tau < c.t_x and t < self.N / 5 else speed
+        limit = tried * np.clip((beta * tried) ** -0.25, 0.25, 1.5) if beta else 1
+        self.p = 0 if self.tau < c.t_x and t < self.N / 5 else min(speed, limit)
         self.tau += speed
+
+    def tried(self):
+        return max(self.p, 1e-4) if self.p else 0.02
 
 
 class Adam:
@@ -120,9 +124,19 @@ class Adam:
         c, N = monitor.c, monitor.N
         self.m = avg(self.m, dx, c.theta, count)
         self.nu = self.nu + max(0.01, c.f / (monitor.tau + c.f)) * (self.m**2 - self.nu)
-        alpha = 0.08 * (300 / max(N, 100)) ** 0.75 * min(1, 2 - 2 * t / N) ** 2
+        return self.step(x, N, monitor.p * min(1, 2 - 2 * t / N) ** 2)
+
+    def step(self, x, N, p):
+        alpha = 0.08 * (300 / max(N, 100)) ** 0.75
         quotient = self.m / np.where(self.D(), self.D(), np.inf)
-        return -monitor.p * alpha * self.U(x) * np.clip(quotient, -1, 1)
+        return -p * alpha * self.U(x) * np.clip(quotient, -1, 1)
+
+    def beta(self, node, x, y, monitor):
+        """Try a step on one node's f."""
+        c, move, f = monitor.c, self.step(x, monitor.N, monitor.tried()), node.f(x, y)
+        slope = node.upper(x, y)[0] @ move
+        error = abs(node.f(x + move, y) - f - slope) + 1e-6 * abs(slope)
+        return rho(error, c.g * abs(self.m @ move) + c.l * abs(f)) / monitor.tried()
 
 
 class Link:
@@ -138,16 +152,22 @@ class Link:
         return v_hat
 
 
+def with_server(C, phi):
+    links = collections.defaultdict(lambda: Link(C, 0.1 * phi))
+
+    def exchange(name, rows, G):
+        received = [links[name, i].send(row, G) for i, row in enumerate(rows)]
+        return links[name, "server"].send(np.mean(received, 0), G)
+
+    return exchange
+
+
 def ef_soba_plus(nodes, x, y, leaves, signs, C=identity, delta=1):
     """Yield x, y, z and the multiplier p; C has the contraction delta."""
     c, N, d, phi = SERVER, len(signs), len(y), min(1, delta / 0.6)
     v, ell, pi = np.array([y, 0 * y]), np.zeros(d), np.zeros((len(nodes), d))
     lower, adam = [Nesterov(c, d) for _ in "yz"], Adam(x, leaves, 0.2 / phi)
-    monitor, links = Monitor(c, N), collections.defaultdict(lambda: Link(C, 0.1 * phi))
-
-    def exchange(name, rows, G):
-        received = [links[name, i].send(row, G) for i, row in enumerate(rows)]
-        return links[name, "server"].send(np.mean(received, 0), G)
+    monitor, exchange = Monitor(c, N), with_server(C, phi)
 
     for t in range(N):
         # 1. The workers measure
@@ -251,4 +271,57 @@ def c2dfb_plus(nodes, x, y, leaves, signs, W, K, C=identity, delta=1):
                 V.track(D, G)
                 V.move([own[i].move(V.T[i], S[i], eta[i], kappa) for i in range(n)], G)
         ell = np.array([normalized(row) for row in ell + change - psi])
+        yield X.V[-1], Y.V[-1], Z.V[-1], monitor.p
+
+
+def penalized(node, x, y, z, weight):
+    (f_x, f_y), (g_x, g_y), (h_x, h_z) = (
+        node.upper(x, y),
+        node.lower(x, y),
+        node.lower(x, z),
+    )
+    return f_x + weight * (g_x - h_x), g_y + f_y / weight, h_z
+
+
+def penalized_server(nodes, x, y, leaves, signs, weight, eta, C, delta):
+    """EF-SOBA+ whose `lower_step` is descent with the momentum 1 / 2."""
+    phi, v, u = min(1, delta / 0.6), np.array([y, y]), 0
+    monitor, adam = Monitor(SERVER, len(signs)), Adam(x, leaves, 0.2 / phi)
+    exchange = with_server(C, phi)
+    for t in range(monitor.N):
+        rows = zip(*(penalized(node, x, *v, weight) for node in nodes), strict=True)
+        beta = np.mean([adam.beta(node, x, v[0], monitor) for node in nodes])
+        dx, *dv = map(exchange, "xyz", rows, (np.where(adam.D(), adam.D(), 1), 1, 1))
+        monitor.observe(t, 0, 0, np.zeros(3), 0, beta)
+        u = u / 2 + np.array(dv)
+        x, v = x + adam.move(x, dx, monitor, t, t), v - eta * u
+        yield x, *v, monitor.p
+
+
+def penalized_graph(nodes, x, y, leaves, signs, weight, eta, C, delta, W):
+    """The same for C²DFB+, with one inner round and a consensus step above 0.6."""
+    n, gamma = len(nodes), min(1, delta / max(1 - np.diag(W)))
+    X = Tracking(copies(x, n), W, C, gamma)
+    Y, Z = (Tracking(copies(y, n), W, C, 0.6) for _ in "yz")
+    monitor, adam = Monitor(GRAPH, len(signs)), [Adam(x, leaves) for _ in nodes]
+    agreed, U, u = [], 1, {Y: 0, Z: 0}
+
+    def directions():
+        rows = map(penalized, nodes, X.V, Y.V, Z.V, [weight] * n)
+        return list(map(np.array, zip(*rows, strict=True)))
+
+    for t in range(monitor.N):
+        X.track(directions()[0], U)
+        at = monitor, t, max(t - 1, 0)
+        X.move([adam[i].move(X.V[i], X.T[i], *at) for i in range(n)], U)
+        each = zip(adam, nodes, X.V, Y.V, strict=True)
+        agreed.append(
+            means([(a.beta(own, x, y, monitor), a.U(x)) for a, own, x, y in each])
+        )
+        beta, U = agreed[max(t - math.ceil(n / 2), 0)]
+        monitor.observe(t, 0, 0, np.zeros(3), 0, beta)
+        for V, D in zip((Y, Z), directions()[1:], strict=True):
+            V.track(D, 1)
+            u[V] = u[V] / 2 + V.T
+            V.move(-eta * u[V], 1)
         yield X.V[-1], Y.V[-1], Z.V[-1], monitor.p

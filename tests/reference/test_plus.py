@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from jax.flatten_util import ravel_pytree
 from scipy.linalg import expm
@@ -25,6 +26,15 @@ class Worker:
         self.products = lambda x, y, z: (-z @ b, h @ z)
 
 
+class Reading(Worker):
+    """Its f also reads x, with a curvature that limits the steps."""
+
+    def __init__(self, h, b, target):
+        super().__init__(h, b, target)
+        self.f = lambda x, y: np.sum((y - target) ** 2) / 2 + 50 * x @ x
+        self.upper = lambda x, y: (100 * x, y - target)
+
+
 def lossy(delta):
     """Return a compressor that delivers exactly delta of each vector, and its twin.
 
@@ -43,7 +53,7 @@ def lossy(delta):
     return compressor, {"C": twin, "delta": delta}
 
 
-def assert_same(method, loop, key, stream, d=6, atol=1e-5, **options):
+def assert_same(method, loop, key, stream, d=6, atol=1e-5, worker=Worker, **options):
     """Compare all iterates; the method folds `stream` into the keys of its probes."""
     rng, keys = np.random.default_rng(0), jax.random.split(key, STEPS)
     roots = rng.normal(size=(N, d, d)) * np.geomspace(1, 9, d)
@@ -58,12 +68,13 @@ def assert_same(method, loop, key, stream, d=6, atol=1e-5, **options):
         return state, (jnp.hstack(last), probes)
 
     _, (ours, probes) = jax.lax.scan(step, method.init(*dbo.replicate((x, y), N)), keys)
-    workers, leaves = list(map(Worker, *data)), [slice(3), slice(3, 5)]
+    workers, leaves = list(map(worker, *data)), [slice(3), slice(3, 5)]
     given = workers, np.hstack(x), y, leaves, np.asarray(probes)
     theirs = list(map(np.hstack, loop(*given, **options)))
     # The weights of the headings are float32 in every precision.
     np.testing.assert_allclose(ours, theirs, atol=atol, equal_nan=False)
     assert np.abs(ours[-1, :5] - np.hstack(x)).max() > 0.1
+    return ours[:, -1]
 
 
 @pytest.mark.parametrize("graph", [None, pytest.param(RING, marks=pytest.mark.slow)])
@@ -87,3 +98,20 @@ def test_c2dfb_plus(delta, key):
     method = dbo.algorithms.c2dfb_plus(PROBLEM, STEPS, **options)
     weights = (np.eye(N) + RING) / 3
     assert_same(method, plus.c2dfb_plus, key, 1, W=weights, K=2, **twin)
+
+
+@pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
+def test_the_penalty_and_the_trial_steps_of_x(form, key):
+    def upper(x, y, b):
+        return PROBLEM.upper(x, y, b) + 50 * jnp.sum(jnp.hstack(x) ** 2)
+
+    (compressor, twin), loop = lossy(0.7), plus.penalized_server
+    options = {"compressor": compressor, "lower_step": optax.sgd(2e-4, 0.5)}
+    if form == "c2dfb_plus":
+        options["graph"], twin["W"] = RING, (np.eye(N) + RING) / 3
+        loop = plus.penalized_graph
+    build = getattr(dbo.algorithms, form)
+    method = build(PROBLEM._replace(upper=upper), STEPS, penalty=3.0, **options)
+    pace = assert_same(method, loop, key, 0, worker=Reading, weight=3, eta=2e-4, **twin)
+    assert pace[pace > 0][0] < 0.031
+    assert (np.diff(pace) < 0).any()  # there are no residuals that could lower it

@@ -1,0 +1,124 @@
+"""What the "+" forms need for networks as x and as y."""
+
+import functools
+
+import chex
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import dbojax as dbo
+
+A, RING = dbo.algorithms, dbo.topology.ring(4)
+FORMS = {"server": A.ef_soba_plus, "ring": functools.partial(A.c2dfb_plus, graph=RING)}
+FOLLOW = dbo.Problem(
+    lambda x, y, t: jnp.sum((y - t) ** 2),
+    lambda x, y, t: jnp.sum((y - x[: len(y)]) ** 2),
+)
+
+
+def solved(method, x, y, batches, steps, n=4, seed=0):
+    start = method.init(*dbo.replicate((x, y), n))
+    return dbo.run(method, jax.random.key(seed), start, batches, steps)
+
+
+def test_an_outlier_is_sent_at_once_and_zeros_stay(key):
+    rng, c = np.random.default_rng(0), dbo.compressors.blockwise(rotate=False)
+    v = np.stack([np.full(256, 0.01), np.ones(256), rng.normal(size=256)])
+    v[0, 7], v[1, 7], v[2, ::2] = -1, 15, 0
+    sent = np.asarray(c.decompress(c.compress(key, v), v))
+    np.testing.assert_allclose(sent[0], -np.eye(256)[7])
+    np.testing.assert_allclose(sent[1], v[1].mean())  # here the others weigh more
+    assert not sent[2, ::2].any()
+
+
+@pytest.mark.slow
+@jax.enable_x64(False)
+def test_no_single_entry_swings_out():
+    method = A.ef_soba_plus(FOLLOW, 400)
+    for seed in range(3):
+        targets = np.float32(np.random.default_rng(seed).normal(size=(40, 300)))
+        state, _ = solved(method, jnp.ones(300), jnp.zeros(300), targets, 400, 40, seed)
+        np.testing.assert_allclose(state.x[0], targets.mean(0), atol=0.01)
+
+
+@pytest.mark.slow
+@jax.enable_x64(False)
+def test_gossip_moves_no_unused_entry_or_leaf():
+    targets = np.float32(np.random.default_rng(0).normal(size=(4, 16)))
+
+    def batches(key, t):
+        return targets + 0.1 * jax.random.normal(jax.random.fold_in(key, t), (4, 16))
+
+    problem = FOLLOW._replace(lower=lambda x, y, t: FOLLOW.lower(x["w"], y, t))
+    x = {"w": jnp.ones(20), "unused": jnp.ones(16)}
+    state, _ = solved(FORMS["ring"](problem, 300), x, jnp.zeros(16), batches, 300)
+    np.testing.assert_allclose(state.x["w"][0, :16], targets.mean(0), atol=0.05)
+    assert (jnp.hstack([state.x["w"][:, 16:], state.x["unused"]]) == 1).all()
+
+
+@jax.custom_vjp
+def square(v):
+    """It has no second derivative, like a fused kernel."""
+    return v**2
+
+
+square.defvjp(
+    lambda v: (v**2, v),
+    lambda v, d: (
+        d * jax.pure_callback(lambda a: 2 * a, v, v, vmap_method="expand_dims"),
+    ),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
+def test_lower_step_takes_gradients_only_and_the_solution_minimizes_g(form):
+    problem = dbo.Problem(
+        lambda x, y, b: square(y["w"][0] - b).mean(),
+        lambda x, y, b: square(y["w"][0] - x) + square(y["frozen"]),
+    )
+    adam = optax.adam(optax.cosine_decay_schedule(0.05, 300))
+    frozen = optax.chain(adam, optax.freeze({"w": False, "frozen": True}))
+    result = dbo.minimize(
+        problem,
+        0.0,
+        {"w": np.ones(8), "frozen": 1.0},
+        np.full((4, 10), 4.0),
+        method=functools.partial(FORMS[form], lower_step=frozen),
+        steps=300,
+        bounds=(None, 2.0),
+        check_rounds=0,
+    )
+    # x is at its bound. The other copy ends at 3, halfway to the minimum of f.
+    np.testing.assert_allclose([result.x, result.y["w"][0]], 2, atol=0.01)
+    assert (np.append(result.y["w"][1:], result.y["frozen"]) == 1).all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
+def test_with_lower_step_a_mesh_equals_one_device(form, key):
+    targets = np.random.default_rng(0).normal(size=(4, 40))
+    problem = FOLLOW._replace(upper=lambda x, y, t: FOLLOW.upper(x, y, t) + x @ x)
+    method = FORMS[form](problem, 30, lower_step=optax.adam(0.1))
+    one, _ = solved(method, *targets[:2], targets, 30)
+    mesh = dbo.mesh(4, devices=jax.devices()[:4])
+    given = dbo.start(method, *targets[:2], mesh, 4), dbo.place(targets, mesh)
+    many, _ = dbo.run(method, jax.random.key(0), *given, 30)
+    chex.assert_trees_all_close(*jax.device_get((one[:3], many[:3])), atol=1e-6)
+
+
+def test_the_arguments_of_the_penalty(key):
+    def rounds(**options):
+        method, v = FORMS["ring"](FOLLOW, 9, **options), np.ones((4, 2))
+        step = lambda: method.step(key, method.init(v, v), v)[1]  # noqa: E731
+        return jax.eval_shape(step).traffic.rounds
+
+    assert (rounds(lower_step=0.1), rounds(lower_step=0.1, inner_steps=10)) == (2, 11)
+    for build in FORMS.values():
+        with pytest.raises(ValueError, match="`penalty` needs a `lower_step`"):
+            build(FOLLOW, 9, penalty=1.0)
+        with pytest.raises(ValueError, match="penalty"):
+            build(FOLLOW, 9, lower_step=0.1, penalty=0.0)
