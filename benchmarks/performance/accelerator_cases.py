@@ -186,7 +186,7 @@ def chunk(make: Callable, averaged: int, steps: int = 50) -> Callable:
             traced, arrays = programs.trace(step, first, key, state, batch)
             settings = traced, structure, 1, steps, False
             compiled = loop._jitted(jax.NamedSharding(mesh, jax.P()), placement)
-            return compiled(*settings, leaves, arrays, key, batch, first)
+            return compiled(*settings, leaves, arrays, key, batch, first, first + steps)
 
         sums = {"averaged": steps * one.averaged, "metrics": steps * one.metrics}
         return Program(run, (leaves, key, batch), one.traffic * steps, (0,), **sums)

@@ -56,6 +56,11 @@ class Program:
             return NotImplemented
         return (self.content, self.python) == (other.content, other.python)
 
+    @property
+    def result_types(self) -> list:
+        """The shape and dtype of each leaf of the results."""
+        return [result.aval for result in self.jaxpr.outvars]
+
     def uses(self, arguments: int) -> np.ndarray:
         """Return which results depend on the last arguments: (results, arguments)."""
         results = np.eye(self.results.num_leaves, dtype=bool).tolist()

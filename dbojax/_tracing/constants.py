@@ -6,11 +6,35 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
+import jax
+import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Jaxpr, Literal, jaxprs_in_params
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, jaxprs_in_params
 
 from dbojax._helpers import _trees
 from dbojax._tracing.fingerprint import as_number
+
+_MARK = "dbojax argument "
+
+
+def as_input(name: str, value: Any) -> jax.Array:
+    """Return a method's numeric argument so that another value compiles nothing.
+
+    Call this inside the step. A scalar would become a part of the program, whereas an
+    array with an axis is read from elsewhere.
+    """
+    array = value[None] if isinstance(value, jax.Array) else np.full(1, value, float)
+    return jnp.asarray(checkpoint_name(array, _MARK + name), float)[0]
+
+
+def arguments(program: Jaxpr, arrays: list) -> dict[str, list[float]]:
+    """Return the values that went through `as_input`, by name."""
+    found: dict[str, set[float]] = {}
+    for number, _, equation in _all_uses(program, arrays):
+        if (name := str(equation.params.get("name"))).startswith(_MARK):
+            found.setdefault(name.removeprefix(_MARK), set()).add(number)
+    return {name: sorted(numbers) for name, numbers in found.items()}
 
 
 def counted(program: Jaxpr, arrays: list) -> tuple[Counter[float], Counter[float]]:
@@ -19,15 +43,19 @@ def counted(program: Jaxpr, arrays: list) -> tuple[Counter[float], Counter[float
     The latter are a method's settings. What an objective closes over may be data. An
     array counts as one number; those on the devices of several processes are left out.
     """
-    known = dict(zip(program.constvars, map(_number, arrays), strict=False))
-    uses = list(_uses(program, known, differentiated=False))
+    uses = [use[:2] for use in _all_uses(program, arrays)]
     hidden = {number for number, differentiated in uses if differentiated}
     return Counter(a for a, _ in uses), Counter(a for a, _ in uses if a not in hidden)
 
 
+def _all_uses(program: Jaxpr, arrays: list) -> Iterator[tuple[float, bool, JaxprEqn]]:
+    known = dict(zip(program.constvars, map(_number, arrays), strict=False))
+    return _uses(program, known, differentiated=False)
+
+
 def _uses(
     program: Jaxpr, known: dict[Any, float | None], differentiated: bool
-) -> Iterator[tuple[float, bool]]:
+) -> Iterator[tuple[float, bool, JaxprEqn]]:
     for equation in program.eqns:
         inside = differentiated or "jvp(" in str(equation.source_info.name_stack)
         inputs = [
@@ -41,7 +69,7 @@ def _uses(
         own = [_number(equation.params.get(name)) for name in ("length", "perm")]
         for number in own if parts else own + inputs:
             if number is not None:
-                yield number, inside
+                yield number, inside, equation
 
 
 def _number(value: Any) -> float | None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 from jax.core import Tracer
+from jax.extend import source_info_util
 from jax.extend.core import (
     ClosedJaxpr,
     Jaxpr,
@@ -44,7 +45,10 @@ def evaluate(
         return atom.val if isinstance(atom, Literal) else values[atom]
 
     for equation in jaxpr.eqns:
-        results = compute(equation, list(map(read, equation.invars)))
+        # `constants` recognizes differentiated code by these names.
+        names = source_info_util.current_name_stack() + equation.source_info.name_stack
+        with source_info_util.set_name_stack(names):
+            results = compute(equation, list(map(read, equation.invars)))
         values.update(zip(equation.outvars, results, strict=True))
     return list(map(read, jaxpr.outvars))
 

@@ -239,7 +239,8 @@ def local(batch_size: int) -> Callable[[jax.Array, Tree], Tree]:
         ``sample(key, data)`` returns data of the same type, of length b, with a mask if
         ``data`` has one. The members of a ``Batch`` are drawn independently of each
         other. Use ``jax.vmap`` with one key per node for stacked data. A call reads the
-        whole mask, and only the chosen rows of the other leaves.
+        whole mask, and only the chosen rows of the other leaves. A pair from
+        :func:`with_keys` gets a new key.
 
     Examples:
         >>> from dbojax.data import Samples
@@ -253,6 +254,10 @@ def local(batch_size: int) -> Callable[[jax.Array, Tree], Tree]:
     """
 
     def draw(key, samples):
+        match samples:
+            case (rows, own) if _trees.is_key(own) and not own.shape:  # of `with_keys`
+                key, own = jax.random.split(key)
+                return draw(key, rows), own
         mask = _mask(samples, batch_size, axes=1)
         width = min(batch_size, len(mask))
         size = jnp.sum(mask) if hasattr(samples, "mask") else len(mask)

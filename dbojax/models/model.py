@@ -9,6 +9,7 @@ import jax
 
 from dbojax._helpers import _check
 from dbojax.base import Tree
+from dbojax.models import _parts
 from dbojax.models._layers import Adapter, unchanged
 
 __all__ = ["Model", "from_flax", "split"]
@@ -31,12 +32,29 @@ class Model:
 
         Args:
             params: like ``self.params``, or a sub-model of them. Each layer takes its
-                width from its parameters, so a sub-model computes less.
+                width from its parameters, so a sub-model computes less. A tuple
+                such as ``(x, y)`` holds the parts from :func:`split`.
             inputs: positional arguments of the module.
             key: for dropout and other random layers. Without it, dropout is off.
         """
-        self._check(params)
-        return self._adapter.run(params, inputs, key, unchanged)
+        return self._adapter.run(self._whole(params), inputs, key, unchanged)
+
+    def only(self, *names: str) -> Model:
+        """Return the model with only the named parameters, e.g. adapters and a head.
+
+        The others are frozen: they are no part of ``params``, so no method stores,
+        differentiates or sends them. :meth:`merge` includes them.
+
+        Args:
+            names: paths of layers or parameters as in :func:`split`, e.g. ``"*lora*"``.
+
+        Examples:
+            >>> model = from_flax(dbo.models.MLP((8,), classes=3), jnp.ones((1, 5)))
+            >>> jax.tree.map(jnp.shape, model.only("*/bias").params)
+            {'Dense_0': {'bias': (8,)}, 'head': {'bias': (3,)}}
+        """
+        _check.that(names, "`only` needs at least one name.")
+        return Model(_parts.restricted(self._adapter, names), self._example)
 
     def labels(self) -> Tree:
         """Derive the sub-model labels of ``params``, for ``dbo.federated.rabo``.
@@ -69,21 +87,23 @@ class Model:
 
     def merge(self, params: Tree) -> Any:
         """Return trained parameters to flax: linen variables, or a new nnx module."""
-        self._check(params)
-        return self._adapter.merge(params)
+        return self._adapter.merge(self._whole(params))
 
     def _derive(self, cut_outputs: bool) -> tuple[Tree, str]:
         from dbojax.models._labels import derive
 
         return derive(self._adapter, self._example, cut_outputs)
 
-    def _check(self, params: Tree) -> None:
+    def _whole(self, params: Tree) -> Tree:
+        if isinstance(params, tuple) and all(isinstance(a, Mapping) for a in params):
+            params = _parts.joined(*params)
         got, wanted = jax.tree.structure(params), jax.tree.structure(self.params)
         if got != wanted:
             raise ValueError(
                 f"`params` must have the structure of `model.params`, {wanted}, got "
-                f"{got}. Join the results of `dbo.models.split` as `x | y`."
+                f"{got}. Pass the results of `dbo.models.split` as `(x, y)`."
             )
+        return params
 
 
 def from_flax(
@@ -98,7 +118,8 @@ def from_flax(
     Only parameters are trained and sent. All other state is constant, and updates to it
     are discarded. So batch normalization in training mode uses the statistics of each
     batch and keeps no running averages; in inference mode it uses the stored ones.
-    Dropout is active only in calls of :meth:`Model.apply` with a ``key``.
+    Dropout is active only in calls of :meth:`Model.apply` with a ``key``. To train
+    some of the parameters, e.g. adapters, call :meth:`Model.only`.
 
     Args:
         module: a ``flax.linen.Module`` or a ``flax.nnx.Module``; it is not modified.
@@ -122,8 +143,9 @@ def from_flax(
         from dbojax.models import _linen
 
         key = jax.random.key(0) if key is None else key
-        start = module.init(key, *example, **kwargs) if variables is None else variables
-        return Model(_linen.adapter(module, start, kwargs), example)
+        if variables is None:
+            variables = _linen.initial(module, key, example, kwargs)
+        return Model(_linen.adapter(module, variables, kwargs), example)
     from dbojax.models import _nnx
 
     _check.that(
@@ -138,16 +160,17 @@ def split(tree: Mapping[str, Any], *names: str) -> tuple[dict, dict]:
 
     Args:
         tree: ``model.params`` or ``model.labels()``.
-        names: the top-level layers that go to the second result.
+        names: the layers or parameters that go to the second result. Each is a path
+            such as ``"head"`` or ``"encoder/0/bias"``, in which ``*`` matches any
+            characters, including ``/``.
 
     Returns:
-        The other layers, and the named ones. ``x | y`` joins them again.
+        The other layers, and the named ones. :meth:`Model.apply` and
+        :meth:`Model.merge` take them as ``(x, y)``. After a split by top-level names,
+        ``x | y`` joins them, too.
 
     Examples:
         >>> split({"body": 1, "head": 2}, "head")
         ({'body': 1}, {'head': 2})
     """
-    known = set(names) <= set(tree)
-    _check.that(known, f"`names` must be among {list(tree)}, got {list(names)}.")
-    others = {name: part for name, part in tree.items() if name not in names}
-    return others, {name: tree[name] for name in names}
+    return _parts.partition(tree, names)

@@ -50,6 +50,8 @@ def require(
         _STEP: fingerprint.of_program(program.content, ())[:8],
     }
     items |= {item: import_module(name).__version__ for item, name in _VERSIONS.items()}
+    for name, values in constants.arguments(program.jaxpr, arrays).items():
+        items[f"`{name}` of `method`"] = ", ".join(f"{a:.7g}" for a in values)
     every, settings = constants.counted(program.jaxpr, arrays)
     if not isinstance(method, Algorithm):  # it may hold data outside of its objectives
         settings.clear()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -30,7 +30,8 @@ def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
     Args:
         batch_at: a function of the step ``0, 1, ...`` that returns the same batch in
             each call, since a resumed run repeats steps. The batch holds NumPy arrays,
-            equal in all processes, or arrays on the mesh of the state.
+            equal in all processes, or arrays on the mesh of the state. If it raises
+            ``StopIteration``, ``run`` raises a ``ValueError``.
 
     Examples:
         >>> rows = np.arange(12.0).reshape(4, 3)
@@ -46,9 +47,9 @@ def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
 class Source(NamedTuple):
     """Batches of a run."""
 
-    # (first, length) -> what the program of these steps gets: one batch, or the first
-    # step and the stacked batches from the host; () if the steps call a sampler.
-    fetch: Callable[[int, int], Tree]
+    # (first, length, rows=0) -> what the program of these steps gets: one batch, or the
+    # first step and the `stacked` batches from the host; () if they call a sampler.
+    fetch: Callable[..., Tree]
     data: Tree  # arrays that determine the batches; None for batches from the host
     sampler: Callable | None = None  # (key, step) -> batch
     on_host: bool = False
@@ -59,18 +60,18 @@ def source(batches: Tree | Callable, key: jax.Array, replicated, last: int) -> S
     if isinstance(batches, FromHost):
         check_last(batches.batch_at, last)
 
-        def fetch(first, length):
-            steps = map(batches.batch_at, range(first, first + length))
-            return np.int32(first), stacked(steps)
+        def fetch(first: int, length: int, rows: int = 0) -> Tree:
+            steps = range(first, first + length)
+            return np.int32(first), stacked(batches.batch_at, steps, rows)
 
         return Source(fetch, None, on_host=True)
     if not callable(batches):
         advice = "For batches that are loaded on the host, write "
         advice += "`dbo.from_host(batch_at)`."
         data = placed(_trees.arrays(batches, "batches", advice), replicated)
-        return Source(lambda first, length: data, data)
+        return Source(lambda *_: data, data)
     _, data = traced_sampler(batches, key, last)
-    return Source(lambda first, length: (), data, batches)
+    return Source(lambda *_: (), data, batches)
 
 
 def traced_sampler(
@@ -92,9 +93,9 @@ def traced_sampler(
 
 def check_last(batch_at: Callable[..., Tree], last: int | np.integer) -> None:
     """Check that there are data for the last step: JAX would repeat the last sample."""
+    load = functools.partial(_loaded, batch_at, last)
     try:
-        checked = checkify.checkify(lambda: batch_at(last), checkify.index_checks)
-        error, batch = checked()
+        error, batch = checkify.checkify(load, checkify.index_checks)()
     except jax.errors.JAXTypeError:  # the batch is computed outside of JAX
         return
     except ValueError as refusal:
@@ -107,6 +108,16 @@ def check_last(batch_at: Callable[..., Tree], last: int | np.integer) -> None:
     _check.that(good, f"The batch of step {last} is beyond the data. {advice}")
 
 
+def _loaded(batch_at: Callable[..., Tree], step: int | np.integer) -> Tree:
+    try:
+        return batch_at(step)
+    except StopIteration as error:
+        raise ValueError(
+            f"The loader has run out of batches at step {step}. Select the batch by "
+            "the step, e.g. `data[step % len(data)]`, since some are loaded twice."
+        ) from error
+
+
 def _kept(leaf):
     """Copy an array at once, since the caller may reuse the memory for the next one."""
     if isinstance(leaf, jax.Array):
@@ -114,8 +125,8 @@ def _kept(leaf):
     return np.copy(leaf)
 
 
-def stacked(batches: Iterable[Tree]) -> Tree:
-    """Stack batches that are loaded one after the other."""
+def stacked(batch_at: Callable[[int], Tree], steps: range, length: int = 0) -> Tree:
+    """Load and stack the batches of some steps; the last pads them to ``length``."""
 
     def stack(*rows):
         if isinstance(rows[0], jax.Array):  # may be on a mesh
@@ -123,7 +134,8 @@ def stacked(batches: Iterable[Tree]) -> Tree:
         whole = np.stack(rows)
         return _trees.unchanged(jax.device_put(whole), whole)
 
-    return jax.tree.map(stack, *(jax.tree.map(_kept, batch) for batch in batches))
+    batches = [jax.tree.map(_kept, _loaded(batch_at, step)) for step in steps]
+    return jax.tree.map(stack, *batches, *batches[-1:] * (length - len(batches)))
 
 
 def replicated_like(state: State) -> jax.NamedSharding | None:

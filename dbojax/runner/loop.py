@@ -39,6 +39,8 @@ from dbojax.runner.sweeps import SweepStep
 # Steps per chunk if nothing runs between chunks. Each chunk costs the host about a
 # millisecond; in longer ones, a run that diverges would stop later.
 _LONGEST = 2000
+_EVERY = 50
+_SPARE_BYTES = 2**22  # of metrics, up to which a loop has room for longer runs
 
 
 def run(
@@ -49,7 +51,7 @@ def run(
     num_steps: int,
     *,
     evaluate: Callable[[State], Mapping[str, Any]] | None = None,
-    every: int = 50,
+    every: int = _EVERY,
     callbacks: Sequence[Callable] = (),
     checkpoint: str | os.PathLike | None = None,
     resume: bool = True,
@@ -60,11 +62,12 @@ def run(
 ) -> tuple[State, History]:
     """Run a method for many steps and record its metrics.
 
-    Each chunk of ``every`` steps is one compiled scan. Every call of ``run`` traces
+    Each chunk of ``every`` steps is one compiled loop. Every call of ``run`` traces
     ``method``, so ``method`` reads the present values of everything that it uses. A
-    program that was compiled before is used again, also with another start, key or
-    data. For many short runs, pass ``method._replace(step=jax.jit(method.step))``. It
-    is traced only once, and keeps the values that it read then.
+    program that was compiled before is used again, also with another start, key,
+    data or ``num_steps``. For many short runs, pass
+    ``method._replace(step=jax.jit(method.step))``. It is traced only once, and keeps
+    the values that it read then.
 
     With ``a, b = jax.random.split(key)``, step ``t = 0, 1, ...`` gets the key
     ``fold_in(a, t)``, and a sampler gets ``(b, t)``. A run that was killed and resumed
@@ -154,7 +157,7 @@ def run(
     key, state = _seeded(key, state, seeds)
     history = History(num_steps=num_steps)
     history.measure, history.runs = measure, runs or seeds
-    steps = _Steps(step, source, replicated, history)
+    steps = _Steps(step, source, replicated, history, every)
     steps.donated, steps.changing = donated, changing
 
     def stops(tree: State, names: set) -> bool:
@@ -179,10 +182,10 @@ def run(
         while len(history) < num_steps and not stopped:
             done = len(history)
             length = min(every - done % every, num_steps - done)
-            data = source.fetch(done, length)
+            data = source.fetch(done, length, steps.longest)
             if changing or steps.program is None:
                 steps.trace(key, state, data)
-            if length not in steps.chunks:
+            if steps.chunk is None:
                 announce(callbacks, history)
             state, metrics, finite, seconds = steps.take(length, state, key, data)
             rows = columns_of(metrics, history, length, measure, seconds)
@@ -250,14 +253,18 @@ def _seeded(key, state, seeds):
 class _Steps:
     """The steps of a run, compiled in chunks."""
 
-    def __init__(self, step, source: batching.Source, replicated, history: History):
+    def __init__(
+        self, step, source: batching.Source, replicated, history: History, every: int
+    ):
         self.step, self.source, self.replicated = step, source, replicated
         self.history, self.growth = history, Growth()
+        self.every, self.longest = every, min(every, history.num_steps or every)
+        self.remote = replicated and not replicated.is_fully_addressable
         self.program: Any = None
         self.faults: np.ndarray | None = None  # of the state after the last chunk
         self.reader = batching.reader(replicated)
         self.arrays: list[jax.Array] = []  # that the step reads from elsewhere
-        self.chunks: dict[int, Any] = {}  # compiled, by their length
+        self.chunk: Any = None  # the compiled loop
         self.donated: list[jax.Array] = []  # the user's state, until the first chunk
         self.changing = False  # whether any process may compile before any chunk
         self.read: list = []  # the originals of `arrays`
@@ -268,7 +275,7 @@ class _Steps:
         batch = _batch(self.source.on_host, data, np.int32(len(self.history)))
         program, arrays = programs.trace(step, np.int32(0), key, state, batch)
         if self.program is None or program.content != self.program.content:
-            self.program, self.chunks = program, {}
+            self.program, self.chunk = program, None
         self.read, self.arrays = arrays, self.reader(arrays)
 
     def digest(self) -> str:
@@ -278,13 +285,12 @@ class _Steps:
     def take(self, length: int, state: State, key: jax.Array, data: Tree):
         """Return state, metrics, whether all is finite, and the time in seconds."""
         leaves, structure = jax.tree.flatten(state)
-        given = self.arrays, key, data, np.int32(len(self.history))
-        if compiles := length not in self.chunks:
+        given = self.arrays, key, data, np.int32(len(self.history)), np.int32(length)
+        if compiles := self.chunk is None:
             begin = time.perf_counter()
-            self.chunks[length] = self._compiled(length, structure, leaves, *given)
+            self.chunk = self._compiled(structure, leaves, *given)
             self.history.compile_seconds += time.perf_counter() - begin
-        remote = self.replicated and not self.replicated.is_fully_addressable
-        if remote and (compiles or self.changing):
+        if self.remote and (compiles or self.changing):
             # New links between CPUs time out after 30 s; compiling may take longer.
             multihost_utils.sync_global_devices("dbojax.run")
         if self.donated:
@@ -294,20 +300,32 @@ class _Steps:
         # Comparing counts, not entries, lets the steps reuse the state's memory.
         infinities = (faults(leaves) if self.faults is None else self.faults)[:, 1]
         begin = time.perf_counter()
-        results = jax.block_until_ready(self.chunks[length](leaves, *given))
+        results = jax.block_until_ready(self.chunk(leaves, *given))
         seconds = time.perf_counter() - begin
         leaves, metrics, (before, sizes) = results
-        if remote:
+        if self.remote:
             before, sizes = over_own_rows(before, 0), over_own_rows(sizes, 1)
         self.faults = found = faults(leaves)
         is_worse = found[:, 0].any() or (found[:, 1] > infinities).any()
         finite = not (is_worse or faults(metrics).any())
+        metrics, sizes = jax.tree.map(
+            lambda a: np.asarray(a)[:length], (metrics, sizes)
+        )
         numbers = len(self.history) + 1 + np.arange(length)
         self.growth.record(before, sizes, numbers, self.history.measure)
         return jax.tree.unflatten(structure, leaves), metrics, finite, seconds
 
-    def _compiled(self, length, structure, leaves, *others):
-        settings = self.program, structure, self.history.measure, length
+    def _capacity(self, state_leaves: int) -> int:
+        """Return the number of rows of metrics; runs with as many share their loop."""
+        if self.remote:  # unused rows might cross the links
+            return self.longest
+        row = _trees.nbytes(self.program.result_types[state_leaves:])
+        spare = min(max(self.every, _EVERY), _LONGEST, _SPARE_BYTES // max(row, 1))
+        return max(self.longest, spare)
+
+    def _compiled(self, structure, leaves, *others):
+        capacity = self._capacity(len(leaves))
+        settings = self.program, structure, self.history.measure, capacity
         placement = self.replicated and tuple(leaf.sharding for leaf in leaves)
         chunk = _jitted(self.replicated, placement)
         on_host = self.source.on_host
@@ -355,18 +373,20 @@ def _chunk(
     program,
     structure,
     measure,
-    length,
+    capacity,
     on_host,
     leaves,
     arrays,
     key,
     data,
     first,
+    length,
     placement,
 ):
-    """Scan steps; return the state's leaves, metrics, and the signs of divergence.
+    """Take steps; return the state's leaves, metrics, and the signs of divergence.
 
-    These are the `magnitudes` before and after each step.
+    These are the `magnitudes` before and after each step. Of the ``capacity`` rows,
+    those from ``length`` on are zero.
     """
     by_row = bool(placement) and not placement[0].is_fully_addressable
 
@@ -379,6 +399,7 @@ def _chunk(
         state, metrics = measured(state, t)
         return state, jax.tree.map(jnp.zeros_like, metrics)
 
+    @jax.jit(inline=True)  # one trace for the shapes and for the loop
     def body(state, t):
         if measure == 1:
             return measured(state, t)
@@ -392,7 +413,13 @@ def _chunk(
             state = jax.tree.unflatten(structure, leaves)
         return state, metrics
 
-    steps = first + jnp.arange(length, dtype=jnp.int32)
+    def recorded(i: jax.Array, carry: tuple[State, Tree]) -> tuple[State, Tree]:
+        state, row = body(carry[0], first + i)
+        write = jax.lax.dynamic_update_index_in_dim
+        return state, jax.tree.map(lambda a, b: write(a, b, i, 0), carry[1], row)
+
     before = jax.tree.unflatten(structure, leaves)
-    state, (metrics, sizes) = jax.lax.scan(body, before, steps)
+    _, row = body.eval_shape(before, first)
+    rows = jax.tree.map(lambda a: jax.lax.broadcast(jnp.zeros_like(a), [capacity]), row)
+    state, (metrics, sizes) = jax.lax.fori_loop(0, length, recorded, (before, rows))
     return jax.tree.leaves(state), metrics, (magnitudes(before, metrics, by_row), sizes)

@@ -15,7 +15,7 @@ from dbojax import algorithms, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache as programs
 from dbojax.algorithms._lower_level import lower_level
-from dbojax.base import Algorithm, Batch, State, Tree, Variables, by_level
+from dbojax.base import Algorithm, Batch, Problem, State, Tree, Variables, by_level
 from dbojax.data import samplers
 from dbojax.hypergradients._bounds import Bounds
 from dbojax.nodes._summaries import common_mean
@@ -33,6 +33,7 @@ class Method(NamedTuple):
     sampler: Callable | None
     personal: bool  # whether each node has its own y
     planned: bool  # whether its step sizes depend on the number of steps
+    with_keys: bool  # whether its batches are (samples, key)
 
     def point(self, state: State) -> Variables:
         """Return the mean of x over the nodes, and that of y unless it is personal."""
@@ -47,8 +48,12 @@ def prepared(
     steps: int,
     batch_size: int | None,
     personal: bool | None,
+    keyed: Problem | None,
 ) -> Method:
-    """Build and initialize a method; ``personal`` is None if the user did not say."""
+    """Build and initialize a method; ``personal`` is None if the user did not say.
+
+    ``keyed`` replaces the problem of ``node`` if the steps get keys with their samples.
+    """
     example = "functools.partial(dbo.algorithms.c2dfb_plus, graph=graph)"
     _check.that(
         callable(build),
@@ -64,7 +69,7 @@ def prepared(
         signature.bind(node.problem, **taken)
     except TypeError as error:
         raise ValueError(f"`method`: {error}. Bind it as in `{example}`.") from None
-    method = build(node.problem, **taken)
+    method = build(keyed or node.problem, **taken)
     _check.kind(method, Algorithm, "method(problem)", example)
     level = lower_level(method)
     _check.that(not level.other, f"This `method` {level.other}. Run it with `dbo.run`.")
@@ -76,21 +81,40 @@ def prepared(
         f"{'a y for each node' if own else 'one y for all nodes'}.",
     )
     data = own_data(data) if own else data
-    sampler = _sampler(build, data, batch_size)
-    return Method(method, state, data, sampler, own, "steps" in taken)
+    sampler = _sampler(build, data, batch_size, bool(keyed))
+    return Method(method, state, data, sampler, own, "steps" in taken, bool(keyed))
 
 
-def posed(
-    method: Algorithm, node: Node, data: Tree, key: jax.Array
-) -> tuple[Node, Tree]:
+def without_keys(function: Callable) -> Callable:
+    """Return a function whose last argument is ``samples``, not ``(samples, key)``."""
+
+    def paired(batch: Tree) -> Tree:
+        return Batch(*map(paired, batch)) if isinstance(batch, Batch) else (batch, None)
+
+    def call(*args: Tree) -> Tree:
+        try:
+            return function(*args[:-1], paired(args[-1]))
+        except (TypeError, ValueError, AttributeError) as error:
+            error.add_note(
+                "With `with_keys=True`, the batch is `(samples, key)`. Outside the "
+                "steps, the key is None: skip dropout then."
+            )
+            raise
+
+    return call
+
+
+def posed(method: Method, node: Node, key: jax.Array) -> tuple[Node, Tree]:
     """Return the problem on which a method is judged, and its data.
 
     An inner solver that continues from its last y approaches the minimum of g. One
     that starts afresh, as in MAML, defines y*(x) by its own last iterate, if JAX can
     differentiate that in reverse mode.
     """
-    if (inner := lower_level(method).inner) is None:
+    data = method.data
+    if (inner := lower_level(method.algorithm).inner) is None:
         return node, data
+    inner = without_keys(inner) if method.with_keys else inner
 
     def lower(x, y, batch):
         unknown = optax.tree.full_like(y, jnp.nan)  # it spreads if the solver reads it
@@ -128,8 +152,14 @@ def with_bounds(build: Callable, bounds: Bounds | None) -> Callable:
     return functools.partial(build, bounds=bounds)
 
 
-def _sampler(build: Callable, data: Tree, batch_size: int | None) -> Callable | None:
+def _sampler(
+    build: Callable, data: Tree, batch_size: int | None, with_keys: bool
+) -> Callable | None:
     indexed = getattr(build, "func", build) is algorithms.saba
+    if with_keys:
+        _check.that(not indexed, "`with_keys` cannot be used with `saba`.")
+        plain = _sampler(build, data, batch_size, with_keys=False)
+        return samplers.with_keys(plain or (lambda key, step: data))
     if batch_size is None:
         _check.that(not indexed, "`saba` needs a `batch_size`.")
         return None

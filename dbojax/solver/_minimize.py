@@ -52,6 +52,7 @@ def minimize(
     steps: int | None = None,
     batch_size: int | None = None,
     key: jax.Array | None = None,
+    with_keys: bool = False,
     hold_out: float | None = None,
     check_rounds: int = 3000,
     callbacks: Sequence[Callable] = (),
@@ -123,6 +124,9 @@ def minimize(
         steps: number of steps of ``method``.
         batch_size: minibatch size of ``method`` per node; None for full batches.
         key: PRNG key of ``method``; by default ``jax.random.key(0)``.
+        with_keys: the objectives get ``(samples, key)``, e.g. for dropout. In the steps
+            of ``method``, each step, node and level has a new key. For held-out losses
+            and the check, the key is None, and the objectives must not be random.
         hold_out: early stopping. The method does not see this fraction of each node's
             upper samples, e.g. 0.2, and the result is the iterate with the least loss
             on them. ``history`` has that ``held_out_loss`` after each iteration of
@@ -162,6 +166,9 @@ def minimize(
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check_options(rtol, check_rounds, checkpoint, resume)
+    _check_data(data, with_keys, method)
+    keyed = problem if with_keys else None
+    problem = Problem(*map(_method.without_keys, problem)) if with_keys else problem
     _check_untraced((x0, y0, data, bounds, rtol, key, jax.device_put(0.0)))
     given, y0 = _variable(x0, "x0"), _variable(y0, "y0")
     bounds = as_pair(bounds, given)
@@ -179,6 +186,7 @@ def minimize(
             hessian=hessian,
             steps=steps,
             batch_size=batch_size,
+            with_keys=with_keys,
             hold_out=hold_out,
             check_rounds=check_rounds,
             checkpoint=checkpoint is not None,
@@ -222,15 +230,13 @@ def minimize(
         key = key if _trees.is_key(key) else jax.random.wrap_key_data(key)
         method, steps = _method.with_bounds(method, bounds), steps or 0
         node, data = nodes.node, nodes.data
-        ready = _method.prepared(method, node, data, steps, batch_size, personal)
+        ready = _method.prepared(method, node, data, steps, batch_size, personal, keyed)
         every = min(_EVERY, steps // EVALUATIONS or 1) if stopping else _EVERY
         run = run_method(ready, steps, key, every, **common)
         if stopping:
             stopping[0].start = stopping[0].scored(0, *ready.point(ready.state)[:2])
         if ready.personal and check_rounds:
-            nodes = PersonalNodes(
-                *_method.posed(ready.algorithm, node, ready.data, key)
-            )
+            nodes = PersonalNodes(*_method.posed(ready, node, key))
 
     run = stopping[0].selected(run) if stopping else run
     check = _status.Check(nodes, settings, run, rtol, check_rounds)
@@ -257,6 +263,20 @@ def _check_options(rtol: Any, check_rounds: Any, checkpoint: Any, resume: Any) -
     if resume is not None and resume is not False:
         _check.kind(resume, Solution, "resume", "resume=dbo.minimize(...)")
         _check.that(checkpoint is None, "Pass `resume` or `checkpoint`, not both.")
+
+
+def _check_data(data: Any, with_keys: Any, method: Any) -> None:
+    _check.that(
+        isinstance(data, Remote) or not any(map(callable, jax.tree.leaves(data))),
+        "`data` must hold all samples, got a sampler or another function. Pass "
+        "`batch_size` for minibatches, and `with_keys=True` for the keys of dropout.",
+    )
+    is_flag = isinstance(with_keys, bool)
+    _check.that(is_flag, f"`with_keys` must be True or False, got {with_keys!r}.")
+    if with_keys:
+        _check.that(jax.tree.leaves(data), "`with_keys=True` needs `data`.")
+        if method is None:
+            _refuse("Newton's method", with_keys=with_keys)
 
 
 def _compare_sites(data: Tree, arrays: dict[str, Tree], **options: Any) -> None:

@@ -117,9 +117,12 @@ def differences(name):
     own = np.full(3, RANK, "f4")
     assert report(name, start=1 + 2e-7 * RANK, own=[own]).startswith("FirstStep")
     apart = {"c2": "FirstStep", "ra": "UserWarning: The initial `x`"}
+    setting = "The settings of `method` differ. Process 1"
+    if name in ("ef_soba_plus", "c2dfb_plus"):
+        setting = "`steps` of `method` differs"
     for options, expected in [
         ({"start": 1 + RANK}, apart.get(name[:2], "ValueError: The initial `x`")),
-        ({"k": 1 + RANK}, "ValueError: The settings of `method` differ. Process 1"),
+        ({"k": 1 + RANK}, f"ValueError: {setting}"),
         ({"seed": RANK}, "`key` differs between process 1 and process 0"),
         ({"num_steps": 9 + RANK}, "ValueError: `num_steps` differs"),
         ({"rows": 3 + RANK}, "ValueError: The shape of the data"),
@@ -135,7 +138,9 @@ def others():
         dbo.load(lambda site: np.arange(100 + 100 * site), 2, MESH)
     assert "ValueError: The settings" in report("rafbo_plus", bounds=(0, 7 + RANK))
     assert "ValueError: The initial" in report("ef_soba_plus", start=1 + RANK)
-    assert "uses 200" in report("ef_soba_plus", k=1 + RANK, compressor=None)
+    assert "(200 and 100)" in report("ef_soba_plus", k=1 + RANK, compressor=None)
+    # The objectives use the numbers 1 and 2, too.
+    assert "ValueError: `reach`" in report("c2dfb_plus", reach=1.0 + RANK)
     assert "ValueError: `key`" in report("ef_soba", seed=RANK)
     assert "ValueError: `every`" in report("ef_soba", callbacks=[dbo.progress()] * RANK)
     assert "UserWarning: The traced" in report("ef_soba", own=[0.7 + RANK])

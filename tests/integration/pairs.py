@@ -44,7 +44,14 @@ def mesh():
     return dbo.mesh(4, devices=jax.devices()[:2])
 
 
+def noisy(objective, x, y, batch):
+    samples, key = batch
+    noise = 0 if key is None else 0.01 * jax.random.normal(key)
+    return objective(x, y, samples) + noise * flat(y).sum()
+
+
 PROBLEM = dbo.Problem(upper, lower)
+KEYED = dbo.Problem(*(functools.partial(noisy, objective) for objective in PROBLEM))
 OWN = K.from_vectors(
     lambda key, v: v.astype(jnp.bfloat16),
     lambda v, like: v.astype(like.dtype),
@@ -81,6 +88,7 @@ OPTIONS = {
         "steps": [600],
         "batch_size": [3],
         "key": [np.uint32([0, 1])],
+        "with_keys": [True],
         "hold_out": [0.25],
         "check_rounds": [0],
         "callbacks": [[lambda point, history: {"first": point.x["a"][0]}]],
@@ -168,7 +176,7 @@ def error(function, directory, data=None, **options):
             options.setdefault("lower_step", None)
         method = functools.partial(FORMS[function], **options)
         options = {"method": method, "steps": STEPS, "check_rounds": 0} | outer
-    elif options.keys() & {"method", "steps", "batch_size", "key"}:
+    elif options.keys() & {"method", "steps", "batch_size", "key", "with_keys"}:
         method = FORMS[options.get("method", "rafbo_plus")]
         options = {"steps": STEPS} | options | {"method": method}
     result = _minimized(data, directory, **options)
@@ -181,7 +189,8 @@ def _minimized(data, directory, checkpoint=False, resume=False, **options):
         raise dbo.Stop
 
     options["checkpoint"] = directory if checkpoint else None
-    solve = functools.partial(dbo.minimize, PROBLEM, START, START, data, **options)
+    problem = KEYED if "with_keys" in options else PROBLEM
+    solve = functools.partial(dbo.minimize, problem, START, START, data, **options)
     if not (checkpoint or resume):
         return solve()
     first = solve(callbacks=[*options.get("callbacks", ()), stop], check_rounds=0)

@@ -21,3 +21,11 @@ def test_a_sampler_may_hold_a_batched_while_loop(random):
 
     total, _ = dbo.run(add, jax.random.key(0), jnp.zeros(2), sampler, 6)
     assert total.tolist() == [6, 6]
+
+
+@pytest.mark.parametrize("count", [0, 4, 6])  # at once, within a chunk, between two
+def test_a_loader_that_runs_out_is_an_error(key, count):
+    loader = iter(range(count))
+    batches = dbo.from_host(lambda step: next(loader))
+    with pytest.raises(ValueError, match="run out of batches at step"):
+        dbo.run(lambda key, s, b: (s + b, {}), key, jnp.zeros(()), batches, 10, every=5)

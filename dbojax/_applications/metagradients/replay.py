@@ -52,7 +52,7 @@ class Run:
 
     def rows(self, first: int, last: int) -> Tree:
         """Return the steps of a segment and their stacked batches."""
-        batches = batching.stacked(map(self.batch_at, range(first, last)))
+        batches = batching.stacked(self.batch_at, range(first, last))
         return np.arange(first, last, dtype=np.int32), batches
 
     def calls(self, rows: Tree) -> list[Tree]:
