@@ -17,7 +17,7 @@ import dbojax as dbo
 from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
 from benchmarks.common.timing import called, in_turns, prepare
 
-NODES, STEPS, TURNS = 4, 40, 3
+NODES, STEPS, TURNS = 4, 40, 5
 Timers = dict[str, Callable[[], float]]
 
 
@@ -75,12 +75,12 @@ def other_steps(name: str, **options: object) -> Timers:
         method = getattr(dbo.algorithms, name)(problem, steps, **options)
         return dbo.run(method, key, method.init(*start), sampler, steps)[0]
 
-    def first() -> float:
-        jax.clear_caches()
-        return called(run)()
-
-    run()
-    return {f"`{name}` with other `steps`": called(run), "its first call": first}
+    jax.clear_caches()
+    first = called(run)()
+    return {
+        f"`{name}` with other `steps`": called(run),
+        "its first call": lambda: first,
+    }
 
 
 def row(timers: Timers) -> dict[str, str]:

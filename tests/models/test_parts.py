@@ -51,7 +51,7 @@ def test_frozen_parameters_are_neither_trained_nor_sent(kind, key):
     start, data = dbo.replicate((model.params, INPUTS), 2)
     state, history = dbo.run(method, key, method.init((), start), data, 20)
     assert history["message_bytes"][0] == 32 * 4
-    assert history["upper"][-1] < history["upper"][0]
+    assert loss((), dbo.node_mean(state.y), INPUTS) < loss((), model.params, INPUTS)
     merged = model.merge(trained := dbo.node_mean(state.y))
     params = (
         merged["params"] if kind == "linen" else nnx.to_pure_dict(nnx.state(merged))
