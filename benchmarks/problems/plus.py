@@ -60,10 +60,10 @@ def train(form, case, constants, key, start, data):
 
     def step(state, t):
         state, metrics = take_step(method.step, sampler, t, key, state, data)
-        return state, metrics.progress
+        return state, (metrics.progress, metrics.upper)
 
-    state, progress = jax.lax.scan(step, method.init(*start), jnp.arange(steps))
-    return dbo.node_mean((state.x, state.y)), progress
+    state, history = jax.lax.scan(step, method.init(*start), jnp.arange(steps))
+    return dbo.node_mean((state.x, state.y)), *history
 
 
 def runs_of(parts, name):
@@ -71,13 +71,13 @@ def runs_of(parts, name):
     case, referee = problems.load(name), problems.Referee(problems.load(name))
     start = dbo.replicate(jax.tree.map(np.float32, (case.x0, case.y0)), case.nodes)
 
-    def judged(point, progress):
+    def judged(point, progress, upper):
         columns = {f"progress_{n}": a for n, a in progress._asdict().items()}
         try:
             closed = np.nan_to_num(referee.score(*point)["closed"], nan=-np.inf)
         except (ValueError, np.linalg.LinAlgError):  # the referee overflows at x
             closed = -np.inf
-        return float(closed), dbo.History(columns).problems()
+        return float(closed), dbo.History(columns | {"upper": upper}).problems()
 
     found = {}
     for form, (constants, _) in FORMS.items():

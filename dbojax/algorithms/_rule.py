@@ -14,6 +14,7 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _trees
+from dbojax._tracing.constants import as_input
 from dbojax.algorithms._measurements import (
     Curvatures,
     Values,
@@ -59,13 +60,23 @@ class Plan(NamedTuple):
     """The arguments of a run that the rule reads."""
 
     constants: Constants
-    steps: Any
-    reach: Any
+    given_steps: Any
+    given_reach: Any
     bounds: Bounds | None
     optimizer: optax.GradientTransformation | None = None  # replaces the rule of x
     # Replaces the rule of y and z, which are then the two copies of the penalty.
     lower: optax.GradientTransformation | None = None
     penalty: Any = None
+
+    @property
+    def steps(self) -> jax.Array:
+        """The number of steps, as an input of the compiled step."""
+        return as_input("steps", self.given_steps)
+
+    @property
+    def reach(self) -> jax.Array:
+        """The learning-rate multiplier for x, likewise."""
+        return as_input("reach", self.given_reach)
 
     def rate(self) -> jax.Array:
         """Return the learning rate of x before its decay, in units."""
@@ -121,9 +132,10 @@ class MonitorState(NamedTuple):
         """Return the weight of a probe in the preconditioner."""
         return jnp.minimum(0.6, c.equilibration * 10 / jnp.sqrt(self.age + 1))
 
-    def trial_pace(self, c: Constants) -> jax.Array:
+    def trial_pace(self, plan: Plan) -> jax.Array:
         """Return the multiplier with which :func:`bend` tries a step of x."""
-        return jnp.where(self.pace > 0, jnp.maximum(self.pace, 1e-4), c.first_pace)
+        first = plan.constants.first_pace / jnp.maximum(plan.reach, 1)
+        return jnp.where(self.pace > 0, jnp.maximum(self.pace, first / 200), first)
 
     def residuals(self) -> tuple[jax.Array, jax.Array]:
         """Return the residual of y in units of f, and the relative residual of z.
@@ -164,7 +176,7 @@ def observe(
     waiting = (old.clock < c.wait) & (5 * old.age < plan.steps)
     bound = values.upper + absolute.y
     bound = jnp.where(2 * old.clock > c.wait, jnp.maximum(old.ceiling, bound), bound)
-    tried = old.trial_pace(c)
+    tried = old.trial_pace(plan)
     limit = tried * jnp.clip((bend * tried) ** -c.adapt, 0.25, c.rise)
     new = new._replace(
         pace=jnp.where(waiting, 0, jnp.minimum(pace, jnp.where(bend > 0, limit, 1))),
@@ -302,7 +314,7 @@ def bend(
     The batch and y stay the same, so neither noise nor a lag of y counts against it.
     """
     c, wide = plan.constants, _trees.widened(x)
-    pace = monitor.trial_pace(c)
+    pace = monitor.trial_pace(plan)
     if plan.optimizer:
         move, _ = _joined.transform(plan.optimizer).update(
             state.mean, state.given, wide
@@ -311,7 +323,9 @@ def bend(
         move = state.move(plan, wide, pace * plan.rate())
     moved = plan.projected(optax.apply_updates(x, move))
     f, error = prediction_error(problem, x, moved, y, batch)
-    gain = inner(state.mean, _trees.difference(moved, x))
+    # Our steps grow from small ones. A user's may be so large that f saturates, and the
+    # predicted gain would then excuse any error.
+    gain = 0 if plan.optimizer else inner(state.mean, _trees.difference(moved, x))
     excess = _ratio(error, c.of_gain * abs(gain) + c.of_loss * abs(f))
     return f, jnp.nan_to_num(excess, nan=1e6) / pace  # the step may leave f's domain
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Literal
 
-import jax.numpy as jnp
 import numpy as np
 
 from dbojax import compressors
@@ -254,8 +253,7 @@ def _plan(
     _check.positive(reach, "reach")
     check_pair(bounds)
     if upper_step is None:
-        # As arrays, they are arguments of the program that `run` compiles.
-        return Plan(c, jnp.asarray(steps), jnp.asarray(reach, float), bounds)
+        return Plan(c, steps, reach, bounds)
     _check.that(
         reach == 1, "`upper_step` replaces the rule that `reach` scales. Pass one."
     )

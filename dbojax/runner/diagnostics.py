@@ -8,38 +8,28 @@ import numpy as np
 
 Columns = Mapping[str, np.ndarray]
 
-# A field of `Progress`, its largest good value, and the message beyond that.
-_LIMITS = (
-    (
-        "overrun",
-        0,
-        "x did not move in the last {:.0f} steps, beyond the method's `steps`. "
-        "Create the method with the number of steps of the whole run.",
-    ),
-    (
-        "rise",
-        0,
-        "The upper loss is {:.3g} above its value at the start. That value may be too "
-        "low, if y had not converged when x began to move.",
-    ),
-    (
-        "residual_y",
-        0.1,
-        "y has not converged: its residual changes the upper loss by {:.2g} times the "
-        "decrease since the start. Increase `steps`.",
-    ),
-    (
-        "residual_z",
-        0.5,
-        "z has not converged: its relative residual is {:.2g}. Increase `steps`.",
-    ),
-    (
-        "disagreement",
-        0.2,
-        "The nodes disagree: their distance from the mean of x is {:.2g} times its "
-        "distance from the start. Use a graph with more links.",
-    ),
+_NETWORK = (
+    "If y is a network, pass its optimizer as `lower_step`; otherwise add a ridge to g."
 )
+_MESSAGES = {
+    "overrun": "x did not move in the last {:.0f} steps, beyond the method's `steps`. "
+    "Create the method with the number of steps of the whole run.",
+    "overshoot": "The steps of x were too large: one missed the linear prediction of "
+    "the upper loss by {:.2g} times the tolerance, and that loss has hardly fallen "
+    "since. Omit `upper_step`, or lower its learning rate; without one, lower `reach`.",
+    "curvature": "z diverges, and g is not convex in y: it has negative curvature, and "
+    f"the relative residual of z is {{:.2g}}. {_NETWORK}",
+    "diverged": f"z diverges: its relative residual is {{:.2g}}. {_NETWORK}",
+    "rise": "The upper loss is {:.3g} above its value at the start. That value may be "
+    "too low, if y had not converged when x began to move.",
+    "residual_y": "y has not converged: its residual changes the upper loss by {:.2g} "
+    "times the decrease since the start. Increase `steps`.",
+    "residual_z": "z has not converged: its relative residual is {:.2g}. Increase "
+    "`steps`.",
+    "disagreement": "The nodes disagree: their distance from the mean of x is {:.2g} "
+    "times its distance from the start. Use a graph with more links.",
+    "waiting": "x is at its start, since it was still waiting for y and z.",
+}
 
 
 def problems_of(history: Columns, runs: int | None) -> list[str]:
@@ -104,14 +94,68 @@ def _far(history: Columns) -> str:
 
 
 def _of_rule(history: Columns) -> Iterator[str]:
-    """Yield what the last `Progress` says against a run, or against any of several."""
+    """Yield what `Progress` says against a run, or against any of several."""
+    names = [name for name in history if name.startswith("progress_")]
+    if not names:
+        return
+    shape, worst = history[names[0]].shape, {}
+    names = [n for n in (*names, "upper") if np.shape(history.get(n, ())) == shape]
+    for run in np.ndindex(shape[1:]):
+        own = {n.removeprefix("progress_"): history[n][:, *run] for n in names}
+        for name, value in _findings(own):
+            worst[name] = max(value, worst.get(name, value))
+    yield from (text.format(worst[n]) for n, text in _MESSAGES.items() if n in worst)
 
-    def last(name: str) -> np.ndarray:
-        column = history.get(f"progress_{name}", np.full(1, np.nan))
-        return column[np.isfinite(column).reshape(len(column), -1).any(1)][-1:]
 
-    for name, limit, message in _LIMITS:
-        if (last(name) > limit).any():
-            yield message.format(np.nanmax(last(name)))
-    if len(last("overrun")) and (last("pace") == 0).any():
-        yield "x is at its start, since it was still waiting for y and z."
+def _findings(run: Columns) -> Iterator[tuple[str, float]]:
+    """Yield keys of `_MESSAGES` with their numbers. A cause hides its symptoms."""
+
+    def measured(name: str) -> np.ndarray:
+        column = run.get(name, np.zeros(0))
+        return found if len(found := column[np.isfinite(column)]) else np.zeros(1)
+
+    upper, of_y, of_z = map(measured, ("upper", "residual_y", "residual_z"))
+    if overrun := measured("overrun")[-1]:
+        yield "overrun", overrun
+    if (
+        "overrun" in run
+        and np.isfinite(run["overrun"]).any()
+        and not measured("pace")[-1]
+    ):
+        yield "waiting", 0
+    # The residual of a z that is only slow does not grow.
+    end, begin = np.median(_tail(of_z)), np.median(_tail(of_z[::-1]))
+    if _has_overshot(measured("overshoot"), upper):
+        yield "overshoot", measured("overshoot").max()
+    elif end > 10 * max(begin, 1):
+        yield "curvature" if measured("curvature").min() < -0.01 else "diverged", end
+    else:
+        # The noise of minibatches alone gives z a relative residual of 1 to 4.
+        y, z = (_tail(of_y).min(), 0) if _is_noisy(upper) else (of_y[-1], of_z[-1])
+        symptoms = (
+            ("rise", measured("rise")[-1], 0),
+            ("residual_y", y, 0.1),
+            ("residual_z", z, 0.5),
+            ("disagreement", measured("disagreement")[-1], 0.2),
+        )
+        yield from ((name, value) for name, value, limit in symptoms if value > limit)
+
+
+def _tail(values: np.ndarray) -> np.ndarray:
+    """Return the last fifth, rounded up."""
+    return values[-len(values) // 5 :]
+
+
+def _is_noisy(upper: np.ndarray) -> bool:
+    """Return whether the loss ends in jumps of over a hundredth of its range."""
+    jumps = np.abs(np.diff(upper, 2))
+    return bool(len(jumps) and np.median(_tail(jumps)) > np.ptp(upper) / 100)
+
+
+def _has_overshot(overshoot: np.ndarray, upper: np.ndarray) -> bool:
+    """Return whether an early step of x was far too large, and f did not recover."""
+    excesses = np.flatnonzero(overshoot[: len(overshoot) // 2] > 3)
+    if not len(excesses):
+        return False
+    before = upper[: excesses[0] + 1].mean()
+    return bool(_tail(upper).mean() > before - 0.2 * abs(before))
