@@ -143,7 +143,8 @@ def encoder(out: Path) -> list[str]:
     part.add("EF-SOBA+", methods.server)
     part.add("C²DFB+", methods.ring)
     part.tuned("linear probe", methods.probe, 0.1)
-    part.add("EF-SOBA+, too large an `upper_step`", methods.hasty, 0.03, seeds=1)
+    for rate in 0.01, 0.03:
+        part.add(f"EF-SOBA+, `upper_step=adam({rate})`", methods.hasty, rate, seeds=1)
     return part.lines()
 
 

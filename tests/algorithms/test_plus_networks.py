@@ -122,3 +122,57 @@ def test_the_arguments_of_the_penalty(key):
             build(FOLLOW, 9, penalty=1.0)
         with pytest.raises(ValueError, match="penalty"):
             build(FOLLOW, 9, lower_step=0.1, penalty=0.0)
+
+
+@pytest.mark.slow
+def test_steps_that_leave_a_narrow_basin_are_named_and_the_default_stays():
+    def upper(x, y, t):
+        return 1.1 - jnp.exp(-1e3 * jnp.sum((x - t) ** 2)) + y @ y
+
+    def run(**options):
+        problem = dbo.Problem(upper, lambda x, y, t: y @ y)
+        method = A.ef_soba_plus(problem, 100, compressor=None, **options)
+        state, history = solved(method, np.ones(4), np.zeros(2), np.full(4, 1.01), 100)
+        return abs(state.x - 1.01).max(), history.problems()
+
+    error, [said] = run(upper_step=optax.adam(optax.linear_schedule(0, 1, 10)))
+    assert error > 0.1
+    assert "The steps of x were too large" in said
+    for reach in 1, 100:
+        assert run(reach=reach) == (pytest.approx(0, abs=1e-3), [])
+
+
+@pytest.mark.slow
+def test_a_z_that_diverges_is_named_and_lower_step_repairs_it():
+    def lower(x, y, t):  # y[1] starts at a maximum
+        return (y[0] - x) ** 2 + jnp.cos(y[1]) / 10 + t * y[0] * y[1] ** 2
+
+    def run(**options):
+        method = A.ef_soba_plus(
+            FOLLOW._replace(lower=lower), 200, compressor=None, **options
+        )
+        return solved(method, 0.0, np.zeros(2), dbo.Batch(np.ones(4), np.zeros(4)), 200)
+
+    [said] = run()[1].problems()
+    assert "g is not convex" in said
+    assert "`lower_step`" in said
+    state, history = run(lower_step=0.4)
+    np.testing.assert_allclose(state.x, 1, atol=0.02)
+    assert not history.problems()
+
+
+def test_a_history_says_only_what_it_supports():
+    falling, ones = np.linspace(3, 1, 50), np.ones(50)
+    noisy, growing = falling + np.resize([0.2, -0.2], 50), np.geomspace(0.1, 1e3, 50)
+
+    def said(upper, **fields):
+        columns = {f"progress_{name}": column for name, column in fields.items()}
+        return " ".join(dbo.History(columns | {"upper": upper}).problems())
+
+    assert "Increase `steps`" in said(falling, residual_z=3 * ones)
+    assert not said(noisy, residual_z=3 * ones, overshoot=9 * ones)
+    assert "too large" in said(3 * ones, residual_z=3 * ones, overshoot=9 * ones)
+    unknown = said(noisy, residual_z=growing, residual_y=ones, curvature=ones)
+    assert unknown.startswith("z diverges:")
+    assert "Increase" not in unknown
+    assert "not convex" in said(noisy, residual_z=growing, curvature=-ones)
