@@ -18,6 +18,8 @@ from dbojax.base import (
     State,
     Tree,
 )
+from dbojax.compressors import direct
+from dbojax.compressors._balanced import balanced
 from dbojax.mixing import Mix
 
 
@@ -27,6 +29,16 @@ def gossip(mix: Mix, compressor: Compressor | None, gamma: Any = 1.0) -> Channel
         return channels.exact(mix, gamma)
     choco = channels.choco if mix.is_fixed() else channels.choco_links
     return choco(mix, compressor, gamma)
+
+
+def equalized(compressor: Compressor) -> Compressor:
+    """Return a contraction in the units of each message's rows and columns.
+
+    Without them, small entries are delayed so long that Adam is unstable.
+    """
+    inner = balanced(compressor)
+    made = inner._replace(delta=compressor.delta)
+    return direct.derived(inner, made, direct.roundtrip(inner))
 
 
 def only_where(moves: Tree, channel: Channel) -> Channel:

@@ -33,6 +33,7 @@ from dbojax.algorithms._phases import (
 )
 from dbojax.algorithms._plus_gossip import (
     consensus_step,
+    equalized,
     gossip,
     only_where,
     preconditioned,
@@ -137,6 +138,7 @@ def on_graph(
     """Return C²DFB+, given the compressors of x, and of y and z."""
     if plan.lower:
         oracle, kind = oracles.penalty(problem, plan.penalty), _Penalized
+        of_y = of_y and equalized(of_y)
     else:
         oracle, kind = _differences(problem), _Method
     method = kind(problem, oracle, plan, of_x, of_y, mix, inner_steps)

@@ -47,7 +47,7 @@ class _RuleState(NamedTuple):
     """State of the step sizes, equal at all workers."""
 
     monitor: _rule.MonitorState
-    log_norms: Tree  # of the preconditioner; () with the penalty
+    log_norms: Tree  # of the preconditioner; with the penalty, see `_typical`
     upper: _rule.Upper
     lower: tuple[Any, ...]  # of y and z
     speed: jax.Array  # factor of all rates that error feedback delays
@@ -75,6 +75,23 @@ def _probed(log_norms: Tree, change: jax.Array, step: jax.Array) -> Tree:
     turn = jnp.arange(_TURNS)[None] == step % _TURNS
     whole = _vectors.split(jnp.where(turn, change[:, None], 0).ravel(), log_norms)
     return _measurements.equilibrated(log_norms, whole)
+
+
+def _typical(log_squares: Tree, d_y: Tree, d_z: Tree, step: jax.Array) -> Tree:
+    """Update the logarithms of the directions' mean squares, which scale the messages.
+
+    Without them, error feedback delays small entries so long that Adam is unstable.
+    """
+    squares = jax.tree.map(lambda a, b: a * a + b * b, d_y, d_z)
+    least = 1e-8 * optax.tree.sum(squares) / float(_trees.size(squares) or 1) + 1e-30
+    squares = _joined.map_leaves(lambda a: a + a.sum() / (100.0 * a.size), squares)
+    weight = jnp.maximum(0.05, 1 / (step + 1.0))
+
+    def averaged(old: jax.Array, new: jax.Array) -> jax.Array:
+        mean = (1 - weight) * jnp.exp(old) + weight * (new + least)
+        return jnp.log(mean).astype(old.dtype)
+
+    return jax.tree.map(averaged, log_squares, squares)
 
 
 def _zero_signals(plan: _rule.Plan, variables: Variables) -> Signals:
@@ -130,7 +147,6 @@ def server_step(
         if replica is not None:
             x = replica.rule.upper.denominator(floored(replica.rule))
             rate = rate * replica.rule.speed
-        if replica is not None and not plan.lower:
             y = jax.tree.map(lambda a: jnp.exp(a / 2), replica.rule.log_norms)
         return {
             "x": feedback(of_x, x, rate),
@@ -143,12 +159,13 @@ def server_step(
 
     def init(x: Tree, y: Tree) -> tuple[_Replica, Tree]:
         x, (z, _) = plan.projected(x), oracle.init(x, y)
-        zeros = () if plan.lower else optax.tree.zeros_like(_trees.wide(y))
+        zeros = optax.tree.zeros_like(_trees.wide(y))
         upper: Any = _rule.upper_rule(plan)
         moves = upper.init(x), (lower.init(y), lower.init(z))
         speed = jnp.minimum(1, _measurements.contraction(of_y, y) / 0.6)
         rule = _RuleState(_rule.MonitorState.first(), zeros, *moves, speed)
-        return _Replica(Variables(x, y, z), jnp.zeros((), jnp.int32), rule), zeros
+        replica = _Replica(Variables(x, y, z), jnp.zeros((), jnp.int32), rule)
+        return replica, () if plan.lower else zeros
 
     def keys(key: jax.Array) -> Mapping[str, jax.Array]:
         return {name: jax.random.fold_in(key, i + 1) for i, name in enumerate(_NAMES)}
@@ -197,7 +214,10 @@ def server_step(
         moved, states = zip(*move_lower(rule, monitor, ws, means), strict=True)
         move, adam = upper.update(means["x"], rule.upper, x, monitor=monitor, done=step)
         variables = Variables(plan.projected(optax.apply_updates(x, move)), *moved)
-        log_norms = () if plan.lower else _probed(rule.log_norms, means["probe"], step)
+        if plan.lower:
+            log_norms = _typical(rule.log_norms, means["y"], means["z"], step)
+        else:
+            log_norms = _probed(rule.log_norms, means["probe"], step)
         rule = _RuleState(monitor, log_norms, adam, states, rule.speed)
         return _Replica(variables, step + 1, rule)
 

@@ -55,7 +55,9 @@ GRAPH = Constants(
     of_gain=0.02,
     of_loss=0.2,
 )
-PENALTY = 1.0
+# With the penalty, no residual slows x. On a graph, the noise of the trackers does.
+PENALIZED = SERVER._replace(rate=0.04)
+PENALTY = 2.0
 
 
 class _Omitted(int):
@@ -127,7 +129,7 @@ def ef_soba_plus(
             :func:`~dbojax.oracles.penalty`, which take no second derivatives. y and z
             are then two copies of the model, and no message is rotated. Read the
             result with ``method.solution(state)``: ``state.y`` also trains on f.
-        penalty: lambda of these directions, 1 by default. It suits an f and a g of one
+        penalty: lambda of these directions, 2 by default. It suits an f and a g of one
             scale, such as two mean losses. A larger one has less bias and more noise.
 
     Returns:
@@ -145,7 +147,8 @@ def ef_soba_plus(
         >>> bool(loss < 1.01), history.problems()
         (True, [])
     """
-    plan = _plan(SERVER, problem, steps, reach, bounds, upper_step)
+    constants = SERVER if lower_step is None else PENALIZED
+    plan = _plan(constants, problem, steps, reach, bounds, upper_step)
     plan = _with_lower(plan, lower_step, penalty, 1)
     if participants is not None:
         _check.count(participants, "participants", "workers")
@@ -208,7 +211,7 @@ def c2dfb_plus(
             :func:`c2dfb`, as in :func:`ef_soba_plus`. Pass it if y is a network. A
             schedule gets the number of steps; one inside an optax transform gets the
             number of inner rounds.
-        penalty: lambda of these directions, 1 by default.
+        penalty: lambda of these directions, 2 by default.
 
     Returns:
         An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes

@@ -105,8 +105,8 @@ class Monitor:
 class Adam:
     """The move of x. The numbers of a leaf are repeated for its entries."""
 
-    def __init__(self, x0, leaves, floor=0.2):
-        self.x0, self.leaves, self.floor = x0, leaves, floor
+    def __init__(self, x0, leaves, floor=0.2, rate=0.08):
+        self.x0, self.leaves, self.floor, self.rate = x0, leaves, floor, rate
         self.m = self.nu = 0 * x0
 
     def rms(self, v):
@@ -127,7 +127,7 @@ class Adam:
         return self.step(x, N, monitor.p * min(1, 2 - 2 * t / N) ** 2)
 
     def step(self, x, N, p):
-        alpha = 0.08 * (300 / max(N, 100)) ** 0.75
+        alpha = self.rate * (300 / max(N, 100)) ** 0.75
         quotient = self.m / np.where(self.D(), self.D(), np.inf)
         return -p * alpha * self.U(x) * np.clip(quotient, -1, 1)
 
@@ -286,12 +286,14 @@ def penalized(node, x, y, z, weight):
 def penalized_server(nodes, x, y, leaves, signs, weight, eta, C, delta):
     """EF-SOBA+ whose `lower_step` is descent with the momentum 1 / 2."""
     phi, v, u = min(1, delta / 0.6), np.array([y, y]), 0
-    monitor, adam = Monitor(SERVER, len(signs)), Adam(x, leaves, 0.2 / phi)
-    exchange = with_server(C, phi)
+    monitor, adam = Monitor(SERVER, len(signs)), Adam(x, leaves, 0.2 / phi, 0.04)
+    exchange, G = with_server(C, phi), 1
     for t in range(monitor.N):
         rows = zip(*(penalized(node, x, *v, weight) for node in nodes), strict=True)
         beta = np.mean([adam.beta(node, x, v[0], monitor) for node in nodes])
-        dx, *dv = map(exchange, "xyz", rows, (np.where(adam.D(), adam.D(), 1), 1, 1))
+        dx, *dv = map(exchange, "xyz", rows, (np.where(adam.D(), adam.D(), 1), G, G))
+        s = np.square(dv).sum(0)
+        G = np.sqrt(avg(G**2, s + (0.01 + 1e-8) * s.mean(), 0.05, t))
         monitor.observe(t, 0, 0, np.zeros(3), 0, beta)
         u = u / 2 + np.array(dv)
         x, v = x + adam.move(x, dx, monitor, t, t), v - eta * u
