@@ -91,10 +91,10 @@ def prediction_error(
 
     The error is positive unless f is flat in x.
     """
-    (x, moved, y), rows = _joined.split((x, moved, y)), by_level(batch)[0]
-    f, f_x = jax.value_and_grad(problem.upper)(x, y, rows)
-    change = inner(f_x, _trees.difference(moved, x))
-    error = abs(problem.upper(moved, y, rows) - f - change) + 1e-6 * abs(change)
+    (here, there, y), rows = _joined.split((x, moved, y)), by_level(batch)[0]
+    f, f_x = jax.value_and_grad(problem.upper)(here, y, rows)
+    change = inner(_joined.like(x, f_x), _trees.difference(moved, x))
+    error = abs(problem.upper(there, y, rows) - f - change) + 1e-6 * abs(change)
     return jnp.asarray(f, float), jnp.where(change == 0, 0, error).astype(float)
 
 

@@ -177,8 +177,8 @@ class _Method:
         # A few numbers go up and down a spanning tree, in at most n rounds.
         delay = _trees.ceil_div(len(mix.neighbours), 1 + self.inner_steps)
         entries = len(Curvatures._fields + Values._fields) + 2 * _joined.count(x)
-        pairs = (self.of_x, nodes.one(x)), (self.of_y, nodes.one(y))
-        gammas = [consensus_step(mix, *pair) for pair in pairs]
+        pairs = (self.of_x if plan.lower else self.of_y, x), (self.of_y, y)
+        gammas = [consensus_step(mix, own, nodes.one(v)) for own, v in pairs]
         zeros = () if plan.lower else nodes.zeros(_trees.wide(y))
         rule = _RuleState(
             monitor=_rule.MonitorState.first(),
@@ -231,8 +231,13 @@ class _Method:
         units = jax.tree.map(lambda m, a: jnp.where(m, a, 1), moves, units)
         # Not the measured slopes: one near zero would amplify a rotation's noise.
         slopes = jax.tree.map(jnp.reciprocal, units)
+        gamma = rule.gammas[0]
+        # Stored states hold the step for rotated messages, which contract better.
+        if compressor is not self.of_y and not plan.lower:
+            sample = jnp.zeros(min(_trees.size(like), 4096), jnp.float32)
+            gamma = jnp.minimum(gamma, consensus_step(self.mix, compressor, sample))
         value, tracker = (
-            gossip(self.mix, compressor and in_units(compressor, own), rule.gammas[0])
+            gossip(self.mix, compressor and in_units(compressor, own), gamma)
             for own in (units, slopes)
         )
         value = only_where(moves, value) if plan.optimizer else value

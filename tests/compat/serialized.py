@@ -72,6 +72,7 @@ def start(name, mesh=None, **options):
         return step, (params, tx.init(params))
     if name == "c2dfb_plus":
         x, options = variable(2), {"graph": dbo.topology.ring(4), "inner_steps": 2}
+        options["compressor"] = dbo.compressors.blockwise()  # the releases' default
     else:
         x, options = variable(16), options | {"compressor": BLOCKS()}
     method = getattr(dbo.algorithms, name)(PROBLEM, STEPS, **options)

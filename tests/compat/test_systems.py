@@ -66,7 +66,9 @@ def test_a_system_resumes(name, recorded):
     assert history["step"].tolist() == columns["step"].tolist()
     if name == "c2dfb_plus":  # its step has changed, so the ends are only close
         assert history["upper"][-1] <= 1.001 * columns["upper"][-1]
-        assert history["total_bytes"].tolist() == columns["total_bytes"].tolist()
+        # On eight links, the two messages of x no longer carry a rotation's seed.
+        saved = 8 * 2 * 4 * np.maximum(history["step"] - step, 0)
+        assert (history["total_bytes"] == columns["total_bytes"] - saved).all()
         return
     # It normalizes small directions, which amplifies rounding errors.
     tolerances = (1e-7, 1e-8) if name == "ef_soba_plus" else ()
