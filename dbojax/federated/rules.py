@@ -9,6 +9,7 @@ only, which then sends each client the numbers of its units, at 4 bytes each.
 
 from __future__ import annotations
 
+import math
 import operator
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
@@ -29,6 +30,7 @@ class Group(NamedTuple):
     number: int  # position in the layout, from 0
     size: int  # number of units
     clients: int  # number of clients, M
+    held: tuple[int, ...] = ()  # number of units of each client, if known
 
 
 # (q, client, group, scores) -> order. q and the client are int32 scalars, which may be
@@ -91,6 +93,10 @@ def staggered(
     of equal width n, clients of capacity :math:`\beta < 1/2` never train the weights
     between units that are :math:`\beta n` or more apart.
 
+    With the default strides, every client holds every unit within :math:`n_l` rounds. A
+    window shorter than :math:`g = \gcd(s_l, n_l)` would skip units, so it moves on by
+    its own length after every :math:`n_l / g` rounds.
+
     Args:
         stride: :math:`s_l`, the number of units by which the window moves per round. It
             is one number, or a dictionary from groups to numbers. By default group
@@ -119,6 +125,8 @@ def staggered(
         first = first_units(_of(spread, group), group.size, group.clients)
         # The product must stay within int32 for a large q.
         start = operator.index(step) * (q % group.size) + jnp.asarray(first)[client]
+        if stride is None:
+            start = _filling_gaps(start, q, client, group)
         return (start + jnp.arange(group.size)) % group.size
 
     return order
@@ -150,6 +158,18 @@ def default_stride(group: Group) -> int:
     """
     stride = group.number + 2
     return stride + (group.size > 1 and stride % group.size == 0)
+
+
+def _filling_gaps(
+    start: jax.Array, q: jax.Array, client: jax.Array, group: Group
+) -> jax.Array:
+    """Shift the windows that the default stride would keep from some units."""
+    spacing = math.gcd(default_stride(group), group.size)
+    lengths = np.array(group.held, np.int32)
+    if (lengths >= spacing).all():
+        return start
+    cycles = q % group.size // (group.size // spacing)
+    return start + cycles * jnp.asarray(lengths * (lengths < spacing))[client]
 
 
 def first_units(spread: int, size: int, clients: int) -> np.ndarray:

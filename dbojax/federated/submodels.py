@@ -326,7 +326,9 @@ class Fleet(NamedTuple):
     def order(self, q, client, name: str, scores) -> jax.Array:
         """Return the units of a group; the client holds the first ones."""
         units = self.layout.units
-        group = rules.Group(name, list(units).index(name), units[name], self.clients)
+        number, size = list(units).index(name), units[name]
+        held = tuple(held_units(self.capacities, size).astype(int).tolist())
+        group = rules.Group(name, number, size, self.clients, held)
         if name in self.frozen:
             q = 0 * q
         return self.rule(q, client, group, scores)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import jax
 
 from dbojax._helpers import _check, _precision, _trees
-from dbojax.base import Hypergradient, Problem
+from dbojax.base import Hypergradient, Problem, Tree
 from dbojax.hypergradients import _common
 from dbojax.hypergradients import directions as sampling
 from dbojax.hypergradients.inner import Solver, objective, solve_calls
@@ -17,7 +17,7 @@ def zeroth_order(
     problem: Problem,
     inner: Solver,
     directions: int = 32,
-    step: float = 1e-4,
+    step: float | None = None,
     central: bool = False,
     law: sampling.Law = sampling.rademacher,
     chunk: int = 8,
@@ -31,14 +31,16 @@ def zeroth_order(
     The solver is not differentiated. All its runs use one key, so its noise cancels in
     the differences. An estimate runs it b + 1 times, or 2 b + 1 times with ``central``.
 
-    In float32, values of h have errors of about 1e-7, which the quotient divides by the
-    step: use float64, or a step of about 1e-2. ``info.error`` estimates this error.
+    The quotient divides the rounding error of h by the step; ``info.error`` estimates
+    the result. The default step suits entries of x of order 1.
 
     Args:
         problem: the two objectives; ``lower`` is not called.
         inner: inner solver, or any function ``(key, x, y, batch) -> y``.
         directions: b.
-        step: :math:`\mu`. ``info.ok`` is False if ``step > 0.3 * max(1, rms(x))``,
+        step: :math:`\mu`; by default 1e-4 in float64, 1e-2 in float32 and 0.1 in half
+            precision, for the least precise of x and h.
+            ``info.ok`` is False if ``step > 0.3 * max(1, rms(x))``,
             where ``rms`` is the root mean square.
         central: whether to use :math:`(h(x + \mu v) - h(x - \mu v)) / 2 \mu`. The bias
             is then of order :math:`\mu^2`, not :math:`\mu`.
@@ -64,7 +66,8 @@ def zeroth_order(
         Shen et al. (2024), arXiv:2406.14095, eq. 16 and Appendix D; ``central``: our
         formulation.
     """
-    _check.positive(step, "step")
+    if step is not None:
+        _check.positive(step, "step")
     chunk = sampling.chunk_size(directions, chunk)
     h = objective(problem, inner)
     calls = solve_calls(inner, 1 + (2 if central else 1) * directions)
@@ -73,6 +76,7 @@ def zeroth_order(
     def estimate(key, x, y, state, batch):
         x, start = _common.prepare(problem, x, y, batch)
         value, y = h(key, x, start, batch)
+        mu = _default_step((x, value)) if step is None else step
 
         def along(v):
             v = _trees.unravel(v, x)
@@ -82,8 +86,8 @@ def zeroth_order(
                 return h(key, at, start, batch)[0]
 
             if central:
-                return (moved(step) - moved(-step)) / (2 * step)
-            return (moved(step) - value) / step
+                return (moved(mu) - moved(-mu)) / (2 * mu)
+            return (moved(mu) - value) / mu
 
         def slopes(v, own):
             return jax.vmap(along)(v), (), (), own
@@ -94,9 +98,15 @@ def zeroth_order(
         variance = sampling.sample_variance(law, swept)
         w, root = swept.coefficients, _trees.size(x) ** 0.5  # the length of a direction
         size = value * root * w.size**0.5
-        error = _common.rounding(x, step * root, size, w)
-        ok = ~_trees.far(step * root, x, root)
+        error = _common.rounding(x, mu * root, size, w)
+        ok = ~_trees.far(mu * root, x, root)
         info = {"ok": ok, "variance": variance, "error": error}
         return _common.finish(hypergrad, (start, y), value, calls, state, **info)
 
     return Hypergradient(_common.no_state, estimate, calls)
+
+
+def _default_step(tree: Tree) -> float:
+    """Return a step far above the rounding error of the least precise leaf."""
+    eps = _trees.eps(tree)
+    return 1e-4 if eps < 1e-10 else 1e-2 if eps < 1e-5 else 0.1

@@ -21,6 +21,12 @@ DATA = Path(__file__).parent
 RELEASES = "v0_1", "v0_2", "v0_3", "v0_4", "v0_5", "v0_6"
 # Its default showed a loss that methods lower without coming nearer to a solution.
 CORRECTED = {("v0_1", "dbojax.plots.curves"), ("v0_2", "dbojax.plots.curves")}
+# In float32, rounding errors dominated the differences of its default step.
+CORRECTED |= {
+    (release, f"dbojax.hypergradients{'.zeroth_order' * depth}")
+    for release in RELEASES
+    for depth in (1, 2)
+}
 
 
 def recorded(release):

@@ -89,6 +89,8 @@ def masks(capacities, units, group, q):
     stride = group + 3 if (group + 2) % units == 0 else group + 2
     first = stride * q + np.arange(n) * units // n
     held = np.ceil(np.asarray(capacities) * units)
+    d = np.gcd(stride, units)
+    first = first + (held < d) * held * (q % units * d // units)
     return (np.arange(units) - first[:, None]) % units < held[:, None]
 
 
