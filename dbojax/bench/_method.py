@@ -27,10 +27,11 @@ from dbojax.tasks import Task
 
 STEPS = "upper_step", "lower_step", "linear_step"  # traced; other keywords are static
 
-# (initial value, steps) -> a schedule that ends at zero
+# (initial value, steps) -> a schedule
 SCHEDULES: dict[str, Callable[[Any, int], optax.Schedule]] = {
     "cosine": optax.cosine_decay_schedule,
     "linear": lambda size, steps: optax.linear_schedule(size, 0.0, steps),
+    "constant": lambda size, steps: optax.constant_schedule(size),
 }
 
 
@@ -50,7 +51,7 @@ class Setting:
     capacities: np.ndarray  # (n,), widths of the clients' sub-models
     labels: tuple[Tree, Tree] | None  # sub-model labels of x and y
     mesh: jax.sharding.Mesh | None  # None on one device
-    schedule: str | None = None  # "cosine", "linear", or None for constant step sizes
+    schedule: str | None = None  # "cosine", "linear", "constant"; None: the method's
     clip: float = math.inf  # largest norm of z, in federated methods
     inner: Callable[[Any, int], Inner] | None = None  # as the task has it
 

@@ -78,6 +78,10 @@ class Outcome:
     solutions: list[tuple[Any, Any]] = dataclasses.field(
         default_factory=list, repr=False, compare=False
     )
+    # By seed and evaluation: as `seconds`, but the CPU time of all threads.
+    _cpu_seconds: Sequence[Sequence[float]] = dataclasses.field(
+        default=(), repr=False, compare=False
+    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "title", self.title or self.label)
@@ -106,6 +110,16 @@ class Outcome:
     def mean(self, name: str) -> float:
         """Return the mean last value of the runs that did not diverge, or NaN."""
         return float(self.final(name).mean()) if self.finished else math.nan
+
+
+def in_cpu_time(outcome: Outcome) -> Outcome:
+    """Return the runs with CPU time as ``seconds``, which other load hardly changes.
+
+    Runs on an accelerator keep their elapsed time.
+    """
+    times = itertools.zip_longest(outcome.curves, outcome._cpu_seconds)
+    curves = [curve | {"seconds": [*(cpu or curve["seconds"])]} for curve, cpu in times]
+    return dataclasses.replace(outcome, curves=curves)
 
 
 class Clients(NamedTuple):

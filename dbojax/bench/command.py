@@ -29,6 +29,7 @@ DESCRIPTION = (
 )
 # These flags keep the default benchmark; any other describes a single experiment.
 _BUDGET = {"steps", "evaluations", "seeds", "tune", "controls", "jobs", "search"}
+_BUDGET |= {"seed_offset"}
 _LISTS = {
     "sweep": "compare at each value of an option or a keyword, e.g. graph=ring,torus",
     "grid": "tune a keyword over these values, e.g. lower_step=0.1,0.3",

@@ -17,7 +17,7 @@ from dbojax.bench import presets, tuning
 from dbojax.bench._method import STEPS
 from dbojax.bench._outcomes import Comparison, Outcome, Trial
 from dbojax.bench.engine.execution import Finished, Row, Wanted
-from dbojax.bench.experiment import Experiment
+from dbojax.bench.experiment import Experiment, seeds_of
 from dbojax.bench.registry import components, learned
 from dbojax.bench.registry.entries import Entry, check_steps, entries_of, keywords_of
 from dbojax.bench.registry.problems import Recipe, recipe_of
@@ -26,7 +26,7 @@ from dbojax.bench.registry.trainers import Trainers
 
 # Fields that choose runs, or that a row's name and its traced program cover.
 _CHOOSING = "title", "methods", "compressor", "seeds", "controls", "goal", "keywords"
-_CHOOSING += "tune", "search", "grid", "step_sizes", "jobs"
+_CHOOSING += "tune", "search", "grid", "step_sizes", "jobs", "seed_offset"
 
 
 class Plan(NamedTuple):
@@ -119,7 +119,7 @@ class Job:
             problems,
             functools.partial(_context, e.precision or problems.family.precision),
             problems.layout.width,
-            (0, plan.example),
+            (seeds_of(e)[0], plan.example),
             self._outcome(entry),
             e.steps * (e.seeds + tries * plan.is_tuned),
             group,
@@ -160,7 +160,7 @@ class Job:
             shared=self._shared,
             clients=problems.clients,
             single_strength=[score for score, _ in references],
-            _entries=learned.entries(problems, e.seeds),
+            _entries=learned.entries(problems, seeds_of(e)),
             _fitted=learned.fitted(problems, e, outcomes),
         )
 
@@ -171,7 +171,7 @@ class Job:
         if problems.family.entries != "strengths" or not (has_gain or problems.report):
             return []
         with precision(e):
-            return [problems.single_strength(seed) for seed in range(e.seeds)]
+            return [problems.single_strength(seed) for seed in seeds_of(e)]
 
     def _tuned(
         self, entry: Entry
@@ -198,7 +198,7 @@ class Job:
         if plan.is_tuned:
             choice = yield from self._tuned(entry)
         values = plan.fixed | choice.values
-        finished = yield [(seed, values) for seed in range(e.seeds)]
+        finished = yield [(seed, values) for seed in seeds_of(e)]
         self.environments += (each.environment for each in finished)
         self._shared |= any(each.shared for each in finished)
         runs: list[Any] = [each.trained for each in finished]
@@ -220,6 +220,7 @@ class Job:
             notes=tuple(self._notes(entry, choice)),
             title=entry.title,
             solutions=[run.solution for run in runs],
+            _cpu_seconds=[run.cpu_seconds for run in runs],
         )
 
     def _origin(self, outcomes: Sequence[Outcome]) -> str:

@@ -18,6 +18,7 @@ from dbojax.data import Dataset, Partition
 from dbojax.tasks import Task
 
 NODES = 10  # by default
+TUNING_SEED = 1_000_000  # the first one; the seeds of tables are smaller
 
 
 def _option(default: Any, kind: Any, description: str, objects: Any = ()) -> Any:
@@ -115,12 +116,19 @@ class Experiment:
     )
     batch_size: int | None = _option(None, int, "per node (default: all its data)")
     steps: int = _option(200, int, "steps of each run")
-    schedule: str | None = _option(None, tuple(SCHEDULES), "step sizes decay to zero")
+    schedule: str | None = _option(
+        None,
+        tuple(SCHEDULES),
+        "decay of the step sizes to zero, or none (default: the method's own)",
+    )
     evaluations: int = _option(20, int, "evaluations of each run")
     hold_out: float | None = _option(
         None, float, "early stopping: this share of the upper data selects the iterate"
     )
     seeds: int = _option(3, int, "runs of each method")
+    seed_offset: int | None = _option(
+        None, int, "skip this many seeds, to confirm a result on new ones"
+    )
     controls: str | None = _option(
         None, ("first", "each", "none"), "methods that also run with x frozen"
     )
@@ -163,6 +171,11 @@ class Experiment:
             "`step_sizes` must map methods to [upper, lower], which a mapping of "
             f"keywords may follow; got {self.step_sizes}.",
         )
+        _check.that(
+            not self.seed_offset or seeds_of(self).stop <= TUNING_SEED,
+            f"`seed_offset` plus `seeds` must be at most {TUNING_SEED}, got "
+            f"{seeds_of(self).stop}. Tuning uses the later seeds.",
+        )
         for name in "grid", "sweep":
             lists = getattr(self, name)
             _check.that(
@@ -178,6 +191,12 @@ class Experiment:
         """Return the fields that are set; an object becomes its name."""
         fields = {name: _plain(value, name) for name, value in vars(self).items()}
         return {k: v for k, v in fields.items() if v not in (None, (), [], {})}
+
+
+def seeds_of(experiment: Experiment) -> range:
+    """Return the seeds of a table's runs; its results number them from 0."""
+    first = experiment.seed_offset or 0
+    return range(first, first + experiment.seeds)
 
 
 def options() -> list[dataclasses.Field]:

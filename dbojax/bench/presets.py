@@ -120,6 +120,6 @@ def stored(experiment: Experiment, names: Sequence[str]) -> Experiment | None:
 
 def _problem(experiment: Experiment) -> dict[str, object]:
     free = "title", "methods", "steps", "evaluations", "seeds", "tune", "step_sizes"
-    free += "controls", "goal", "jobs"
+    free += "controls", "goal", "jobs", "seed_offset"
     fields = {"graph": "ring", "model": "mlp"} | experiment.as_dict()
     return {name: value for name, value in fields.items() if name not in free}

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from dbojax.bench._outcomes import Curve
+from dbojax.bench.experiment import TUNING_SEED as SEED
 
-SEED = 1_000_000  # of the first tries; tables use the seeds 0, 1, ...
 USUAL = 30  # runs of a search for two step sizes, for the estimate of the time left
 
 _FINALISTS, _SEEDS = 3, 3

@@ -314,7 +314,8 @@ class Engine:
         self.reused += 1
         value, arrays = found
         solution = structure.unflatten(arrays.values()) if arrays else None
-        trained = Trained(value["curve"], value["untrained"], solution)
+        cpu_seconds = value.get("cpu_seconds", ())
+        trained = Trained(value["curve"], value["untrained"], solution, cpu_seconds)
         return Finished(trained, environment, value["shared"])
 
     def _give_up(self, own: _Progress, what: str, cause: str) -> None:

@@ -70,6 +70,7 @@ class Trained(NamedTuple):
     curve: Curve
     untrained: dict[str, Any]  # the scores before the first step
     solution: tuple[Tree, Tree] | None  # the scored x and y; tuning runs keep none
+    cpu_seconds: Sequence[float] = ()  # at each evaluation; none on an accelerator
 
 
 @dataclasses.dataclass(eq=False)
@@ -192,6 +193,21 @@ class Trainer(Shared):
         calls = self._calls(runs)
         return [calls.chunk.compiled(), calls.score.compiled()]
 
+    def seconds_of(self, run: Run) -> float:
+        """Estimate the seconds of a run from its first steps and one evaluation."""
+        calls = self._calls([run])
+        start, draw, chunk, score = _bound(calls)
+        state, steps, begin = jax.block_until_ready(start()), 0, time.perf_counter()
+        while True:
+            span = np.int32(steps), np.int32(min(2 * steps + 1, self._every))
+            state, (end, _) = jax.block_until_ready(chunk(state, draw(*span), *span))
+            steps, took = int(span[1]), time.perf_counter() - begin
+            if steps == self._every or took > checkpoints.SLICE:
+                break
+        jax.block_until_ready(score(calls.chunk.stack.beside(end)))
+        scored = time.perf_counter() - begin - took
+        return self.setting.steps * (took / steps + scored / self._every)
+
     def lower(
         self, runs: Sequence[Run], platforms: Sequence[str]
     ) -> list[jax.stages.Lowered]:
@@ -225,31 +241,30 @@ class Trainer(Shared):
         self, runs: Sequence[Run], advance: Callable[[int], Any], directory: Path | None
     ) -> list[Trained]:
         calls = self._calls(runs)
-        start, draw, chunk, score = (
-            call.bound() if call else _nothing for call in calls
-        )
+        start, draw, chunk, score = _bound(calls)
         stack, costs = calls.chunk.stack, self.parts(runs[0]).step.results[1]
         state, length = jax.block_until_ready(start()), self.setting.steps
         saves, size = checkpoints.Checkpoints(directory), checkpoints.FIRST_SLICE
-        notes = [[] for _ in runs], 0.0, np.zeros((len(runs), 2))
+        notes = [[] for _ in runs], np.zeros((len(runs), 2)), np.zeros(2), []
         best = []  # with early stopping, the x and y of each run's last row
         if self.stops_early:
             like = self.parts(runs[0]).solution.results
             best = [jax.tree.map(lambda a: np.zeros(a.shape, a.dtype), like)] * len(
                 runs
             )
-        first, (state, best), (rows, seconds, extra) = saves.restore(
+        first, (state, best), (rows, extra, seconds, cpu) = saves.restore(
             (state, best), notes
         )
         while True:
             scored_at = min(first - first % self._every + self._every, length)
-            last, begin = min(first + size, scored_at), time.perf_counter()
+            last, begin = min(first + size, scored_at), _clocks()
             span = np.int32(first), np.int32(last)
             state, (solution, more) = chunk(state, draw(*span), *span)
             extra = extra + np.sum(stack.rows(more), 1, float)  # waits for the device
-            took = time.perf_counter() - begin
-            seconds += took / len(runs)
+            took = _clocks() - begin
+            seconds = seconds + took / len(runs)
             if last == scored_at:
+                cpu += [float(seconds[1])] * (jax.default_backend() == "cpu")
                 scored = stack.rows(score(stack.beside(solution)))
                 if best:
                     extra = extra + self._bytes_of_a_mean()
@@ -262,13 +277,13 @@ class Trainer(Shared):
                 for own, sent, row in zip(rows, extra, scored, strict=True):
                     if not _has_diverged(own):
                         spent = self._spent(costs, last, sent)
-                        own.append(spent | {"seconds": seconds} | row)
+                        own.append(spent | {"seconds": seconds[0]} | row)
             # The last state is not saved, since only a step returns x and y.
             is_over = last == length or all(map(_has_diverged, rows))
             if not is_over:
-                saves.save_if_due(last, (state, best), (rows, seconds, extra))
+                saves.save_if_due(last, (state, best), (rows, extra, seconds, cpu))
             advance(len(runs) * (last - first))
-            first, size = last, checkpoints.next_slice(last - first, took)
+            first, size = last, checkpoints.next_slice(last - first, took[0])
             if is_over:
                 break
         saves.remove()
@@ -277,6 +292,7 @@ class Trainer(Shared):
                 {k: [np.asarray(row[k]).tolist() for row in own] for k in own[0]},
                 self._untrained(run),
                 end if run.instance.tested else None,
+                cpu[: len(own)],
             )
             for run, own, end in zip(
                 runs, rows, best or stack.rows(solution), strict=True
@@ -304,8 +320,17 @@ class Trainer(Shared):
         }
 
 
+def _clocks() -> np.ndarray:
+    """Return the elapsed time and the CPU time of this process."""
+    return np.array([time.perf_counter(), time.process_time()])
+
+
 def _start(inputs: _Inputs) -> State:
     return inputs.init(inputs.sizes, *inputs.start)
+
+
+def _bound(calls: _Calls) -> list[Callable]:
+    return [call.bound() if call else _nothing for call in calls]
 
 
 def _nothing(*_: Any) -> Tree:

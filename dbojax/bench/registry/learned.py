@@ -11,13 +11,13 @@ import numpy as np
 from dbojax.base import Tree
 from dbojax.bench._outcomes import Entries, Outcome
 from dbojax.bench._predictor import Fitted, Split
-from dbojax.bench.experiment import Experiment
+from dbojax.bench.experiment import Experiment, seeds_of
 from dbojax.bench.registry.problems import Problems
 from dbojax.data import _scaling
 from dbojax.data._source import origin_of
 
 
-def entries(problems: Problems, seeds: int) -> Entries | None:
+def entries(problems: Problems, seeds: range) -> Entries | None:
     """Name the entries of x, if they belong to a table's features or rows."""
     kind = problems.family.entries
     if not kind or not problems.fits_table:
@@ -29,14 +29,16 @@ def entries(problems: Problems, seeds: int) -> Entries | None:
     )
     if kind == "strengths":
         return Entries(
-            kind, {"feature": np.array(names, object)}, [np.arange(len(names))] * seeds
+            kind,
+            {"feature": np.array(names, object)},
+            [np.arange(len(names))] * len(seeds),
         )
     origin: Any = origin_of(source)
     columns = {} if origin.files is None else {"file": _short(origin.files[rows])}
     labels = source.train.labels
     labels = np.array(source.classes, object)[labels] if source.classes else labels
     columns |= {"line": origin.lines[rows], "label": labels}
-    return Entries(kind, columns, [problems.split(seed)[0] for seed in range(seeds)])
+    return Entries(kind, columns, [problems.split(seed)[0] for seed in seeds])
 
 
 def _short(files: Sequence[Path]) -> np.ndarray:
@@ -56,7 +58,7 @@ def fitted(
         for outcome in outcomes
     }
     lines = origin.lines[problems.read.rows]
-    splits = [_split(problems, lines, seed) for seed in range(e.seeds)]
+    splits = [_split(problems, lines, seed) for seed in seeds_of(e)]
     classes = problems.read.source.classes
     return Fitted(origin.encoder, classes, problems.nodes, splits, layers)
 

@@ -48,8 +48,9 @@ def caption(*comparisons: Comparison) -> str:
         where += said(partition="partition {}")
     where += said(batch_size="batch size {}") if e.batch_size else ["full batches"]
     where += (f"{name.replace('_', ' ')} {value}" for name, value in keywords.items())
-    length = said(steps="{} steps", schedule="{} decay", precision="{}")
-    length.append(f"{e.seeds} seed{'s' * (e.seeds > 1)}")
+    schedule = "{} step sizes" if e.schedule == "constant" else "{} decay"
+    length = said(steps="{} steps", schedule=schedule, precision="{}")
+    length += f"{e.seeds} seed{'s' * (e.seeds > 1)}", *said(seed_offset="offset {}")
     text = "; ".join(
         [" ".join(what), *map(", ".join, (where, length)), *_tuning(comparisons)]
     )
