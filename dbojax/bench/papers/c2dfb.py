@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
-import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.papers import _c2dfb_races as races
+from dbojax.bench.papers import _ratios
 from dbojax.bench.papers.paper import (
     Claim,
     Difference,
@@ -23,14 +23,14 @@ from dbojax.bench.papers.paper import (
     stored_steps,
 )
 from dbojax.bench.report import figures
-from dbojax.bench.results import Comparison, Outcome
-from dbojax.bench.statistics import all_of, cheaper, higher
+from dbojax.bench.results import Comparison
+from dbojax.bench.statistics import higher
 
 __all__ = ["PAPER"]
 
-_SCORE = "test_accuracy"
 _METHODS = "c2dfb", "ma_dsbo", "mdbo"
 _LEARNED = 0.2  # accuracy on 20 Newsgroups, four times that of a guess
+_TARGETS = {"mnist": 0.8, "few-posts": 0.25, "newsgroups": races.TARGET}
 
 # Of x, y and z (`linear_step`), stored for the default size. MDBO has no z.
 _MNIST_STEPS = {
@@ -50,17 +50,16 @@ _FEW_POSTS_STEPS = {
 
 # Optional parts try our adaptive form, untuned, on other data, graphs and partitions.
 _ADAPTIVE, _UNTUNED = "c2dfb_adaptive_x+ternary", (0.01, 0.3)
-_GRAPHS = "ring", "ring:2", "erdos_renyi:0.4"
-_PARTITIONS = "iid", "label:0.8"
 _CELLS = {
     f"{graph}-{partition}".replace(":", "-"): {"graph": graph, "partition": partition}
-    for graph, partition in itertools.product(_GRAPHS, _PARTITIONS)
+    for graph, partition in itertools.product(races.GRAPHS, races.PARTITIONS.values())
 }
 
 
 def _parts(size: Size) -> dict[str, Experiment]:
     seeds = 1 if size == "short" else 5
     tuned = {"methods": _METHODS, "tune": "auto", "search": ["linear_step"]}
+    tuned["seed_offset"] = _ratios.NEW_SEEDS
     mnist = Experiment(
         title="MNIST",
         task="representation",
@@ -94,7 +93,7 @@ def _parts(size: Size) -> dict[str, Experiment]:
         brief = {"partition": "iid", "seeds": 1, "steps": 5, "evaluations": 5}
         words = _given(posts, "c2dfb_adaptive", (2.0, 0.5), "first", **brief)
         parts = {"mnist": mnist, "few-posts": few, "all-words": words}
-        return parts | _variations(size)
+        return parts | _variations(size) | races.PARTS
     larger = {"side": None, "samples": None, "model": "mlp:96:64", "batch_size": 64}
     words = dataclasses.replace(posts, steps=100, **tuned)
     return {  # tuned by the run
@@ -102,7 +101,9 @@ def _parts(size: Size) -> dict[str, Experiment]:
         "few-posts": dataclasses.replace(few, steps=100, step_sizes={}),
         "newsgroups": words,
         "all-words": words,  # the same, for `--only`
-    } | _variations(size)
+        **_variations(size),
+        **races.PARTS,
+    }
 
 
 def _given(
@@ -147,14 +148,17 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         "Our formulation follows the paper's abstract, with the inner rounds of BEER's "
         "code. We have compared neither its listing nor its code. Sizes and criteria "
         "are ours. C²DFB is scored at z, since its y also trains on the validation "
-        "data."
+        "data. MDBO mixes with the weight 1 unless a row says 0.1, its paper's value."
     )
+    if races.PARTS.keys() <= results.keys():
+        yield from races.report(results)
     yield Figure(
         "c2dfb",
         "Accuracy of the nodes' own models: median and range of the seeds.",
         [functools.partial(figures.draw, each) for each in (mnist, *posts)],
     )
-    yield _fewer_bytes(mnist, 0.8)
+    for name, target in _TARGETS.items():
+        yield from _fewer_bytes(results[name], target) if name in results else ()
     remark = (
         "The backbone is x, and the linear head is y. Gain: over the same method with "
         f"x frozen. {legend(mnist)}"
@@ -164,32 +168,17 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         yield from _newsgroups(comparison)
 
 
-def _fewer_bytes(comparison: Comparison, target: float) -> Claim:
-    outcomes = ours, *rivals = [comparison.outcome(name) for name in _METHODS]
-    claim = all_of(
-        "C²DFB needs several times fewer bytes than MA-DSBO and MDBO "
-        f"({comparison.title})",
-        (cheaper("", ours, rival, target=target, factor=2) for rival in rivals),
-    )
-
-    def cost(outcome: Outcome) -> str:
-        needed = statistics.median(statistics.cost_to(outcome, _SCORE, target))
-        if math.isinf(needed):
-            return f"not within {statistics.number(statistics.spent(outcome))}"
-        return statistics.number(needed)
-
-    evidence = (
-        f"MB until the median seed reaches {statistics.shown(target, _SCORE)}: "
-        f"{'; '.join(f'{cost(each)} for {each.title}' for each in outcomes)}. "
-        "Required: a factor of 2."
-    )
-    return statistics.reworded(claim, evidence, outcomes, _SCORE)
+def _fewer_bytes(comparison: Comparison, target: float) -> Iterator[Claim]:
+    ours, *baselines = map(comparison.outcome, _METHODS)
+    for each in baselines:
+        statement = (
+            f"C²DFB needs several times fewer bytes than {each.title} "
+            f"({comparison.title}; all tuned)"
+        )
+        yield _ratios.saves(statement, ours, each, target, races.FEWER_BYTES)
 
 
 def _newsgroups(comparison: Comparison) -> Iterator[Claim | Table]:
-    ends = (statistics.final(comparison.outcome(name), _SCORE) for name in _METHODS)
-    target = max(_LEARNED, round(0.95 * min(each.mean() for each in ends), 2))
-    yield _fewer_bytes(comparison, target)
     ours, control = map(comparison.outcome, ("c2dfb", "frozen c2dfb"))
     statement = f"Tuning x gains accuracy over frozen x ({comparison.title})"
     yield higher(statement, ours, control, by=0.01, least=_LEARNED)
@@ -208,4 +197,9 @@ PAPER = Paper(
     _parts,
     _report,
     optional=("all-words", "fashion", "mdbo-iid", *_CELLS),
+    long=tuple(races.PARTS),
+    full="The full size has all of MNIST with a wider network and 2000 steps, and 100 "
+    "steps on all of 20 Newsgroups, with every method tuned on a ring with label skew. "
+    "It lacks the paper's step sizes, its ablation and its other graphs and "
+    "partitions; `--long` adds those graphs and partitions, at 5000 words.",
 )

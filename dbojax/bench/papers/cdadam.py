@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import math
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from dbojax import compressors, optim
 from dbojax.base import Compressor
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.papers import _ratios
 from dbojax.bench.papers.paper import (
     Claim,
     Difference,
@@ -31,23 +33,67 @@ from dbojax.bench.statistics import all_of, cheaper, higher, within
 __all__ = ["PAPER"]
 
 _METHODS = "cd_adam", "amsgrad", "ef_amsgrad", "amsgrad+sign"
-_RATES = {  # of these methods, stored for the default size
-    "phishing": (0.01, 0.316, 0.1, 3.16),
-    "mushrooms": (0.01, 0.316, 0.0316, 0.01),
-    "a9a": (0.01, 0.316, 0.0316, 10.0),
-    "w8a": (0.0316, 0.316, 0.0316, 10.0),
-}
-_GRADIENT, _TARGET, _EARLY = "squared_gradient", 1e-6, 1e-4
-_LAST = 3  # evaluations, 20 steps apart, whose mean is the final gradient
+_BASELINES = {"amsgrad+sign": "naive compression", "ef_amsgrad": "error feedback"}
+_SETS = "phishing", "mushrooms", "a9a", "w8a"
+_GRADIENT = "squared_gradient"
+_LAST = 3  # evaluations whose mean is the final gradient
 _REGRESSION = Experiment(
     methods=_METHODS,
     nodes=20,
     steps=2000,
     evaluations=100,
     seeds=5,
-    goal=_TARGET,
+    goal=1e-6,
     tune="auto",
 )
+
+
+class _Protocol(NamedTuple):
+    """A way to run and to judge the regression."""
+
+    name: str
+    target: float  # of the squared gradient norm, for the bytes
+    experiment: Experiment
+    rates: Mapping[str, tuple[float, ...]]  # of the methods, stored
+
+
+def _constant(*rates: float) -> Experiment:
+    return dataclasses.replace(
+        _REGRESSION,
+        steps=500,
+        schedule="constant",
+        seed_offset=_ratios.NEW_SEEDS,
+        grid={"lower_step": rates},
+        tune=len(rates),
+    )
+
+
+_PROTOCOLS = {  # by the suffix of their parts
+    "-recalled": _Protocol(
+        "recalled protocol",
+        1e-3,
+        _constant(0.001, 0.003, 0.005, 0.01),
+        dict.fromkeys(_SETS, (0.01,) * 4),  # R1
+    ),
+    "-constant": _Protocol(
+        "all tuned, constant rates",
+        1e-3,
+        _constant(0.003, 0.01, 0.03, 0.1, 0.3, 1.0),
+        dict.fromkeys(_SETS, (0.01,) * 4),  # R2
+    ),
+    "": _Protocol(
+        "all tuned, decaying rates",
+        1e-6,
+        _REGRESSION,
+        {
+            "phishing": (0.01, 0.316, 0.1, 3.16),
+            "mushrooms": (0.01, 0.316, 0.0316, 0.01),
+            "a9a": (0.01, 0.316, 0.0316, 10.0),
+            "w8a": (0.0316, 0.316, 0.0316, 10.0),
+        },
+    ),
+}
+_SMALL_RATE = 0.00316  # of the network: CD-Adam's tuned one
 _NETWORK = Experiment(
     title="A residual network on CIFAR-10",
     task="classification:ridge=0.0005:centered=true:random_head=true",
@@ -62,8 +108,9 @@ _NETWORK = Experiment(
     steps=1000,
     evaluations=4,
     seeds=5,
+    seed_offset=_ratios.NEW_SEEDS,
     tune=9,
-    step_sizes={"cd_adam": (0.0, 0.00316), "amsgrad": (0.0, 0.0316)},
+    step_sizes={"cd_adam": (0.0, _SMALL_RATE), "amsgrad": (0.0, 0.0316)},
 )
 
 
@@ -94,25 +141,33 @@ def _sensitivity() -> Experiment:
     )
 
 
-def _regression_on(name: str, size: Size) -> Experiment:
+def _regression_on(name: str, size: Size, protocol: _Protocol) -> Experiment:
     task = f"logistic:source={name}"
     if size == "full":
         return dataclasses.replace(
-            _REGRESSION,
+            protocol.experiment,
             title=name,
             task=task,
             methods=(*_METHODS, "one_bit_adam"),
             keywords={"freeze": 130},  # 13 of 200 steps, as in the authors' code
         )
-    rates = {m: (0.0, rate) for m, rate in zip(_METHODS, _RATES[name], strict=True)}
-    task += ":most=12000"
-    return dataclasses.replace(_REGRESSION, title=name, task=task, step_sizes=rates)
+    stored = zip(_METHODS, protocol.rates[name], strict=True)
+    return dataclasses.replace(
+        protocol.experiment,
+        title=name,
+        task=f"{task}:most=12000",
+        step_sizes={method: (0.0, rate) for method, rate in stored},
+    )
 
 
 def _parts(size: Size) -> dict[str, Experiment]:
     if size == "short":
-        return {"phishing": _regression_on("phishing", size)}
-    parts = {name: _regression_on(name, size) for name in _RATES}
+        return {"phishing": _regression_on("phishing", size, _PROTOCOLS[""])}
+    parts = {
+        name + suffix: _regression_on(name, size, protocol)
+        for suffix, protocol in _PROTOCOLS.items()
+        for name in _SETS
+    }
     parts |= {"sensitivity": _sensitivity(), "resnet": _NETWORK}
     if size == "full":  # the authors' network, batch size and 200 epochs
         parts["resnet"] = dataclasses.replace(
@@ -127,6 +182,11 @@ def _parts(size: Size) -> dict[str, Experiment]:
             seeds=3,
             step_sizes={},
         )
+    else:
+        sizes = {"amsgrad": (0.0, _SMALL_RATE)}
+        parts["resnet-recalled"] = dataclasses.replace(
+            _NETWORK, methods=["amsgrad"], tune=None, step_sizes=sizes
+        )
     return parts
 
 
@@ -134,83 +194,107 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     yield Difference(
         "The update is that of the authors' code, but sign(0) is +1, and weight decay "
         "is part of the compressed gradient. That code has no LIBSVM experiment, so "
-        "the regression's starts, steps and target are ours."
+        "the regression's starts, steps and targets are ours. The recalled protocol is "
+        "not checked against the paper: constant rates from 0.001 to 0.01 in the "
+        "regression, and one small rate for all methods on the network, for which we "
+        "take CD-Adam's. A decaying rate falls tenfold after half and after three "
+        "quarters of the steps."
     )
-    yield from _regression([results[name] for name in _RATES if name in results])
+    ran = [
+        (protocol, sets)
+        for suffix, protocol in _PROTOCOLS.items()
+        if (sets := [results[n + suffix] for n in _SETS if n + suffix in results])
+    ]
+    yield from (_fewer_bytes(*each) for each in ran)
+    for baseline in _BASELINES:
+        yield from (_smaller_gradient(baseline, *each) for each in ran)
+    protocol, sets = ran[0]
+    yield Figure(
+        "cdadam",
+        f"Logistic regression ({protocol.name}): median and range of the starts.",
+        [functools.partial(figures.draw, each) for each in sets],
+    )
+    yield from (_table(*each) for each in ran)
+    if "resnet-recalled" in results:
+        yield _as_well(
+            results["resnet"], results["resnet-recalled"], "recalled protocol"
+        )
     if "resnet" in results:
         yield from _network(results["resnet"])
 
 
-def _end(outcome: Outcome) -> float:
-    return statistics.median(statistics.final(outcome, _GRADIENT, _LAST))
+def _ends(outcome: Outcome) -> np.ndarray:
+    return statistics.final(outcome, _GRADIENT, _LAST)
 
 
-def _savings(sets: list[Comparison], target: float) -> str:
-    """List AMSGrad's bytes to a target, divided by those of CD-Adam."""
-
-    def ratio(c: Comparison) -> str:
-        costs = (statistics.cost_to(o, _GRADIENT, target) for o in c.outcomes[:2])
-        ours, dense = map(statistics.median, costs)
-        if math.isinf(ours):
-            return "never"
-        return f"{dense / ours:.2g}" if math.isfinite(dense) else "AMSGrad never"
-
-    return ", ".join(f"{ratio(c)} ({c.title})" for c in sets)
+def _pairs(sets: list[Comparison], baseline: str) -> dict[str, tuple[Outcome, Outcome]]:
+    return {c.title: (c.outcome("cd_adam"), c.outcome(baseline)) for c in sets}
 
 
-def _regression(sets: list[Comparison]) -> Iterator[Reported]:
-    def claim(statement: str, rival: str, judge: Any, evidence: str) -> Claim:
-        pairs = [(c.outcome("cd_adam"), c.outcome(rival)) for c in sets]
-        whole = all_of(statement, (judge("", *pair, _GRADIENT) for pair in pairs))
-        return statistics.reworded(whole, evidence, sum(pairs, ()), _GRADIENT)
-
-    yield claim(
-        "CD-Adam reaches a small gradient with far fewer bytes than AMSGrad",
-        "amsgrad",
-        functools.partial(cheaper, target=_TARGET, factor=2),
-        f"AMSGrad's bytes to a squared norm of 1e-6, over CD-Adam's: "
-        f"{_savings(sets, _TARGET)}. Required: 2 on every set. To 1e-4: "
-        f"{_savings(sets, _EARLY)}.",
+def _fewer_bytes(protocol: _Protocol, sets: list[Comparison]) -> Claim:
+    pairs, target = _pairs(sets, "amsgrad"), protocol.target
+    claim = all_of(
+        "CD-Adam reaches a small gradient with far fewer bytes than AMSGrad "
+        f"({protocol.name})",
+        (cheaper("", *p, _GRADIENT, target=target, factor=2) for p in pairs.values()),
     )
-    rivals = {"amsgrad+sign": "naive compression", "ef_amsgrad": "error feedback"}
-    for rival, name in rivals.items():
-        ratios = (_end(c.outcome(rival)) / _end(c.outcome("cd_adam")) for c in sets)
-        yield claim(
-            f"CD-Adam ends at a smaller gradient than AMSGrad with {name}",
-            rival,
-            functools.partial(higher, least=1e-3, last=_LAST, medians=True),
-            "Its final squared norm over CD-Adam's, on the same sets: "
-            f"{', '.join(map(statistics.number, ratios))}. Required: above 1 on each.",
-        )
-    yield Figure(
-        "cdadam",
-        "Logistic regression: median and range of the starts.",
-        [functools.partial(figures.draw, each) for each in sets],
+    found = (
+        f"{_ratios.saving(*p, _GRADIENT, target)} on {n}" for n, p in pairs.items()
     )
+    evidence = (
+        f"AMSGrad's bytes to a squared norm of {statistics.number(target)}, over "
+        f"CD-Adam's: {', '.join(found)}. Required: 2 on every set."
+    )
+    return statistics.reworded(claim, evidence, sum(pairs.values(), ()), _GRADIENT)
+
+
+def _smaller_gradient(
+    baseline: str, protocol: _Protocol, sets: list[Comparison]
+) -> Claim:
+    pairs = _pairs(sets, baseline).values()
+    options = {"least": 1e-3, "last": _LAST, "medians": True}
+    claim = all_of(
+        f"CD-Adam ends at a smaller gradient than AMSGrad with {_BASELINES[baseline]} "
+        f"({protocol.name})",
+        (higher("", *pair, _GRADIENT, **options) for pair in pairs),
+    )
+    found = (_ratios.ratio(_ends(theirs), _ends(ours)) for ours, theirs in pairs)
+    evidence = (
+        f"Its squared norm over CD-Adam's after {sets[0].experiment.steps} steps, on "
+        f"the same sets: {', '.join(found)}. Required: above 1 on each."
+    )
+    return statistics.reworded(claim, evidence, sum(pairs, ()), _GRADIENT)
+
+
+def _table(protocol: _Protocol, sets: list[Comparison]) -> Table:
+    def cell(outcome: Outcome) -> str:
+        return f"{np.median(_ends(outcome)):.1e} ({outcome.step_sizes[1]:g})"
+
     e = sets[0].experiment
     most = recipe_of(e).keywords.get("most")
     thinned = f", thinned to at most {most} rows" * bool(most)
-    rows = [
-        [c.title, *(f"{_end(o):.1e} ({o.step_sizes[1]:g})" for o in c.outcomes)]
-        for c in sets
-    ]
-    yield Table(
-        "Nonconvex logistic regression",
+    rows = [[c.title, *map(cell, c.outcomes)] for c in sets]
+    return Table(
+        f"Nonconvex logistic regression ({protocol.name})",
         f"LIBSVM's training files{thinned}, in {e.nodes} contiguous shards; {e.steps} "
-        "steps with full gradients. The rate falls tenfold after half and after three "
-        f"quarters of them. Final squared gradient norm, median of {e.seeds} Gaussian "
-        f"starts; in parentheses the rate. Tuning: {sets[0].tuning}.",
+        f"steps with full gradients. Final squared gradient norm, median of {e.seeds} "
+        f"Gaussian starts; in parentheses the rate. Tuning: {sets[0].tuning}.",
         [["data", *(outcome.title for outcome in sets[0].outcomes)], *rows],
     )
 
 
-def _network(comparison: Comparison) -> Iterator[Reported]:
-    ours, dense = map(comparison.outcome, ("cd_adam", "amsgrad"))
+def _as_well(own: Comparison, other: Comparison, protocol: str) -> Claim:
+    ours, dense = own.outcome("cd_adam"), other.outcome("amsgrad")
     statement = "CD-Adam trains a residual network as well as AMSGrad in as many steps"
-    claim = within(statement, ours, dense, margin=0.01, least=0.25)
-    saving = statistics.spent(dense) / statistics.spent(ours)
-    sent = f"AMSGrad sends {statistics.number(saving)} times CD-Adam's bytes."
-    yield claim._replace(evidence=f"{claim.evidence} {sent}")
+    claim = within(f"{statement} ({protocol})", ours, dense, margin=0.01, least=0.25)
+    ends = (statistics.final(each, "test_accuracy") for each in (ours, dense))
+    saving = statistics.number(statistics.spent(dense) / statistics.spent(ours))
+    ratios = f"CD-Adam has {_ratios.ratio(*ends)} of the accuracy for 1 / {saving}"
+    return claim._replace(evidence=f"{claim.evidence} {ratios} of the bytes.")
+
+
+def _network(comparison: Comparison) -> Iterator[Reported]:
+    yield _as_well(comparison, comparison, "all tuned")
     yield Difference(
         "The network has the authors' batch normalization, centered inputs, random "
         "head and schedule. They train ResNet-18 on 32 × 32 pixels for 200 epochs with "
@@ -236,4 +320,8 @@ PAPER = Paper(
     _parts,
     _report,
     optional=("sensitivity",),
+    full="The full size has all rows of the four LIBSVM sets, also with 1-bit Adam, "
+    "and ResNet-18 on all of CIFAR-10 for 200 epochs, with every method tuned. It "
+    "lacks the authors' crops, flips and running averages, and, as we recall them, the "
+    "paper's single rate, VGG-16, WRN-16-4 and EF21.",
 )

@@ -6,12 +6,13 @@ import argparse
 import functools
 import json
 import sys
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from dbojax._helpers import _check, _text
 from dbojax.bench import command
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.papers import PAPERS, Paper, Table, reproducing
+from dbojax.bench.papers import PAPERS, Measurement, Paper, Table, reproducing
 from dbojax.bench.registry import components
 from dbojax.bench.report import formats
 
@@ -35,8 +36,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         const="short",
         help="small runs; a paper takes up to 4 minutes on two cores",
     )
-    size("--full", const="full", help="the sizes of the paper, for an accelerator")
+    size(
+        "--full",
+        const="full",
+        help="larger models and longer runs, for an accelerator, but no paper's whole "
+        "protocol; first prints what it runs and lacks, and estimates its time",
+    )
     parser.set_defaults(size="default")
+    add("--long", action="store_true", help="add the long parts, which c2dfb has")
     add("--out", type=Path, help="(default: results/PAPER, or results/PAPER-SIZE)")
     add("--fresh", action="store_true", help="compute finished runs again")
     add("--tune", action="store_true", help="search the stored step sizes again")
@@ -56,6 +63,33 @@ def _indented(line: str) -> None:
     print(f"  {_text.for_terminal(line)}", flush=True)
 
 
+def _announced(
+    paper: Paper, parts: Mapping[str, Experiment | Measurement], tune: bool
+) -> Iterator[str]:
+    """Yield what the full size runs and lacks, and an estimate of its cost."""
+    if paper.full:
+        yield formats.paragraph(paper.full)
+    yield "Timing the first steps of each method on this machine:"
+    total = 0.0
+    for name, part in parts.items():
+        if isinstance(part, Experiment):
+            runs, seconds = reproducing.cost_of(part, tune)
+            total += seconds
+            yield f"  {name}: about {runs} runs, {_duration(seconds)}"
+        else:
+            yield f"  {name}: a measurement, not estimated"
+    yield (
+        f"Estimated cost: {_duration(total)}, from scratch, one run at a time and "
+        "without compilation."
+    )
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 2 * 3600:
+        return f"{seconds / 60:.1f} minutes"
+    return f"{seconds / 3600:,.0f} hours"
+
+
 def main(flags: argparse.Namespace) -> int:
     """Run the command. Its exit status is 0 also if a claim is not reproduced."""
     paper = components.look_up("paper", PAPERS, flags.paper).value
@@ -71,6 +105,11 @@ def main(flags: argparse.Namespace) -> int:
     )
     command.cache_compilations()
     options = {"resume": not flags.fresh, "tune": flags.tune}
+    if flags.size == "full" and not flags.compile:
+        judged = reproducing.judged_parts(paper, flags.size, flags.long)
+        names = [flags.only] if flags.only else judged
+        for line in _announced(paper, {n: parts[n] for n in names}, flags.tune):
+            tell(_text.for_terminal(line), flush=True)
     if flags.compile:
         print("For one run on one device. The body of an inner loop is counted once.")
         for name in [flags.only] if flags.only else parts:
@@ -85,7 +124,9 @@ def main(flags: argparse.Namespace) -> int:
         else:
             print(json.dumps(result))
     else:
-        run = reproducing.reproduce
+        run = functools.partial(reproducing.reproduce, long=flags.long)
         print(run(paper, flags.size, out=out, progress=tell, **options).as_text())
         print(f"\nThe page is {_text.for_terminal(out / f'{paper.name}.md')}.")
+        if not flags.long and parts.keys() & set(paper.long):
+            print("`--long` runs further experiments, and judges their claims.")
     return 0

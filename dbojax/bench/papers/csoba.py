@@ -11,6 +11,7 @@ from typing import Any
 
 from dbojax.bench import statistics
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.papers import _ratios
 from dbojax.bench.papers import csoba_quadratics as quadratics
 from dbojax.bench.papers.paper import (
     Claim,
@@ -31,6 +32,7 @@ __all__ = ["PAPER"]
 
 _SCORE = "test_accuracy"
 _LOSS = 0.02  # of accuracy that still counts as "not severe"
+_BELOW = 0.02, 0.03, 0.04, 0.05  # the targets lie so far below the end of SOBA
 _LEARNED = 0.8  # below this accuracy, a comparison on MNIST says nothing
 
 # Of x, y and z (`linear_step`), stored for the default size.
@@ -56,7 +58,9 @@ def _parts(size: Size) -> dict[str, Experiment]:
         batch_size=32,
         steps=1000,
         schedule="cosine",
+        evaluations=100,
         seeds=seeds,
+        seed_offset=_ratios.NEW_SEEDS,
         controls="none",
         tune="auto",
         search=["linear_step"],
@@ -81,8 +85,13 @@ def _parts(size: Size) -> dict[str, Experiment]:
     methods = ["C-SOBA", "EF-SOBA"] if size == "short" else quadratics.METHODS
     for method in methods:
         parts[f"floors-{method}"] = quadratics.floors_of(method, seeds)
-    for n in {"short": (4, 16), "default": (2, 8, 32), "full": (1, 4, 16, 64)}[size]:
+    for method in quadratics.EQUAL_UPLOADS if size != "short" else ():
+        parts[f"uploads-{method}"] = quadratics.at_equal_uploads(method, seeds)
+    workers = {"short": (4, 16), "default": (2, 8, 32), "full": (1, 4, 16, 64)}[size]
+    for n in workers:
         parts[f"speedup-{n}"] = quadratics.speedup_of(n, seeds)
+    noise = (workers[-1] / workers[0]) ** 0.5
+    parts["control"] = quadratics.speedup_of(workers[-1], seeds, noise)
     return parts
 
 
@@ -98,7 +107,9 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         "(benchmark_bilevel). We have compared neither its listings nor its code, and "
         "EF-SOBA is the least certain. Sizes and criteria are ours, z is not clipped, "
         "and the downlink is dense. Claims on MNIST concern the variant with the "
-        "lowest validation loss."
+        "lowest validation loss, and all methods are tuned; we recall no protocol. The "
+        "speedup has step sizes in proportion to the workers. In its control, their "
+        "variance grows likewise, as if they shared one batch."
     )
     yield Figure(
         "csoba",
@@ -113,7 +124,10 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         remark = f"The backbone is x, and the linear head is y. {legend(comparison)}"
         yield Table.brief(comparison, remark, "worst seed", "MB")
     yield from _floors(starting("floors-"))
-    yield _speedup(speedup)
+    yield from _multi_step(starting("uploads-"))
+    few, *_, many = speedup
+    control = {few: speedup[few], many: results["control"].outcomes[0]}
+    yield _ratios.controlled(_speedup(speedup), _speedup(control))
 
 
 def _savings(comparison: Comparison) -> Iterator[Claim]:
@@ -126,21 +140,56 @@ def _savings(comparison: Comparison) -> Iterator[Claim]:
     random_k = best([each for each in compressed if each.name.endswith("_soba")])
     statement = f"A tenth of the uploads causes no severe loss ({comparison.title})"
     yield within(statement, random_k, soba, margin=_LOSS, least=_LEARNED)
-    target = max(_LEARNED, statistics.final(soba, _SCORE).mean() - _LOSS)
+    end = statistics.final(soba, _SCORE).mean()
+    targets = [max(_LEARNED, end - below) for below in _BELOW]
+    yield _nearly_a_tenth(comparison.title, best(compressed), soba, targets)
     for what, cost in ("uploads", "megabytes"), ("bytes, both ways", "total_megabytes"):
         statement = (
             f"The same accuracy takes a tenth of the {what} ({comparison.title})"
         )
-        yield cheaper(
-            statement, best(compressed), soba, target=target, factor=10, cost=cost
+        yield _ratios.saves(statement, best(compressed), soba, targets[0], 10, cost)
+
+
+def _nearly_a_tenth(
+    title: str, ours: Outcome, soba: Outcome, targets: list[float]
+) -> Claim:
+    """Judge with a margin: a step saves 9.96 times, so noise decides a factor of 10."""
+    factor, cost = 10 * _ratios.OF_IDEAL, "megabytes"
+    claim = all_of(
+        f"The same accuracy takes nearly a tenth of the uploads ({title})",
+        (_ratios.saves("", ours, soba, each, factor, cost) for each in targets),
+    )
+    found = (
+        f"{_ratios.saving(ours, soba, _SCORE, each, cost)} for "
+        f"{statistics.shown(each, _SCORE)}"
+        for each in targets
+    )
+    evidence = (
+        f"Uploads of {soba.title} over those of {ours.title}: {', '.join(found)}. "
+        f"Required: {factor:g} for each target."
+    )
+    return statistics.reworded(claim, evidence, (ours, soba), _SCORE)
+
+
+def _lower(ours: Outcome, rival: Outcome, factor: float) -> Claim:
+    options = {"factor": factor, "least": 0.1, "last": quadratics.LAST}
+    return higher("", ours, rival, quadratics.SCORE, medians=True, **options)
+
+
+def _multi_step(runs: Mapping[str, Comparison]) -> Iterator[Claim]:
+    for name in (name for name in runs if f"{name}-MSC" in runs):
+        pair = plain, ours = [runs[n].outcomes[0] for n in (name, f"{name}-MSC")]
+        claim = _lower(ours, plain, _ratios.CLEARLY)
+        ends = (statistics.final(o, quadratics.SCORE, quadratics.LAST) for o in pair)
+        claim = claim._replace(
+            statement=f"{name}-MSC beats {name} at equal uploads and samples",
+            evidence="Ratio of the final hypergradients on the noisy heterogeneous "
+            f"quadratic, both tuned: {_ratios.ratio(*ends)}. {claim.evidence}",
         )
+        yield statistics.at_equal(claim, ours, plain, "megabytes")
 
 
 def _floors(floors: Mapping[str, list[Comparison]]) -> Iterator[Claim | Table]:
-    def lower(ours: Outcome, rival: Outcome, factor: int) -> Claim:
-        options = {"factor": factor, "least": 0.1, "last": quadratics.LAST}
-        return higher("", ours, rival, quadratics.SCORE, medians=True, **options)
-
     def run(method: str, heterogeneity: float) -> Outcome:
         outcome = quadratics.case(floors[method], heterogeneity, noise=0.0)
         workers = "heterogeneous" if heterogeneity else "identical"
@@ -150,7 +199,7 @@ def _floors(floors: Mapping[str, list[Comparison]]) -> Iterator[Claim | Table]:
     others = run("EF-SOBA", 1.0), run("C-SOBA", 0.0)
     claim = all_of(
         "Error feedback removes the error floor of heterogeneous workers",
-        (lower(each, plain, 100) for each in others),
+        (_lower(each, plain, 100) for each in others),
     )
     ends = (
         f"{each.title}: {quadratics.floor_of(each):.1e}" for each in (plain, *others)
@@ -158,7 +207,7 @@ def _floors(floors: Mapping[str, list[Comparison]]) -> Iterator[Claim | Table]:
     evidence = f"{'; '.join(ends)}. Required: the first is 100 times each other one."
     yield statistics.reworded(claim, evidence, [plain, *others], quadratics.SCORE)
     if "CM-SOBA-MSC" in floors:
-        claim = lower(run("CM-SOBA-MSC", 1.0), run("CM-SOBA", 1.0), 2)
+        claim = _lower(run("CM-SOBA-MSC", 1.0), run("CM-SOBA", 1.0), 2)
         yield claim._replace(statement="Multi-step compression lowers that floor")
     # The cases with noise decide nothing; `--only` prints them.
     rows = [
@@ -178,7 +227,10 @@ def _speedup(runs: Mapping[int, Outcome]) -> Claim:
         ours, rival = (
             dataclasses.replace(runs[n], title=f"{n} workers") for n in (many, few)
         )
-        criterion = {"target": quadratics.TARGET, "factor": 0.75 * many / few}
+        criterion = {
+            "target": quadratics.TARGET,
+            "factor": _ratios.OF_IDEAL * many / few,
+        }
         return cheaper("", ours, rival, quadratics.SCORE, cost="step", **criterion)
 
     claim = all_of(
@@ -190,10 +242,15 @@ def _speedup(runs: Mapping[int, Outcome]) -> Claim:
         f"{f'{k:g}' if math.isfinite(k) else 'never'} with {n}"
         for n, k in needed.items()
     )
+    criterion = quadratics.SCORE, quadratics.TARGET, "step"
+    ratios = (
+        _ratios.saving(many, few, *criterion)
+        for few, many in itertools.pairwise(runs.values())
+    )
     evidence = (
         f"Steps to a hypergradient of {quadratics.TARGET} on the quadratic, with noise "
-        f"and identical workers: {', '.join(steps)}. Required: 75 % of each ideal "
-        "speedup."
+        f"and identical workers: {', '.join(steps)}; speedups: {', '.join(ratios)}. "
+        f"Required: {100 * _ratios.OF_IDEAL:g} % of each ideal speedup."
     )
     return statistics.reworded(claim, evidence, runs.values(), quadratics.SCORE)
 
@@ -216,4 +273,8 @@ PAPER = Paper(
     _parts,
     _report,
     optional=("mnist-cautious", "floors-SOBA"),
+    full="The full size has all of MNIST, IID and not, with a wider network, 5000 "
+    "steps and every method tuned, and up to 64 workers on the quadratic. It lacks the "
+    "paper's networks and step sizes, and, as we recall them, its experiments on CIFAR "
+    "and on hyperparameters.",
 )

@@ -11,6 +11,7 @@ from dbojax import algorithms, oracles
 from dbojax.base import Algorithm, Oracle
 from dbojax.bench import running, statistics
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.papers._ratios import NEW_SEEDS
 from dbojax.bench.registry.methods import Method, Setting
 from dbojax.bench.results import Comparison, Outcome
 
@@ -21,7 +22,15 @@ CASES = (0.0, 0.0), (1.0, 0.0), (0.0, 0.1), (1.0, 0.1)  # heterogeneity, noise
 LAST = 10  # evaluations, 20 steps apart, whose mean is a floor
 
 _STEP, _STEPS = 0.01, 3000
-_GRID = 1e-4, 2e-4, 4e-4, 8e-4, 16e-4  # upper step sizes, per worker
+_STEP_PER_WORKER = 4e-4  # of x; the noise floor then lies below the target
+ROUNDS = 10  # of multi-step compression
+# Step sizes of x at equal uploads, stored.
+EQUAL_UPLOADS = {
+    "CM-SOBA": 0.01,
+    "CM-SOBA-MSC": 0.1,
+    "EF-SOBA": 0.01,
+    "EF-SOBA-MSC": 0.1,
+}
 
 
 def _method(
@@ -31,7 +40,7 @@ def _method(
 
     def build(s: Setting, noise: float = 0.0) -> Algorithm:
         sizes = {"upper_step": s.upper_step, "lower_step": 4 * s.upper_step}
-        oracle = _noisy(oracles.soba(s.problem), noise)
+        oracle = noisy(oracles.soba(s.problem), noise)
         return factory(
             s.problem, compressor=s.compressor, oracle=oracle, **sizes, **keywords
         )
@@ -39,7 +48,7 @@ def _method(
     return Method(label, build, "server", compressor, tuned=("upper_step",))
 
 
-def _noisy(oracle: Oracle, deviation: float) -> Oracle:
+def noisy(oracle: Oracle, deviation: float) -> Oracle:
     """Add Gaussian noise to each entry of the directions."""
 
     def directions(key, *arguments):
@@ -56,8 +65,9 @@ METHODS = {
         _method("SOBA", algorithms.c_soba, "none"),
         _method("C-SOBA", algorithms.c_soba, "random_k:2"),
         _method("CM-SOBA", algorithms.cm_soba, "random_k:2"),
-        _method("CM-SOBA-MSC", algorithms.cm_soba, "random_k:2", rounds=10),
+        _method("CM-SOBA-MSC", algorithms.cm_soba, "random_k:2", rounds=ROUNDS),
         _method("EF-SOBA", algorithms.ef_soba, "random_k:2"),
+        _method("EF-SOBA-MSC", algorithms.ef_soba, "random_k:2", rounds=ROUNDS),
     )
 }
 
@@ -77,19 +87,37 @@ def floors_of(method: str, seeds: int) -> Experiment:
     )
 
 
-def speedup_of(workers: int, seeds: int) -> Experiment:
+def at_equal_uploads(method: str, seeds: int) -> Experiment:
+    """Return a method's experiment with a fixed budget of messages and of samples."""
+    rounds = ROUNDS if method.endswith("MSC") else 1
+    return Experiment(
+        task="worker_quadratic",
+        methods=[METHODS[method]],
+        keywords={"noise": 0.1 / rounds**0.5},
+        nodes=8,
+        steps=_STEPS // rounds,
+        evaluations=_STEPS // 20,
+        seeds=seeds,
+        seed_offset=NEW_SEEDS,
+        tune=15,
+        step_sizes={method: (EQUAL_UPLOADS[method], 0.0)},
+    )
+
+
+def speedup_of(workers: int, seeds: int, noise: float = 1.0) -> Experiment:
     """Return the experiment that finds the steps to the target with so many workers."""
     return Experiment(
         task="worker_quadratic:heterogeneity=0",
         methods=[METHODS["C-SOBA"]],
-        keywords={"noise": 1.0},
+        keywords={"noise": noise},
         nodes=workers,
-        steps=24_000 // workers,
+        steps=32_000 // workers,
         evaluations=125,
         seeds=seeds,
         goal=TARGET,
-        jobs=len(_GRID),
-        grid={"upper_step": [workers * size for size in _GRID]},
+        seed_offset=NEW_SEEDS,
+        jobs=seeds,
+        step_sizes={"C-SOBA": (workers * _STEP_PER_WORKER, 0.0)},
     )
 
 

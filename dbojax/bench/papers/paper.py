@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.registry.methods import METHODS, Method
 from dbojax.bench.report import tables
 from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import Claim
 
 __all__ = ["Claim", "Difference", "Figure", "Measurement", "Paper", "Size", "Table"]
 
-# For a first look; for two CPU cores; the paper's sizes, for an accelerator.
+# For a first look; for two CPU cores; larger models and runs, for an accelerator.
 Size = Literal["short", "default", "full"]
 
 
@@ -94,6 +96,8 @@ class Paper(NamedTuple):
     parts: Callable[[Size], Mapping[str, Experiment | Measurement]]
     report: Callable[[Mapping[str, Any]], Iterable[Reported]]
     optional: Collection[str] = ()  # parts without a verdict, which only `--only` runs
+    long: Collection[str] = ()  # parts with a verdict, which `--long` adds
+    full: str = ""  # what `--full` runs, and what it lacks of the paper's protocol
 
 
 def over_seeds(*comparisons: Comparison) -> str:
@@ -108,6 +112,13 @@ def over_seeds(*comparisons: Comparison) -> str:
 def legend(comparison: Comparison) -> str:
     """Define the columns of brief tables; a page does so once."""
     return f"{over_seeds(comparison)} MB count all links, both ways."
+
+
+def variant(name: str, label: str | None = None, **keywords: Any) -> Method:
+    """Return a method of the benchmark with keywords that its title does not show."""
+    method = METHODS[name]
+    build = functools.partial(method.build, **keywords)
+    return dataclasses.replace(method, label=label or method.label, build=build)
 
 
 def stored_steps(rows: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]:

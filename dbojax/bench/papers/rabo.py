@@ -10,9 +10,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from dbojax import federated, nodes
+from dbojax import federated, nodes, oracles
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import in_cpu_time
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.papers import _rabo_rates, _ratios
 from dbojax.bench.papers.paper import (
     Claim,
     Difference,
@@ -24,6 +26,7 @@ from dbojax.bench.papers.paper import (
     Table,
     legend,
     stored_steps,
+    variant,
 )
 from dbojax.bench.registry.problems import Problems
 from dbojax.bench.report import figures
@@ -84,6 +87,28 @@ LOSS_TUNING = Experiment(
     ),
     **_TUNED,
 )
+_SECOND_ORDER = (
+    variant("rafbo", "Hessian-vector products", oracle=oracles.soba),
+    variant("rafbo_full", "Hessian-vector products, full size", oracle=oracles.soba),
+)
+_COMPUTATION = dataclasses.replace(
+    LOSS_TUNING,
+    title="Loss tuning with second-order estimators",
+    methods=("rafbo", *_SECOND_ORDER),
+    keywords={"rule": "static", "linear_step": 0.1},
+    evaluations=30,
+    seed_offset=_ratios.NEW_SEEDS,
+    controls="none",
+    search=(),
+    grid={"upper_step": (0.0316, 0.1, 0.316), "lower_step": (0.316, 1.0)},
+    tune=6,
+    step_sizes={
+        "rafbo": (0.1, 1.0),
+        "Hessian-vector products": (0.1, 1.0),
+        "Hessian-vector products, full size": (0.1, 1.0),
+    },
+)
+_TARGET = 0.8  # of loss tuning, beyond what the cross-entropy reaches
 _LEARNED = 0.5  # below this accuracy, a comparison says nothing
 _NAMES = {"rabo": "RABO", "rafbo": "RAFBO"}
 
@@ -99,11 +124,12 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         loss_tuning = dataclasses.replace(loss_tuning, model="mlp:200:200", **common)
     fields = "task", "data", "side", "model", "partition", "batch_size", "capacities"
     setting = {name: getattr(few_shot, name) for name in fields}
+    further = {"computation": _COMPUTATION} | _rabo_rates.PARTS
     return {
         "few_shot": few_shot,
         "client_costs": Measurement(client_costs, setting, data="omniglot"),
         "loss_tuning": loss_tuning,
-    }
+    } | ({} if size == "short" else further)
 
 
 def _shortened(experiment: Experiment, *methods: str) -> Experiment:
@@ -182,6 +208,20 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         "cross-entropy.",
         "MB",
     )
+    if "computation" in results:
+        yield from _computation(results["computation"])
+        yield from _rabo_rates.report(results)
+
+
+def _computation(comparison: Comparison) -> Iterator[Reported]:
+    ours, *baselines = map(in_cpu_time, comparison.outcomes)
+    for each, models in zip(baselines, ("the same sub-", "whole "), strict=True):
+        statement = (
+            f"RAFBO needs less CPU time than a second-order estimator on {models}models"
+        )
+        yield _ratios.saves(statement, ours, each, _TARGET, _ratios.CLEARLY, "seconds")
+    remark = "The baselines are RAFBO with exact products in place of its differences."
+    yield Table.brief(comparison, remark)
 
 
 def fleet_in_words(comparison: Comparison) -> str:
@@ -243,4 +283,8 @@ PAPER = Paper(
     "Resource-limited Clients, arXiv:2512.24667",
     _parts,
     _report,
+    full="The full size has unscaled images, a convolutional network on Omniglot, a "
+    "wider one on MNIST, 2000 rounds and every method tuned. The experiments on the "
+    "rate and on CPU time keep their size. It lacks the paper's protocol and "
+    "baselines, which we do not know.",
 )

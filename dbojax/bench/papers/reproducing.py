@@ -41,16 +41,18 @@ def reproduce(
     resume: bool = True,
     tune: bool = False,
     progress: Callable[[str], object] | None = None,
+    long: bool = False,
 ) -> Reproduction:
     """Run the experiments of a paper, and compute a verdict for each of its claims.
 
     Args:
         paper: one of ``PAPERS``, or your own.
-        size: ``"short"``, ``"default"``, or ``"full"`` for the sizes of the paper.
+        size: ``"short"``, ``"default"``, or ``"full"`` for what ``paper.full`` says.
         out: directory for the page, its figures, and a directory for each experiment.
         resume: use the finished runs in ``out``. False discards them first.
         tune: search the step sizes again, instead of using the stored ones.
         progress: is told which part starts, e.g. ``print``; also shows progress bars.
+        long: also run the parts of ``paper.long``, and judge their claims.
     """
     _check.kind(paper, Paper, "paper", 'PAPERS["c2dfb"]')
     sizes = get_args(Size)
@@ -58,7 +60,7 @@ def reproduce(
     path = None if out is None else Path(out).expanduser()
     if path is not None:
         report.require()
-    parts = {k: v for k, v in paper.parts(size).items() if k not in paper.optional}
+    parts = judged_parts(paper, size, long)
     results, environments = {}, []
     names = reproduction.names_of(paper, path) if path else []
     with directory.claimed(path, names) as claimed:
@@ -78,11 +80,19 @@ def reproduce(
         differences = [each.text for each in reported if isinstance(each, Difference)]
         environment = running.merged(environments or [store.environment()])
         done = Reproduction(
-            paper, size, results, claims, exhibits, environment, differences
+            paper, size, results, claims, exhibits, environment, differences, long
         )
         if claimed is not None:
             reproduction.write(done, claimed)
     return done
+
+
+def judged_parts(
+    paper: Paper, size: Size, long: bool
+) -> dict[str, Experiment | Measurement]:
+    """Return the parts that a reproduction runs."""
+    skipped = {*paper.optional, *(() if long else paper.long)}
+    return {k: v for k, v in paper.parts(size).items() if k not in skipped}
 
 
 def run_part(
@@ -126,6 +136,26 @@ def compile_part(
     return True
 
 
+def cost_of(part: Experiment, tune: bool) -> tuple[int, float]:
+    """Estimate the runs of a part and their seconds, from each row's first steps."""
+    runs, seconds = 0, 0.0
+    for job in running.jobs_of(_as_run(part, tune)):
+        with comparing.precision(job.experiment):
+            for row in job.rows:
+                count = row.expected // job.experiment.steps
+                each = row.trainer.seconds_of(job.trainers.run(*row.example))
+                runs, seconds = runs + count, seconds + count * each
+    return runs, seconds
+
+
+def _as_run(part: Experiment, tune: bool) -> Experiment:
+    """Keep either the stored step sizes, or the search whose result they are."""
+    if not (part.tune and part.step_sizes):
+        return part
+    changes = {"step_sizes": {}} if tune else {"search": (), "grid": {}}
+    return dataclasses.replace(part, **changes)
+
+
 def _needs(program: Any) -> str:
     """Say what an executable needs, as far as its compiler does."""
     used, costs, said = program.memory_analysis(), program.cost_analysis() or {}, []
@@ -166,10 +196,7 @@ def _run(
     if isinstance(part, Measurement):
         result = part.function(**part.arguments)
         return json.loads(json.dumps(result)), store.environment()
-    experiment = part
-    if part.tune and part.step_sizes:  # they are the result of the whole search
-        changes = {"step_sizes": {}} if tune else {"search": (), "grid": {}}
-        experiment = dataclasses.replace(part, **changes)
+    experiment = _as_run(part, tune)
     results = running.compare([experiment], out and out / name, progress=bool(progress))
     if progress and results.reused:
         progress(f"Runs: {results.computed} computed, {results.reused} reused.")

@@ -24,6 +24,7 @@ class Reproduction:
     exhibits: list[Table | Figure]  # in the order of the page
     environment: dict[str, str]
     differences: list[str] = dataclasses.field(default_factory=list)  # from the paper
+    long: bool = False  # whether the long parts ran
 
     def as_text(self) -> str:
         """Return the tables, then the verdicts, for the terminal."""
@@ -44,6 +45,7 @@ class Reproduction:
         """Return the page, which links to the figures in its own directory."""
         escaped = formats.in_markdown
         flag = "" if self.size == "default" else f" --{self.size}"
+        flag += " --long" * self.long
         verdicts = [["claim", "verdict", "evidence"], *map(_row, self.claims)]
         parts = [
             f"# {escaped(self.paper.title)}",
@@ -70,7 +72,8 @@ class Reproduction:
 
     def _caveat(self) -> list[str]:
         caveat = "These runs are too short to test the claims. Use the default size."
-        return [caveat] if self.size == "short" else []
+        caveats = {"short": caveat, "full": self.paper.full}
+        return [caveats[self.size]] if caveats.get(self.size) else []
 
     def _differences(self) -> list[str]:
         text = " ".join(["How our setting differs:", *self.differences])

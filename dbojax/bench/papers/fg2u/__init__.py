@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import in_cpu_time
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.papers.fg2u import _measurements
+from dbojax.bench.papers.fg2u import _estimators, _measurements
 from dbojax.bench.papers.paper import (
     Claim,
     Difference,
@@ -29,7 +30,7 @@ from dbojax.bench.statistics import all_of, higher, reaches
 
 __all__ = ["PAPER"]
 
-_SCORE, _ERROR = "test_accuracy", "coefficient_error"
+_ERROR = "coefficient_error"
 _SHORT_UNROLL = 6  # what reverse mode could afford in the paper
 _LONGER = 16  # steps of the Hessian-free estimator in about the time of one of (FG)²U
 _LOWEST = 2e-4  # coefficient, so that no difference quotient meets a negative one
@@ -153,7 +154,7 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
         )
         arguments = bounds | {"equation": name, "seeds": equation.seeds}
         parts[f"{name}_newton"] = Measurement(_measurements.gauss_newton, arguments)
-    return parts
+    return parts if size == "short" else parts | _estimators.PARTS
 
 
 def _stored(part: Any, rates: Mapping[str, float]) -> Experiment:
@@ -194,6 +195,8 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
     yield _memory(results["memory"])
     yield from _tokens(results["token_weights"], results["short_unroll"])
     yield from _condensation(results["condensation"], results["condensation_time"])
+    if "phases" in results:
+        yield from _estimators.report(results)
     yield from _equations(results)
 
 
@@ -236,19 +239,16 @@ def _with_row(table: Table, other: Comparison, change: str) -> Table:
 def _condensation(images: Comparison, longer: Comparison) -> Iterator[Claim | Table]:
     ours, truncated, free, exact = images.outcomes
     cause = f"Exact gradients reach {statistics.scored(exact)}."
-    claim = all_of(
-        "Condensation: (FG)²U beats biased hypergradients at equal steps",
-        (higher("", ours, rival, least=0.5) for rival in (truncated, free)),
-        cause,
-    )
-    rows = ours, truncated, free
-    ends = (f"{each.title}: {statistics.scored(each)}" for each in rows)
-    evidence = f"{'; '.join(ends)}. Required: the best mean."
-    yield statistics.reworded(claim, evidence, rows, _SCORE)
+    for each in truncated, free:
+        statement = (
+            f"Condensation: (FG)²U beats {each.title} hypergradients at equal steps"
+        )
+        yield higher(statement, ours, each, least=0.5)._replace(cause=cause)
     [rival] = longer.outcomes
-    statement = "Condensation: (FG)²U beats biased hypergradients at equal time"
+    statement = "Condensation: (FG)²U beats Hessian-free hypergradients at equal time"
     claim = higher(statement, ours, rival, least=0.5)
-    yield statistics.at_equal(claim._replace(cause=cause), ours, rival, "seconds")
+    timed = in_cpu_time(ours), in_cpu_time(rival)
+    yield statistics.at_equal(claim._replace(cause=cause), *timed, "seconds")
     real = statistics.scored(ours, "real_accuracy")
     remark = (
         "x is one image for each class. The score is that of 5 new networks that train "
@@ -308,4 +308,8 @@ PAPER = Paper(
     "Optimization, arXiv:2406.14095",
     _parts,
     _report,
+    full="The full size has the paper's unrolls and directions, its convolutional "
+    "network and 10 000 steps in condensation, and its 5000 steps on the PDEs. The "
+    "experiments on accuracy, phases and devices keep their size. It lacks GPT-2 and "
+    "real texts, CIFAR, more than one image per class, and the PDEs' wider starts.",
 )

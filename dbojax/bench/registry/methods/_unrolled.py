@@ -67,7 +67,7 @@ def _fg2u_plus(
     )
 
 
-def _personal(label: str, estimator: Callable[..., Hypergradient]) -> Method:
+def personal(label: str, estimator: Callable[..., Hypergradient]) -> Method:
     """Return Adam on the mean of the nodes' estimates, the baselines of (FG)²U."""
 
     def build(
@@ -101,10 +101,10 @@ METHODS: dict[str, Method] = {
     "fg2u_plus": Method(
         "(FG)²U+", _fg2u_plus, "server", None, adam=True, personal=True
     ),
-    "fg2u_zo": _personal("(FG)²U-ZO", hypergradients.zeroth_order),
-    "unrolled": _personal("exact unrolled gradient", hypergradients.reverse),
-    "nested": _personal("exact, nested checkpoints", hypergradients.nested),
-    "binomial": _personal("exact, binomial checkpoints", hypergradients.binomial),
-    "truncated": _personal("truncated", _truncated),
-    "hessian_free": _personal("Hessian-free", hypergradients.hessian_free),
+    "fg2u_zo": personal("(FG)²U-ZO", hypergradients.zeroth_order),
+    "unrolled": personal("exact unrolled gradient", hypergradients.reverse),
+    "nested": personal("exact, nested checkpoints", hypergradients.nested),
+    "binomial": personal("exact, binomial checkpoints", hypergradients.binomial),
+    "truncated": personal("truncated", _truncated),
+    "hessian_free": personal("Hessian-free", hypergradients.hessian_free),
 }
