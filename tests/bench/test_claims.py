@@ -10,7 +10,7 @@ import pytest
 
 from dbojax import algorithms, federated, optim
 from dbojax.bench import Comparison, Experiment, sweeps
-from dbojax.bench.papers import PAPERS, Claim, Difference, Figure, Table, csoba
+from dbojax.bench.papers import PAPERS, Claim, Difference, Figure, Table, _ratios, csoba
 from dbojax.bench.papers.paper import Size
 from dbojax.bench.registry.entries import entries_of
 from dbojax.bench.report import figures
@@ -32,6 +32,7 @@ ACCURACY = "test_accuracy", 0.05, 0.15, 0.99
 OURS = "c2dfb", "ef_soba"
 OURS += "c_soba", "cm_soba", "ef_soba+ternary", "EF-SOBA"
 OURS += "CM-SOBA-MSC", "rabo", "rafbo", "fg2u", "fg2u_zo", "cd_adam"
+OURS += "C²DFB", "EF-SOBA-MSC", "RABO", "RAFBO", "two phases"
 SIZES = [
     pytest.param(size, marks=[pytest.mark.slow] * (size != "default"))
     for size in get_args(Size)
@@ -42,10 +43,20 @@ def task_of(point):
     return getattr(point.task, "__name__", point.task)
 
 
+def is_at_equal_uploads(point):
+    return point.task == "worker_quadratic" and point.tune
+
+
 def is_ours(entry, point):
     identical = point.keywords.get("heterogeneity") == 0 or ":hetero" in task_of(point)
     if any(each.endswith("_plus") for each in map(str, point.methods)):
         return entry.name.endswith(("_plus", "_plus_tree"))
+    if point.keywords.get("noise", 0) > 1:  # a control
+        return False
+    if is_at_equal_uploads(point):
+        return entry.name.endswith("MSC")
+    if "two phases" in point.step_sizes:
+        return entry.name == "two phases"
     return entry.name in OURS or (entry.name == "C-SOBA" and identical)
 
 
@@ -91,8 +102,11 @@ def comparison(swept, point, entries, ours, rivals, world):
     for entry in entries:
         own = is_ours(entry, point)
         kind = ours if own else rivals
-        runs = [[world.factor ** (1 if own else 0.5) * ends[kind]] * 12] * point.seeds
-        cost = (world.cost if own else 1) / point.nodes
+        end = world.factor ** (1 if own else 0.5) * ends[kind]
+        if kind == "best":  # RABO's rate
+            end /= swept.get("coverage", 1) * swept.get("steps", 1)
+        runs = [[end] * 12] * point.seeds
+        cost = (world.cost if own or is_at_equal_uploads(point) else 1) / point.nodes
         made = toys.outcome(
             entry.name,
             *runs,
@@ -131,6 +145,11 @@ def measured(name, value, seeds):
         rows = {"(FG)²U+": [value, value], "reverse mode": [value, 9 * value]}
         rows["binomial checkpoints"] = [value / 4] * 2
         return {"depths": [30, 3000], "rows": rows, "cosines": [[value] * seeds] * 2}
+    if name == "accuracy":
+        ours = dict.fromkeys(("32", "8192"), (value / 2,))
+        return ours | dict.fromkeys(("truncated", "Hessian-free"), (value,))
+    if name == "devices":
+        return {"alone": [4 * value], "shared": [value], "deviation": [1e-7 * value]}
     if name == "client_costs":
         costs = (
             (c, dict.fromkeys(("bytes", "operations"), value * c**value))
@@ -181,6 +200,7 @@ def test_each_claim_can_be_reproduced_but_not_against_a_broken_rival(paper):
     assert not [c for c in claims(paper, "default", "best", "fair") if not c.held]
     alone = (
         "C-SOBA has",
+        "The error of RA",
         "Token weights",
         "(FG)²U finds",
         "EF-SOBA+ finds",
@@ -197,14 +217,15 @@ WORLDS = World(3, 777, 0.97, 300.0), World(7, 888, 0.93, 500.0)
 DEFINITIONS = (
     *("Required:", "Tuning", "Gain:", "MB count", "MiB of", "The margin", "The last "),
     *("x is one", "With x frozen", "The backbone", "The model takes", "The score is"),
-    *("The data are", "Decoys are", "A client draws", "Clients by", "The rate falls"),
+    *("The data are", "Decoys are", "A client draws", "Clients by", "The first phase"),
     *("All columns have", "RAFBO has its", "Gauss-Newton takes", "On ridge regression"),
-    "We required",
+    *("We required", "The baselines are"),
 )
 # These list verdicts, or targets that were missed in both sets of runs.
 LISTS = re.compile(r"fails on:|undecided on:|Neither reaches|on 0 of \d tasks|never")
 # Claims that compare no baseline's runs with ours.
 ALONE = "The memory", "(FG)²U+ stays", "A small client", "Token weights", "C-SOBA has"
+ALONE += "With 32 directions", "With 8192 directions", "The work of"
 DATA = "phishing", "mushrooms", "a9a", "w8a", "CIFAR", "Newsgroups", "transformer"
 
 
@@ -251,6 +272,27 @@ def test_no_sentence_is_false_of_other_runs(paper, size, ours, rivals):
     ]
 
 
+def test_a_ratio_pairs_the_seeds_and_leaves_none_out():
+    def reaching(*steps):
+        runs = ([0.9 if k >= at else 0.5 for k in range(1, 9)] for at in steps)
+        return toys.outcome("method", *runs)
+
+    for ours, baseline, wanted in (
+        ((1, 2, 4), (8, 6, 4), "3 (1 to 8)"),
+        ((2, 2, 99), (4, 4, 4), "2 (0 to 2)"),
+        ((2, 2, 2), (4, 99, 99), "at least 4 (2 to 4)"),
+        ((2, 99, 99), (4, 4, 4), "never reached"),
+    ):
+        pair = reaching(*ours), reaching(*baseline)
+        assert _ratios.saving(*pair, "test_accuracy", 0.8) == wanted
+
+
+def test_a_claim_holds_only_if_its_control_fails():
+    made = [Claim("", held, "Seen.") for held in (True, None, False)]
+    assert [_ratios.controlled(made[0], c).held for c in made] == [None, None, True]
+    assert [_ratios.controlled(made[2], c).held for c in made] == [False] * 3
+
+
 def test_the_variant_of_c_soba_is_chosen_by_validation_loss():
     [point] = rows_of("csoba", "short")["mnist"]
     made = comparison(*point, "best", "fair", DECLARED)
@@ -264,7 +306,13 @@ def test_the_variant_of_c_soba_is_chosen_by_validation_loss():
 @pytest.mark.parametrize("paper", [name for name in PAPERS if name != "plus"])
 def test_a_paper_has_five_seeds_and_says_how_its_setting_differs(paper):
     for name, points in rows_of(paper, "default").items():
-        assert name in PAPERS[paper].optional or points[0][1].seeds >= 5
+        least = 3 if name in PAPERS[paper].long else 5
+        assert name in PAPERS[paper].optional or points[0][1].seeds >= least
+        for _, point, entries in points:  # the default searches nothing
+            given = point.step_sizes or "upper_step" in point.keywords
+            sized = any(entry.step_names for entry in entries)
+            assert given or not sized or name in PAPERS[paper].optional
+    assert "It lacks" in PAPERS[paper].full
     reported = report(paper, "default", "best", "fair")
     assert any(isinstance(each, Difference) for each in reported)
 

@@ -13,8 +13,8 @@ from scipy.special import expit
 
 from dbojax import algorithms, data
 from dbojax.bench import Experiment, papers
-from dbojax.bench.papers import csoba_quadratics, rabo
-from dbojax.bench.papers.fg2u import _measurements
+from dbojax.bench.papers import _rabo_rates, csoba, csoba_quadratics, rabo
+from dbojax.bench.papers.fg2u import _estimators, _measurements
 from dbojax.bench.registry.trainers import Trainers
 from dbojax.data import downloads
 from tests.data.test_loading import idx
@@ -148,6 +148,41 @@ def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
 def test_only_heterogeneity_leaves_a_floor_without_noise():
     identical, heterogeneous, noisy, _ = csoba_quadratics.floors("C-SOBA", seeds=1)
     assert 100 * identical < noisy < heterogeneous
+
+
+def first_row(part, **changes):
+    part = dataclasses.replace(part, **changes)
+    return papers.reproducing.run_part("part", part, None).outcomes[0]
+
+
+@pytest.mark.slow
+def test_the_speedup_fails_if_the_workers_share_one_batch():
+    parts = csoba.PAPER.parts("short")
+    few, many, control = (
+        first_row(parts[name]) for name in ("speedup-4", "speedup-16", "control")
+    )
+    assert csoba_quadratics.steps_of(many) < csoba_quadratics.steps_of(few) / 2
+    assert csoba._speedup({4: few, 16: control}).held is False
+
+
+@pytest.mark.slow
+def test_the_rate_in_the_coverage_fails_if_the_clients_share_one_batch():
+    part = _rabo_rates.PARTS["coverage-control"]
+    rafbo = {"methods": part.methods[1:], "step_sizes": {"RAFBO": (1.0, 0.5)}}
+    one, many, control = (
+        first_row(part, keywords=keywords, seeds=1, steps=500, **rafbo)
+        for keywords in ({"coverage": 1}, {"coverage": 16}, part.keywords)
+    )
+    assert _rabo_rates.falls("", "C", (1, 16), (one, many)).held
+    assert _rabo_rates.falls("", "C", (1, 16), (one, control)).held is False
+
+
+@pytest.mark.slow
+def test_the_error_of_forward_gradients_follows_their_variance():
+    part = changed(_estimators.PARTS["accuracy"], side=4, model="mlp:4", seeds=1)
+    found = part.function(**part.arguments | {"batch_size": 8})
+    for b in 32, 8192:  # the relative variance is (N - 1) / b
+        assert found[str(b)][0] == pytest.approx((159 / (159 + b)) ** 0.5, rel=0.3)
 
 
 @pytest.mark.slow

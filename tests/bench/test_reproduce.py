@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import functools
 import io
+import itertools
 import re
 from unittest import mock
 
@@ -11,6 +12,7 @@ import pytest
 
 from dbojax import cli
 from dbojax.bench import Experiment, command, papers
+from dbojax.bench.engine import training
 from dbojax.bench.papers import (
     Claim,
     Difference,
@@ -110,6 +112,30 @@ def test_optional_parts_run_only_by_name_and_differences_follow_the_verdicts(
     assert f"Seen. |{differences}" in (tmp_path / "toy.md").read_text("utf-8")
     assert CALLS == [2]
     assert reproduce("--only", "to-3") == (0, "[0, 1, 4]\n")
+
+
+def test_long_parts_run_on_request(reproduce, monkeypatch, tmp_path):
+    both = {f"to-{n}": Measurement(squares, {"count": n}) for n in (2, 3)}
+    paper = TOY._replace(parts=lambda size: both, report=lambda _: [], long=["to-3"])
+    monkeypatch.setitem(papers.PAPERS, "toy", paper)
+    assert "`--long` runs further" in reproduce()[1]
+    assert "`--long`" not in reproduce("--long")[1]
+    assert CALLS == [2, 2, 3]
+    assert "reproduce toy --long" in (tmp_path / "toy.md").read_text("utf-8")
+
+
+@pytest.mark.slow
+def test_the_full_size_says_what_it_lacks_and_costs_before_it_starts(
+    reproduce, monkeypatch
+):
+    monkeypatch.setitem(papers.PAPERS, "toy", TOY._replace(full="It lacks cubes."))
+    monkeypatch.setattr(reproducing, "_run", mock.Mock(side_effect=ValueError("start")))
+    # Each reading of the clock adds a minute: 20 steps and 2 evaluations take 22.
+    clock = mock.Mock(perf_counter=itertools.count(0, 60).__next__)
+    monkeypatch.setattr(training, "time", clock)
+    text = reproduce("--full", "--tune")[1]
+    wanted = r"lacks cubes.*digits: about 3 runs.*Estimated cost: 66.0 minutes.*start"
+    assert re.search(wanted, text, re.DOTALL), text
 
 
 @pytest.mark.slow

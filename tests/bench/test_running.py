@@ -15,6 +15,7 @@ import pytest
 import dbojax as dbo
 from dbojax import bench, cli
 from dbojax.bench import Experiment, command, experiment_files, statistics
+from dbojax.bench._outcomes import in_cpu_time
 from dbojax.bench.engine import scoring, training
 from dbojax.bench.registry import tasks
 from dbojax.bench.registry.trainers import Trainers
@@ -470,3 +471,25 @@ def test_a_caption_has_only_a_used_consensus_step_and_the_true_nodes():
         "c2dfb",
         "d_soba+sign",
     ]
+
+
+@pytest.mark.slow
+def test_constant_rates_and_later_seeds_give_the_same_first_steps(tmp_path):
+    def run(**changes):
+        given = {"methods": ["cd_adam"], "step_sizes": {"cd_adam": (0, 0.01)}}
+        results = bench.run(toys.experiment(**given, **changes), out=tmp_path)
+        return results, results.comparisons[0].outcomes[0]
+
+    # By default, the rate first drops after half of the steps.
+    _, decayed = run(steps=40, evaluations=4)
+    results, constant = run(schedule="constant")
+    losses = constant.column("validation_loss")
+    np.testing.assert_allclose(losses, decayed.column("validation_loss")[:2])
+    assert "constant step sizes" in " ".join(str(results).split())
+    results, later = run(schedule="constant", seed_offset=1)
+    assert (results.computed, results.reused) == (1, 1)
+    assert later.curves[0] == constant.curves[1] != later.curves[1]
+    assert in_cpu_time(later).curves[0] == in_cpu_time(constant).curves[1]
+    assert in_cpu_time(later).curves != later.curves
+    with pytest.raises(ValueError, match="Tuning uses the later seeds"):
+        Experiment(seed_offset=999_999)

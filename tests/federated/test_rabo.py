@@ -312,3 +312,17 @@ def test_an_objective_with_auxiliary_outputs_is_named(make, name):
     method = make(problem, **given)
     with pytest.raises(ValueError, match=f"`problem.{name}` must return a float"):
         jax.eval_shape(lambda: method.step(jax.random.key(0), method.init(x, x), x))
+
+
+def test_a_small_client_trains_every_entry_of_its_own_y():
+    problem = dbo.Problem(
+        lambda x, y, t: sum(jnp.sum((a - t) ** 2) for a in y),
+        lambda x, y, t: sum(jnp.sum((a - b) ** 2) for a, b in zip(y, x, strict=True)),
+    )
+    labels, zeros = (["a", "b", "c"],) * 2, [jnp.zeros((1, 8))] * 3
+    method = F.rabo(
+        problem, capacities=[1.0, 0.25], labels=labels, upper_step=0.05, lower_step=0.3
+    )
+    start = method.init(zeros, zeros)
+    state, _ = dbo.run(method, jax.random.key(0), start, jnp.ones(2), 20)
+    assert np.all(state.y)

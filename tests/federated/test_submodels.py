@@ -131,6 +131,20 @@ def test_windows_are_exact_for_late_rounds_and_never_stand_still():
         assert all(stride % size for stride in strides)
 
 
+@pytest.mark.parametrize(("number", "size"), [(0, 6), (2, 8), (4, 12), (6, 12), (1, 7)])
+def test_default_windows_reach_every_unit_and_shift_only_if_they_must(number, size):
+    group = Group("h", number, size, size, held=tuple(range(1, size + 1)))
+    rounds = 2**31 - 1 - np.arange(size, dtype=np.int32)
+    found, plain = (
+        np.asarray(orders(F.staggered(stride), group, rounds))
+        for stride in (None, default_stride(group))
+    )
+    for client, k in enumerate(group.held):
+        assert len(np.unique(found[:, client, :k])) == size
+        reaches_all = len(np.unique(plain[:, client, :k])) == size
+        assert np.array_equal(found[:, client], plain[:, client]) == reaches_all
+
+
 def test_random_sets_are_uniform_and_independent():
     rounds, k, size = 4000, 3, 8
     a, b = (

@@ -87,3 +87,21 @@ def test_bad_settings():
         ValueError, match=r"`directions` must be a positive integer .* 1.5"
     ):
         h.zeroth_order(None, None, 1.5)
+
+
+@pytest.mark.parametrize(
+    ("of_x", "of_loss", "step"),
+    [
+        ("float64", "float64", 1e-4),
+        ("float32", "float32", 1e-2),
+        ("float64", "float32", 1e-2),
+        ("bfloat16", "bfloat16", 0.1),
+    ],
+)
+def test_the_default_step_suits_the_least_precise_dtype(of_x, of_loss, step):
+    """At its minimum, the difference quotient of a square is the step itself."""
+    problem = dbo.Problem(*[lambda x, y, batch: (y**2).astype(of_loss)] * 2)
+    hyper = h.zeroth_order(problem, lambda key, x, y, batch: x, 1)
+    x = jnp.zeros((), of_x)
+    quotient = jax.jit(hyper.estimate)(jax.random.key(0), x, x, (), None)[0]
+    assert abs(float(quotient)) == pytest.approx(step, rel=0.02)
