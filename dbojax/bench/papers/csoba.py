@@ -171,15 +171,15 @@ def _nearly_a_tenth(
     return statistics.reworded(claim, evidence, (ours, soba), _SCORE)
 
 
-def _lower(ours: Outcome, rival: Outcome, factor: float) -> Claim:
-    options = {"factor": factor, "least": 0.1, "last": quadratics.LAST}
+def _lower(ours: Outcome, rival: Outcome, factor: float, least: float = 0.1) -> Claim:
+    options = {"factor": factor, "least": least, "last": quadratics.LAST}
     return higher("", ours, rival, quadratics.SCORE, medians=True, **options)
 
 
 def _multi_step(runs: Mapping[str, Comparison]) -> Iterator[Claim]:
     for name in (name for name in runs if f"{name}-MSC" in runs):
         pair = plain, ours = [runs[n].outcomes[0] for n in (name, f"{name}-MSC")]
-        claim = _lower(ours, plain, _ratios.CLEARLY)
+        claim = _lower(ours, plain, _ratios.CLEARLY, quadratics.TARGET)
         ends = (statistics.final(o, quadratics.SCORE, quadratics.LAST) for o in pair)
         claim = claim._replace(
             statement=f"{name}-MSC beats {name} at equal uploads and samples",

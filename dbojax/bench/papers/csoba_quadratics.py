@@ -24,11 +24,12 @@ LAST = 10  # evaluations, 20 steps apart, whose mean is a floor
 _STEP, _STEPS = 0.01, 3000
 _STEP_PER_WORKER = 4e-4  # of x; the noise floor then lies below the target
 ROUNDS = 10  # of multi-step compression
-# Step sizes of x at equal uploads, stored.
+# Step sizes of x at equal uploads: those tried, per round, and the stored ones.
+_GRID = 0.00316, 0.00562, 0.01, 0.0178
 EQUAL_UPLOADS = {
-    "CM-SOBA": 0.01,
+    "CM-SOBA": 0.00562,
     "CM-SOBA-MSC": 0.1,
-    "EF-SOBA": 0.01,
+    "EF-SOBA": 0.00562,
     "EF-SOBA-MSC": 0.1,
 }
 
@@ -99,7 +100,8 @@ def at_equal_uploads(method: str, seeds: int) -> Experiment:
         evaluations=_STEPS // 20,
         seeds=seeds,
         seed_offset=NEW_SEEDS,
-        tune=15,
+        grid={"upper_step": [round(rounds * size, 5) for size in _GRID]},
+        tune=len(_GRID),
         step_sizes={method: (EQUAL_UPLOADS[method], 0.0)},
     )
 

@@ -102,11 +102,9 @@ _COMPUTATION = dataclasses.replace(
     search=(),
     grid={"upper_step": (0.0316, 0.1, 0.316), "lower_step": (0.316, 1.0)},
     tune=6,
-    step_sizes={
-        "rafbo": (0.1, 1.0),
-        "Hessian-vector products": (0.1, 1.0),
-        "Hessian-vector products, full size": (0.1, 1.0),
-    },
+    step_sizes=dict.fromkeys(
+        ["rafbo", *(each.label for each in _SECOND_ORDER)], (0.0316, 1.0)
+    ),
 )
 _TARGET = 0.8  # of loss tuning, beyond what the cross-entropy reaches
 _LEARNED = 0.5  # below this accuracy, a comparison says nothing
