@@ -68,17 +68,18 @@ def _constant(*rates: float) -> Experiment:
     )
 
 
+_RECALLED = 0.001, 0.003, 0.005, 0.007, 0.009, 0.01
 _PROTOCOLS = {  # by the suffix of their parts
     "-recalled": _Protocol(
         "recalled protocol",
         1e-3,
-        _constant(0.001, 0.003, 0.005, 0.01),
+        _constant(*_RECALLED),
         dict.fromkeys(_SETS, (0.01,) * 4),  # R1
     ),
     "-constant": _Protocol(
         "all tuned, constant rates",
         1e-3,
-        _constant(0.003, 0.01, 0.03, 0.1, 0.3, 1.0),
+        _constant(*_RECALLED, 0.03, 0.1, 0.3, 1.0),
         dict.fromkeys(_SETS, (0.01,) * 4),  # R2
     ),
     "": _Protocol(

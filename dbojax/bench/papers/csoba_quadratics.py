@@ -28,9 +28,9 @@ ROUNDS = 10  # of multi-step compression
 _GRID = 0.00316, 0.00562, 0.01, 0.0178
 EQUAL_UPLOADS = {
     "CM-SOBA": 0.00562,
-    "CM-SOBA-MSC": 0.1,
+    "CM-SOBA-MSC": 0.0562,
     "EF-SOBA": 0.00562,
-    "EF-SOBA-MSC": 0.1,
+    "EF-SOBA-MSC": 0.0562,
 }
 
 

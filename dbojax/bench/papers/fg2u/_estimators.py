@@ -134,7 +134,7 @@ def _division(setting: Mapping[str, Any]) -> dict[str, list[float]]:
 _TWO_PHASES = dataclasses.replace(
     _unrolled.METHODS["hessian_free"], label="two phases", build=_two_phases
 )
-_RATES = {"two phases": 0.1, "fg2u": 0.0316, "hessian_free": 0.1}  # stored
+_RATES = {"two phases": 0.1, "fg2u": 0.0316, "hessian_free": 0.0316}  # stored
 PARTS = {
     "accuracy": Measurement(errors, _IMAGES.as_dict(), data="mnist"),
     "devices": Measurement(division, _IMAGES.as_dict(), data="mnist"),
