@@ -52,7 +52,7 @@ _METHODS = {
 _GRIDS = {  # of the step size of y
     "c2dfb": (65.0, 130.0, 260.0, 520.0),
     "ma_dsbo": (125.0, 250.0, 500.0, 1000.0),
-    "mdbo_published": (60.0, 125.0, 250.0, 500.0),
+    "mdbo_published": (125.0, 250.0, 500.0, 1000.0),
     "mdbo": (250.0, 500.0, 1000.0, 2000.0),
 }
 # By partition, from searches on the ring with 5000 words.
