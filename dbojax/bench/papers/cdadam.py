@@ -55,12 +55,14 @@ class _Protocol(NamedTuple):
     target: float  # of the squared gradient norm, for the bytes
     experiment: Experiment
     rates: Mapping[str, tuple[float, ...]]  # of the methods, stored
+    share: float = 1.0  # of the steps, after which the gradients are compared
 
 
 def _constant(*rates: float) -> Experiment:
     return dataclasses.replace(
         _REGRESSION,
-        steps=500,
+        steps=1000,
+        evaluations=200,
         schedule="constant",
         seed_offset=_ratios.NEW_SEEDS,
         grid={"lower_step": rates},
@@ -74,13 +76,25 @@ _PROTOCOLS = {  # by the suffix of their parts
         "recalled protocol",
         1e-3,
         _constant(*_RECALLED),
-        dict.fromkeys(_SETS, (0.01,) * 4),  # R1
+        {
+            "phishing": (0.009, 0.01, 0.01, 0.01),
+            "mushrooms": (0.01, 0.01, 0.01, 0.01),
+            "a9a": (0.007, 0.01, 0.01, 0.01),
+            "w8a": (0.007, 0.01, 0.01, 0.01),
+        },
+        share=0.5,
     ),
     "-constant": _Protocol(
         "all tuned, constant rates",
         1e-3,
         _constant(*_RECALLED, 0.03, 0.1, 0.3, 1.0),
-        dict.fromkeys(_SETS, (0.01,) * 4),  # R2
+        {
+            "phishing": (0.009, 0.3, 0.01, 0.3),
+            "mushrooms": (0.01, 0.3, 0.03, 0.01),
+            "a9a": (0.007, 0.3, 0.01, 0.1),
+            "w8a": (0.007, 0.3, 0.01, 0.1),
+        },
+        share=0.5,
     ),
     "": _Protocol(
         "all tuned, decaying rates",
@@ -199,7 +213,7 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         "not checked against the paper: constant rates from 0.001 to 0.01 in the "
         "regression, and one small rate for all methods on the network, for which we "
         "take CD-Adam's. A decaying rate falls tenfold after half and after three "
-        "quarters of the steps."
+        "quarters of the steps. The stored constant rates are the best for 500 steps."
     )
     ran = [
         (protocol, sets)
@@ -252,16 +266,23 @@ def _fewer_bytes(protocol: _Protocol, sets: list[Comparison]) -> Claim:
 def _smaller_gradient(
     baseline: str, protocol: _Protocol, sets: list[Comparison]
 ) -> Claim:
-    pairs = _pairs(sets, baseline).values()
+    e = sets[0].experiment
+    count = round(protocol.share * e.evaluations)
+
+    def early(outcome: Outcome) -> Outcome:
+        curves = [{k: v[:count] for k, v in each.items()} for each in outcome.curves]
+        return dataclasses.replace(outcome, curves=curves)
+
+    pairs = [(early(a), early(b)) for a, b in _pairs(sets, baseline).values()]
     options = {"least": 1e-3, "last": _LAST, "medians": True}
     claim = all_of(
-        f"CD-Adam ends at a smaller gradient than AMSGrad with {_BASELINES[baseline]} "
+        f"CD-Adam has a smaller gradient than AMSGrad with {_BASELINES[baseline]} "
         f"({protocol.name})",
         (higher("", *pair, _GRADIENT, **options) for pair in pairs),
     )
     found = (_ratios.ratio(_ends(theirs), _ends(ours)) for ours, theirs in pairs)
     evidence = (
-        f"Its squared norm over CD-Adam's after {sets[0].experiment.steps} steps, on "
+        f"Its squared norm over CD-Adam's at step {protocol.share * e.steps:g}, on "
         f"the same sets: {', '.join(found)}. Required: above 1 on each."
     )
     return statistics.reworded(claim, evidence, sum(pairs, ()), _GRADIENT)
