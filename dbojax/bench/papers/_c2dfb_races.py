@@ -60,7 +60,7 @@ _RUNS = {
     "iid": {"c2dfb": _Run(2, 520), "ma_dsbo": _Run(2, 500), "mdbo": _Run(8, 2000)},
     "skew": {"c2dfb": _Run(4, 260), "ma_dsbo": _Run(8, 250), "mdbo": _Run(16, 1000)},
 }
-_ALL_WORDS = _RUNS["skew"] | {"ma_dsbo": _Run(10, 250), "mdbo_published": _Run(60, 250)}
+_ALL_WORDS = _RUNS["skew"] | {"ma_dsbo": _Run(10, 250), "mdbo_published": _Run(60, 500)}
 _POSTS = Experiment(
     task="word_coefficients",
     data="20newsgroups",
