@@ -56,6 +56,11 @@ class Program:
             return NotImplemented
         return (self.content, self.python) == (other.content, other.python)
 
+    @property
+    def result_types(self) -> list:
+        """The shape and dtype of each leaf of the results."""
+        return [result.aval for result in self.jaxpr.outvars]
+
     def uses(self, arguments: int) -> np.ndarray:
         """Return which results depend on the last arguments: (results, arguments)."""
         results = np.eye(self.results.num_leaves, dtype=bool).tolist()
@@ -288,11 +293,15 @@ class Jitted:
 
     def __call__(self, *args: Tree) -> Tree:
         """Call the function."""
-        return self._compiled(*self._trace(args), *args)
+        program, read = self._trace(args)
+        with _thread_pool.own_program():
+            return self._compiled(program, read, *args)
 
     def lower(self, *args: Tree) -> jax.stages.Lowered:
         """Return the program for arguments, or for their shapes, before it runs."""
-        return self._compiled.lower(*self._trace(args), *args)
+        program, read = self._trace(args)
+        with _thread_pool.own_program():
+            return self._compiled.lower(program, read, *args)
 
     def read(self, *args: Tree) -> list:
         """Return the arrays that the function reads from elsewhere.
