@@ -13,6 +13,7 @@ import jax
 import pytest
 
 import dbojax
+from benchmarks import verdicts
 from dbojax import cli
 from dbojax.bench import command, sweeps
 from dbojax.bench.registry import entries
@@ -92,6 +93,10 @@ def measured(page, heading, row):
     text = (DOCS.parent / f"benchmarks/results/{page}.md").read_text("utf-8")
     rest = text[text.index(f"## {heading}") :]
     return cells(re.search(rf"^\| {re.escape(row)}.*", rest, re.M)[0])
+
+
+def test_the_manual_has_the_verdict_of_every_claim():
+    assert f"{verdicts.table()}\n\n" in verdicts.PAGE.read_text("utf-8")
 
 
 def test_the_figures_of_the_readme_are_those_of_the_result_pages():

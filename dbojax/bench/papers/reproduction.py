@@ -45,7 +45,7 @@ class Reproduction:
         """Return the page, which links to the figures in its own directory."""
         escaped = formats.in_markdown
         flag = "" if self.size == "default" else f" --{self.size}"
-        flag += " --long" * self.long
+        flag += " --long" * bool(self.long and self.paper.long)
         verdicts = [["claim", "verdict", "evidence"], *map(_row, self.claims)]
         parts = [
             f"# {escaped(self.paper.title)}",
