@@ -249,16 +249,15 @@ def _pairs(sets: list[Comparison], baseline: str) -> dict[str, tuple[Outcome, Ou
 def _fewer_bytes(protocol: _Protocol, sets: list[Comparison]) -> Claim:
     pairs, target = _pairs(sets, "amsgrad"), protocol.target
     claim = all_of(
-        "CD-Adam reaches a small gradient with far fewer bytes than AMSGrad "
-        f"({protocol.name})",
+        f"CD-Adam reaches a squared gradient norm of {statistics.number(target)} with "
+        f"far fewer bytes than AMSGrad ({protocol.name})",
         (cheaper("", *p, _GRADIENT, target=target, factor=2) for p in pairs.values()),
     )
     found = (
         f"{_ratios.saving(*p, _GRADIENT, target)} on {n}" for n, p in pairs.items()
     )
     evidence = (
-        f"AMSGrad's bytes to a squared norm of {statistics.number(target)}, over "
-        f"CD-Adam's: {', '.join(found)}. Required: 2 on every set."
+        f"AMSGrad's bytes over CD-Adam's: {', '.join(found)}. Required: 2 on every set."
     )
     return statistics.reworded(claim, evidence, sum(pairs.values(), ()), _GRADIENT)
 
@@ -283,7 +282,8 @@ def _smaller_gradient(
     found = (_ratios.ratio(_ends(theirs), _ends(ours)) for ours, theirs in pairs)
     evidence = (
         f"Its squared norm over CD-Adam's at step {protocol.share * e.steps:g}, on "
-        f"the same sets: {', '.join(found)}. Required: above 1 on each."
+        f"the same sets: {', '.join(found)}. Required: above 1 on each, with one of "
+        f"the two at {options['least']} or less."
     )
     return statistics.reworded(claim, evidence, sum(pairs, ()), _GRADIENT)
 
