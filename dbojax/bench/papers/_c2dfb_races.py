@@ -18,7 +18,7 @@ from dbojax.bench._outcomes import in_cpu_time
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import _ratios
 from dbojax.bench.papers.paper import Difference, Reported, Table, variant
-from dbojax.bench.registry.methods import Method, Setting
+from dbojax.bench.registry.methods import METHODS, Method, Setting
 from dbojax.bench.results import Comparison, Outcome
 
 SCORE, TARGET = "test_accuracy", 0.7
@@ -41,6 +41,12 @@ def _mdbo(s: Setting, weight: float) -> Algorithm:
     )
 
 
+def _plus(s: Setting) -> Algorithm:
+    """Return C²DFB+ for a run of 30 steps, of which the race takes the first ones."""
+    return METHODS["c2dfb_plus"].build(dataclasses.replace(s, steps=30))
+
+
+_PLUS = dataclasses.replace(METHODS["c2dfb_plus"], build=_plus)
 _METHODS = {
     "c2dfb": variant("c2dfb", inner_steps=15, gamma=0.5),
     "ma_dsbo": variant("ma_dsbo", inner_steps=15, linear_step=10.0),
@@ -89,7 +95,7 @@ def _race(name: str, run: _Run, upper_step: float, **fields: Any) -> Experiment:
 PARTS = {
     **{f"race-{name}": _race(name, run, 1000.0) for name, run in _ALL_WORDS.items()},
     "race-frozen": _race("c2dfb", _ALL_WORDS["c2dfb"], 0.0),
-    "race-plus": dataclasses.replace(_POSTS, methods=["c2dfb_plus"], steps=30),
+    "race-plus": dataclasses.replace(_POSTS, methods=[_PLUS], steps=4),
     **{
         f"graphs-{split}-{name}": _race(
             name,
