@@ -128,14 +128,15 @@ def test_long_parts_run_on_request(reproduce, monkeypatch, tmp_path):
 def test_the_full_size_says_what_it_lacks_and_costs_before_it_starts(
     reproduce, monkeypatch
 ):
-    monkeypatch.setitem(papers.PAPERS, "toy", TOY._replace(full="It lacks cubes."))
+    monkeypatch.setitem(papers.PAPERS, "toy", TOY._replace(full="It lacks cubes. " * 9))
     monkeypatch.setattr(reproducing, "_run", mock.Mock(side_effect=ValueError("start")))
     # Each reading of the clock adds a minute: 20 steps and 2 evaluations take 22.
     clock = mock.Mock(perf_counter=itertools.count(0, 60).__next__)
     monkeypatch.setattr(training, "time", clock)
     text = reproduce("--full", "--tune")[1]
-    wanted = r"lacks cubes.*digits: about 3 runs.*Estimated cost: 66.0 minutes.*start"
+    wanted = r"lacks cubes.*digits: about 3 runs.*roughly 66.0 minutes.*start"
     assert re.search(wanted, text, re.DOTALL), text
+    assert "\\n" not in text
 
 
 @pytest.mark.slow

@@ -67,8 +67,7 @@ def _announced(
     paper: Paper, parts: Mapping[str, Experiment | Measurement], tune: bool
 ) -> Iterator[str]:
     """Yield what the full size runs and lacks, and an estimate of its cost."""
-    if paper.full:
-        yield formats.paragraph(paper.full)
+    yield from formats.paragraph(paper.full).splitlines()
     yield "Timing the first steps of each method on this machine:"
     total = 0.0
     for name, part in parts.items():
@@ -79,8 +78,8 @@ def _announced(
         else:
             yield f"  {name}: a measurement, not estimated"
     yield (
-        f"Estimated cost: {_duration(total)}, from scratch, one run at a time and "
-        "without compilation."
+        f"Estimated cost: roughly {_duration(total)}, from scratch, one run at a time "
+        "and without compilation."
     )
 
 
