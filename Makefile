@@ -57,6 +57,8 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.problems.draws --save
 	$(RUN) benchmarks.problems.sizes --save
 	$(RUN) benchmarks.tree --save
+	$(RUN) benchmarks.networks --save
+	$(RUN) benchmarks.performance.loops --save
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper --long || exit 1; \
 		{ echo; sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \
 		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done

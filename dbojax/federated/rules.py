@@ -30,7 +30,18 @@ class Group(NamedTuple):
     number: int  # position in the layout, from 0
     size: int  # number of units
     clients: int  # number of clients, M
-    held: tuple[int, ...] = ()  # number of units of each client, if known
+
+
+class _HeldGroup(Group):
+    """A group that knows each client's number of units, and still has four fields."""
+
+    held: np.ndarray
+
+    @classmethod
+    def of(cls, group: Group, held: np.ndarray) -> Group:
+        made = cls(*group)
+        made.held = held
+        return made
 
 
 # (q, client, group, scores) -> order. q and the client are int32 scalars, which may be
@@ -165,7 +176,7 @@ def _filling_gaps(
 ) -> jax.Array:
     """Shift the windows that the default stride would keep from some units."""
     spacing = math.gcd(default_stride(group), group.size)
-    lengths = np.array(group.held, np.int32)
+    lengths = np.array(getattr(group, "held", ()), np.int32)
     if (lengths >= spacing).all():
         return start
     cycles = q % group.size // (group.size // spacing)

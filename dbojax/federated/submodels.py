@@ -327,8 +327,8 @@ class Fleet(NamedTuple):
         """Return the units of a group; the client holds the first ones."""
         units = self.layout.units
         number, size = list(units).index(name), units[name]
-        held = tuple(held_units(self.capacities, size).astype(int).tolist())
-        group = rules.Group(name, number, size, self.clients, held)
+        group = rules.Group(name, number, size, self.clients)
+        group = rules._HeldGroup.of(group, held_units(self.capacities, size))
         if name in self.frozen:
             q = 0 * q
         return self.rule(q, client, group, scores)
