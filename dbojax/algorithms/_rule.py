@@ -40,6 +40,7 @@ class Constants(NamedTuple):
     lag_y: Any  # x has half its speed if y lags behind by this many units of x
     wait: Any  # x starts when its step-size multipliers add up to this
     forget: Any  # Adam's squares remember the last 1 / this of the run so far
+    penalty: Any  # the default of `Plan.penalty`
     rate: Any = 0.08  # learning rate of x in a run of 300 steps, in units
     short: Any = 100  # runs of fewer steps than this get no larger rate
     lag_z: Any = 2.0  # the relative residual of z that halves the speed of x

@@ -37,6 +37,7 @@ SERVER = Constants(
     lag_y=0.05,
     wait=15,
     forget=1.0,
+    penalty=2.0,
 )
 # A step has ten updates of y and z, whose momentum must not amplify disagreement.
 GRAPH = Constants(
@@ -51,13 +52,13 @@ GRAPH = Constants(
     lag_y=0.06,
     wait=4,
     forget=3.0,
+    penalty=1.0,  # the copies must differ by more than the noise of gossip
     # A node tries its own step, of which gossip averages much away.
     of_gain=0.02,
     of_loss=0.2,
 )
 # With the penalty, no residual slows x. On a graph, the noise of the trackers does.
 PENALIZED = SERVER._replace(rate=0.04)
-PENALTY = 2.0
 
 
 class _Omitted(int):
@@ -211,7 +212,7 @@ def c2dfb_plus(
             :func:`c2dfb`, as in :func:`ef_soba_plus`. Pass it if y is a network. A
             schedule gets the number of steps; one inside an optax transform gets the
             number of inner rounds.
-        penalty: lambda of these directions, 2 by default.
+        penalty: lambda of these directions, 1 by default.
 
     Returns:
         An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes
@@ -270,7 +271,7 @@ def _with_lower(
     if step is None:
         _check.that(penalty is None, "`penalty` needs a `lower_step`.")
         return plan
-    penalty = PENALTY if penalty is None else penalty
+    penalty = plan.constants.penalty if penalty is None else penalty
     _check.positive(penalty, "penalty")
     _, lower, _ = as_optimizers(step, step, None, rounds, rounds)
     return plan._replace(lower=lower, penalty=penalty)

@@ -92,7 +92,7 @@ def test_lower_step_takes_gradients_only_and_the_solution_minimizes_g(form):
         bounds=(None, 2.0),
         check_rounds=0,
     )
-    # x is at its bound. The other copy ends a third of the way to the minimum of f.
+    # x is at its bound. The other copy ends well beyond it, toward the minimum of f.
     np.testing.assert_allclose([result.x, result.y["w"][0]], 2, atol=0.01)
     assert (np.append(result.y["w"][1:], result.y["frozen"]) == 1).all()
 

@@ -30,4 +30,5 @@ PAPER = Paper(
     "ways",
     _parts,
     _report,
+    full="The full size is the default one.",
 )
