@@ -52,7 +52,7 @@ def rafbo(task: Task, seed: int, rate: float) -> End:
     method = dbo.federated.rafbo_plus(
         task.problem,
         capacities=[1.0] * SITES,
-        labels=(None, None),
+        labels=("source", None),
         upper_step=optax.adam(task.schedule(0.2)),
         lower_step=task.schedule(rate),
         local_steps=1,

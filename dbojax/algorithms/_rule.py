@@ -210,11 +210,13 @@ def lower_transform(plan: Plan) -> Any:
         return lower_rule(plan.constants)
     given = _joined.transform(plan.lower)
 
+    def init(params: Tree) -> Any:
+        return given.init(_trees.wide(params))
+
     def update(updates, state, params=None) -> Any:
         return given.update(_trees.widened(updates), state, _trees.widened(params))
 
-    made = optax.GradientTransformation(lambda y: given.init(_trees.wide(y)), update)
-    return _joined.marked(made)
+    return _joined.marked(optax.GradientTransformation(init, update))
 
 
 def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
