@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 import safetensors.numpy
@@ -41,6 +42,7 @@ def saved(tmp_path):
 
 
 @pytest.mark.slow
+@jax.numpy_rank_promotion("allow")
 def test_tokens_and_features_equal_those_of_transformers(saved, tmp_path):
     (model, tokenizer), texts = saved, ["A bs, zebra", "", "é c " * 9]
     options = {"max_length": 8, "truncation": True, "padding": "max_length"}
