@@ -143,7 +143,7 @@ def test_a_problem_of_the_collection(name, form):
     case = problems.load(name)
     start = dbo.replicate(jax.tree.map(np.float32, (case.x0, case.y0)), case.nodes)
     train = functools.partial(collection.train, form, case, collection.FORMS[form][0])
-    point, _ = jax.jit(train)(KEY, start, dbo.Batch(*case.data))
+    point, *_ = jax.jit(train)(KEY, start, dbo.Batch(*case.data))
     assert problems.Referee(problems.load(name)).score(*point)["closed"] > 0.95
 
 
@@ -170,7 +170,10 @@ def test_advice_after_a_nan_names_only_arguments_of_the_method():
         lambda x, y, b: jnp.sum(x * jnp.log(x) + 3 * y),
         lambda x, y, b: jnp.sum((y - x - b) ** 2),
     )
-    method = A.ef_soba_plus(problem, 300, bounds=(0, 10), compressor=None)
+    # The default rule tries its steps, and so stays away from x = 0.
+    method = A.ef_soba_plus(
+        problem, 300, bounds=(0, 10), compressor=None, upper_step=1.0
+    )
     with pytest.raises(dbo.DivergedError, match="Choose `bounds`") as raised:
         reported(method, 300, jnp.array([-1.0, 1.0]), (1.0, 1.0), (0.0, 0.0))
     assert not re.search("step sizes|lower_step|linear_step", str(raised.value))
