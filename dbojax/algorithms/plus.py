@@ -200,7 +200,8 @@ def c2dfb_plus(
         compressor: a contraction for all messages, or None; by default that of
             :func:`ef_soba_plus`. The consensus steps follow from the
             weights and from its measured contraction. Sparse messages and directed
-            graphs lower all step sizes, so take more steps.
+            graphs lower all step sizes, so take more steps. On a directed graph, all
+            default messages are rotated, so their noise also moves unused entries.
         reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`.
         inner_steps: number of rounds of y and z per step. With ``lower_step``, the
             default is 1.
@@ -241,6 +242,9 @@ def c2dfb_plus(
         compressor is None or mix.is_fixed() or mix.is_symmetric(),
         "A directed `graph` that changes over time needs `compressor=None`.",
     )
+    if compressor == "blockwise" and not mix.is_symmetric():
+        # Without a rotation, some entries wait so long that directed gossip diverges.
+        compressor = compressors.blockwise()
     return on_graph(problem, plan, *_compressors(compressor, plan), mix, inner_steps)
 
 
