@@ -234,7 +234,7 @@ class _Method:
         gamma = rule.gammas[0]
         # Stored states hold the step for rotated messages, which contract better.
         if compressor is not self.of_y and not plan.lower:
-            sample = jnp.zeros(min(_trees.size(like), 4096), jnp.float32)
+            sample = jnp.zeros(min(_trees.size(like), 4096))
             gamma = jnp.minimum(gamma, consensus_step(self.mix, compressor, sample))
         value, tracker = (
             gossip(self.mix, compressor and in_units(compressor, own), gamma)

@@ -50,14 +50,14 @@ def test_sketches_change_the_metrics_a_little_and_no_iterate(key):
 
     problem = dbo.Problem(upper, lambda x, y, b: jnp.sum((y - (x + b)[:300]) ** 2))
     method = dbo.algorithms.c2dfb_plus(
-        problem, 10, graph=dbo.topology.ring(4), inner_steps=2
+        problem, 20, graph=dbo.topology.ring(4), inner_steps=2
     )
     data, mesh = np.random.default_rng(0).normal(size=(4, 30_000)), dbo.mesh(4)
     start = jnp.ones(30_000), jnp.zeros(300)
 
     @jax.jit
     def steps(state, data):
-        keys = jax.random.split(key, 9)
+        keys = jax.random.split(key, 12)
         return jax.lax.scan(lambda s, key: method.step(key, s, data), state, keys)
 
     given = dbo.start(method, *start, mesh, n=4), dbo.place(data, mesh)
@@ -68,7 +68,7 @@ def test_sketches_change_the_metrics_a_little_and_no_iterate(key):
     chex.assert_trees_all_close(metrics, exact, rtol=0.25, atol=1e-8)
     assert exact.progress.travel[-1] > 0.01
     # Six sketches in float64; a single dense mean would be ten times the traffic.
-    assert sum(dbo.testing.wire(compiled).values()) < 1.7 * 9 * exact.traffic.total
+    assert sum(dbo.testing.wire(compiled).values()) < 1.7 * 12 * exact.traffic.total
 
 
 @pytest.mark.usefixtures("_apart")
