@@ -133,9 +133,13 @@ class Adam:
 
     def beta(self, node, x, y, monitor):
         """Try a step on one node's f."""
-        c, move, f = monitor.c, self.step(x, monitor.N, monitor.tried()), node.f(x, y)
+        c, move, f = (
+            monitor.c,
+            self.step(x, monitor.N, monitor.tried()),
+            node.value(x, y),
+        )
         slope = node.upper(x, y)[0] @ move
-        error = abs(node.f(x + move, y) - f - slope) + 1e-6 * abs(slope)
+        error = abs(node.value(x + move, y) - f - slope) + 1e-6 * abs(slope)
         return rho(error, c.g * abs(self.m @ move) + c.l * abs(f)) / monitor.tried()
 
 
@@ -183,7 +187,8 @@ def ef_soba_plus(nodes, x, y, leaves, signs, C=identity, delta=1):
 
         # 3. The residuals set the speed of x
         E = adam.U(x) @ adam.rms(adam.D())
-        monitor.observe(t, largest, k * np.eye(2)[t % 2], r, E)
+        beta = np.mean([adam.beta(node, x, v[0], monitor) for node in nodes])
+        monitor.observe(t, largest, k * np.eye(2)[t % 2], r, E, beta)
 
         # 2. y and z move
         eta = np.sqrt(phi) * c.eta * warm(c, t + 1) / monitor.L

@@ -21,6 +21,7 @@ PROBLEM = dbo.Problem(
 
 class Worker:
     def __init__(self, h, b, target):
+        self.value = lambda x, y: np.sum((y - target) ** 2) / 2
         self.upper = lambda x, y: (0 * x, y - target)
         self.lower = lambda x, y: (-y @ b, h @ y - b @ x)
         self.products = lambda x, y, z: (-z @ b, h @ z)
@@ -31,7 +32,7 @@ class Reading(Worker):
 
     def __init__(self, h, b, target):
         super().__init__(h, b, target)
-        self.f = lambda x, y: np.sum((y - target) ** 2) / 2 + 50 * x @ x
+        self.value = lambda x, y: np.sum((y - target) ** 2) / 2 + 50 * x @ x
         self.upper = lambda x, y: (100 * x, y - target)
 
 
