@@ -66,6 +66,7 @@ class Declared(Traits):
     lower_level: Any = None  # a `LowerLevel`
     upgraded: Callable | None = None  # checks a method's state, which may be a pickle
     shares_state: bool = False  # a channel may give its workers the server's state
+    local_steps: int | None = None  # of a method's step, each with a batch of its own
 
     # Substitutes, which run in place of the function. A wrapper never gets them, since
     # they would skip it.
@@ -82,7 +83,14 @@ class Declared(Traits):
     wrapped: bool = False  # the function wraps one that has any of these four
 
 
-_FACTS = "replicas", "solution", "lower_level", "upgraded", "shares_state"
+_FACTS = (
+    "replicas",
+    "solution",
+    "lower_level",
+    "upgraded",
+    "shares_state",
+    "local_steps",
+)
 _FOR_CLIENTS = "ends", "sides", "server_step", "stages", "wrapped"
 _NOTHING = Declared()
 

@@ -135,6 +135,7 @@ _NAMES = (
     (".algorithms._moves", "_legacy.plus_pickles", "Upper Lower"),
     (".algorithms._rule", "_legacy.plus_pickles", "Monitor"),
     (".algorithms._plus_server", "_legacy.plus_pickles", "_Rule"),
+    (".algorithms._plus_server", "algorithms._plus_update", "_RuleState"),
     (".algorithms._plus_graph", "_legacy.plus_pickles", "_Memory"),
 )
 

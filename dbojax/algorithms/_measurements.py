@@ -63,10 +63,16 @@ def preconditioner(log_norms: Tree) -> Tree:
 
 
 def equilibrated(log_norms: Tree, change: Tree) -> Tree:
-    """Add a change to the logarithms of 1 / S², and keep the mean of 1 / S² at 1."""
-    new = optax.tree.add(log_norms, change)
-    mean = optax.tree.sum(jax.tree.map(jnp.exp, new)) / float(_trees.size(new))
-    new = jax.tree.map(lambda a: jnp.maximum(a - jnp.log(mean), -_WIDEST), new)
+    """Add a change to the logarithms of 1 / S², and normalize them."""
+    new = normalized(optax.tree.add(log_norms, change))
+    return optax.tree.cast_like(new, log_norms)
+
+
+def normalized(log_norms: Tree) -> Tree:
+    """Shift the logarithms of 1 / S², so that its mean is 1."""
+    total = optax.tree.sum(jax.tree.map(jnp.exp, log_norms))
+    shift = jnp.log(total / float(_trees.size(log_norms)))
+    new = jax.tree.map(lambda a: jnp.maximum(a - shift, -_WIDEST), log_norms)
     return optax.tree.cast_like(new, log_norms)
 
 

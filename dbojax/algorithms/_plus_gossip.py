@@ -53,14 +53,17 @@ def only_where(moves: Tree, channel: Channel) -> Channel:
     return channel._replace(exchange=exchange)
 
 
-def consensus_step(mix: Mix, compressor: Compressor | None, like: Tree) -> jax.Array:
-    """Return δ / max(1 - W_ii), at most 1, for the measured contraction δ.
+def consensus_step(
+    mix: Mix, compressor: Compressor | None, like: Tree, most: float | None = None
+) -> jax.Array:
+    """Return δ / max(1 - W_ii), at most 1, for the measured contraction δ ≤ ``most``.
 
     Compression delays a value by 1 / δ rounds. Such a delay is stable for steps up to
     2δ Re μ / |μ|², over the eigenvalues μ of I - W, which Gershgorin's discs bound.
     """
     outflow = 1 - mix.weights[:, :, 0].min()
     delta = _measurements.contraction(compressor, like)
+    delta = delta if most is None else jnp.minimum(delta, most)
     return delta / jnp.maximum(delta, outflow)
 
 

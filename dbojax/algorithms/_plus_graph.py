@@ -95,8 +95,10 @@ class _Node(NamedTuple):
     dual: Tree
 
 
-def _differences(problem: Problem) -> Oracle:
-    """Return finite differences that shift y by a hundredth of its length."""
+def first_order_oracle(problem: Problem, plan: _rule.Plan) -> Oracle:
+    """Return the penalty, or differences that shift y by a hundredth of its length."""
+    if plan.lower:
+        return oracles.penalty(problem, plan.penalty)
 
     def at(radius: Any) -> Oracle:
         return oracles.finite_difference(problem, radius, reuse=True)
@@ -136,11 +138,9 @@ def on_graph(
     inner_steps: int,
 ) -> Algorithm:
     """Return C²DFB+, given the compressors of x, and of y and z."""
+    oracle, kind = first_order_oracle(problem, plan), _Method
     if plan.lower:
-        oracle, kind = oracles.penalty(problem, plan.penalty), _Penalized
-        of_y = of_y and equalized(of_y)
-    else:
-        oracle, kind = _differences(problem), _Method
+        kind, of_y = _Penalized, of_y and equalized(of_y)
     method = kind(problem, oracle, plan, of_x, of_y, mix, inner_steps)
     on_trees = _joined.algorithm(method.init, method.step, large=True)
     return _states.checking(*on_trees, _RuleState).with_solution(solution_of(oracle))

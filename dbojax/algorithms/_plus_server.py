@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import functools
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +18,8 @@ from dbojax._helpers._traits import declare
 from dbojax.algorithms import _measurements, _rule, _states
 from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured
-from dbojax.algorithms._phases import check_batch
+from dbojax.algorithms._phases import by_node, check_batch
+from dbojax.algorithms._plus_update import Replica, Update
 from dbojax.algorithms._server_step import ServerStep, Signals, with_server_step
 from dbojax.algorithms.compose import BilevelState, solution_of
 from dbojax.base import (
@@ -26,6 +28,7 @@ from dbojax.base import (
     Channel,
     Compressor,
     InnerBatches,
+    Metrics,
     Oracle,
     Problem,
     Traffic,
@@ -43,25 +46,9 @@ _TURNS = 4  # each step sends the probe's result for one in so many entries of y
 _NAMES = "x", "y", "z", "probe", "curvatures", "values", "participants"
 
 
-class _RuleState(NamedTuple):
-    """State of the step sizes, equal at all workers."""
-
-    monitor: _rule.MonitorState
-    log_norms: Tree  # of the preconditioner; with the penalty, see `_typical`
-    upper: _rule.Upper
-    lower: tuple[Any, ...]  # of y and z
-    speed: jax.Array  # factor of all rates that error feedback delays
-
-
-class _Replica(NamedTuple):
-    variables: Variables
-    step: jax.Array
-    rule: _RuleState
-
-
 class _Memory(NamedTuple):
-    rule: _RuleState  # without a node axis
-    power: Tree  # (n, ...), the vectors of the workers' power iterations
+    rule: Any  # of the replica, without a node axis
+    power: Tree  # (n, ...), the workers' own states: vectors of power iterations
 
 
 def _turns(tree: Tree) -> jax.Array:
@@ -104,10 +91,52 @@ def _zero_signals(plan: _rule.Plan, variables: Variables) -> Signals:
     }
 
 
-def _oracle(problem: Problem, plan: _rule.Plan) -> Oracle:
+def oracle_of(problem: Problem, plan: _rule.Plan) -> Oracle:
+    """Return the directions of EF-SOBA+."""
     if plan.lower:
         return oracles.penalty(problem, plan.penalty)
     return oracles.soba(problem)
+
+
+def speed_of(compressor: Compressor | None, y: Tree) -> jax.Array:
+    """Return the factor of all rates that error feedback delays."""
+    return jnp.minimum(1, _measurements.contraction(compressor, y) / 0.6)
+
+
+def feedback(
+    compressor: Compressor | None,
+    units: Tree,
+    rate: Any,
+    backward: bool = False,
+    *,
+    participants: int | None,
+    chunks: bool,
+) -> Channel:
+    """Return the channel of a direction, with error feedback in both directions."""
+    # Control variates remove the differences between the workers, which would keep
+    # the noise of compression and of sampling alive at the solution.
+    if compressor is None:
+        return channels.diana(DENSE, rate=1) if participants else channels.server()
+    link = Link(in_units(compressor, units), lambda size: rate, True, gain=1.0)
+    rows = chunks or "between processes"
+    return Server.of(link, link, chunks=rows, backward=backward).channel()
+
+
+def plain(compressor: Compressor, remembers: bool = False, **options: Any) -> Channel:
+    """Return a channel without error feedback; it may remember the absent workers."""
+    link = Link(compressor)
+    up = link._replace(rate=lambda size: 1.0) if remembers else link
+    return Server.of(up, link, **options).channel()
+
+
+def keys_of(key: jax.Array) -> Mapping[str, jax.Array]:
+    """Return the keys of the channels and of the participants."""
+    return {name: jax.random.fold_in(key, i + 1) for i, name in enumerate(_NAMES)}
+
+
+def key_of(key: jax.Array, worker: Any) -> jax.Array:
+    """Return the key of a worker's measurements."""
+    return jax.random.fold_in(_trees.threefry(jax.random.fold_in(key, 0)), worker)
 
 
 def server_step(
@@ -119,109 +148,47 @@ def server_step(
     chunks: bool = False,
 ) -> ServerStep:
     """Return the two sides of EF-SOBA+, given the compressors of x, and of y and z."""
-    c, oracle = plan.constants, _oracle(problem, plan)
-    lower = _rule.lower_transform(plan)
+    update = Update(problem, plan, oracle_of(problem, plan))
+    channel = functools.partial(feedback, participants=participants, chunks=chunks)
+    few = functools.partial(plain, chunks=of_x is not None)
 
-    def floored(rule: _RuleState) -> _rule.Constants:
-        # Sparse messages fill small entries with noise, which Adam must not amplify.
-        return c._replace(floor=c.floor / rule.speed)
-
-    def feedback(
-        compressor: Compressor | None, units: Tree, rate: Any, backward: bool = False
-    ) -> Channel:
-        # Control variates remove the differences between the workers, which would keep
-        # the noise of compression and of sampling alive at the solution.
-        if compressor is None:
-            return channels.diana(DENSE, rate=1) if participants else channels.server()
-        link = Link(in_units(compressor, units), lambda size: rate, True, gain=1.0)
-        rows = chunks or "between processes"
-        return Server.of(link, link, chunks=rows, backward=backward).channel()
-
-    def plain(compressor: Compressor | None = None, rate: Any = None) -> Channel:
-        link = Link(compressor or DENSE)
-        links = link._replace(rate=rate), link
-        return Server.of(*links, chunks=of_x is not None).channel()
-
-    def channels_at(replica: _Replica | None) -> Mapping[str, Channel]:
-        x, y, rate = None, None, c.shift
+    def channels_at(replica: Replica | None) -> Mapping[str, Channel]:
+        x, y, rate = None, None, plan.constants.shift
         if replica is not None:
-            x = replica.rule.upper.denominator(floored(replica.rule))
+            x = replica.rule.upper.denominator(update.floored(replica.rule).constants)
             rate = rate * replica.rule.speed
             y = jax.tree.map(lambda a: jnp.exp(a / 2), replica.rule.log_norms)
         return {
-            "x": feedback(of_x, x, rate),
-            "y": feedback(of_y, y, rate),
-            "z": feedback(of_y, y, rate, backward=True),
-            **({} if plan.lower else {"probe": plain(of_x)}),
-            "curvatures": plain(),
-            "values": plain(rate=lambda size: 1.0) if participants else plain(),
+            "x": channel(of_x, x, rate),
+            "y": channel(of_y, y, rate),
+            "z": channel(of_y, y, rate, backward=True),
+            **({} if plan.lower else {"probe": few(of_x or DENSE)}),
+            "curvatures": few(DENSE),
+            "values": few(DENSE, remembers=bool(participants)),
         }
 
-    def init(x: Tree, y: Tree) -> tuple[_Replica, Tree]:
-        x, (z, _) = plan.projected(x), oracle.init(x, y)
-        zeros = optax.tree.zeros_like(_trees.wide(y))
-        upper: Any = _rule.upper_rule(plan)
-        moves = upper.init(x), (lower.init(y), lower.init(z))
-        speed = jnp.minimum(1, _measurements.contraction(of_y, y) / 0.6)
-        rule = _RuleState(_rule.MonitorState.first(), zeros, *moves, speed)
-        replica = _Replica(Variables(x, y, z), jnp.zeros((), jnp.int32), rule)
-        return replica, () if plan.lower else zeros
-
-    def keys(key: jax.Array) -> Mapping[str, jax.Array]:
-        return {name: jax.random.fold_in(key, i + 1) for i, name in enumerate(_NAMES)}
+    def init(x: Tree, y: Tree) -> tuple[Replica, Tree]:
+        return update.init(x, y, speed_of(of_y, y))
 
     @_precision.highest_unless_set
-    def work(key, worker, replica: _Replica, power: Tree, batch: Tree):
-        (x, y, z), step, rule = replica
-        key = jax.random.fold_in(_trees.threefry(jax.random.fold_in(key, 0)), worker)
-        (d_x, *d), _ = oracle.directions(key, x, y, z, (), batch)
-        signals = dict(zip("xyz", _trees.widened((d_x, *d)), strict=True))
-        own = plan._replace(constants=floored(rule))
-        f, bend = _rule.bend(problem, own, rule.monitor, rule.upper, x, y, batch)
-        if plan.lower:
-            found, values = _measurements.first_order(f)
-        else:
-            vectors = rule.log_norms, power, [state.velocity for state in rule.lower]
-            found, change, power = _measurements.curvatures(
-                problem, key, x, y, batch, *vectors, rule.monitor.probe_weight(c), step
-            )
-            values = _measurements.values(problem, x, y, z, d, batch)
-            signals["probe"] = _turns(change)[:, step % _TURNS]
-        signals["curvatures"] = jnp.stack(_measurements.packed(found, bend, step))
-        signals["values"] = jnp.stack(values)
+    def work(key, worker, replica: Replica, power: Tree, batch: Tree):
+        given = replica, power, batch, update.trial(replica, batch)
+        signals, power = update.measure(key_of(key, worker), *given)
+        if not plan.lower:
+            signals["probe"] = _turns(signals["probe"])[:, replica.step % _TURNS]
         return signals, power
 
-    def move_lower(
-        rule: _RuleState, monitor: _rule.MonitorState, ws: Any, means: Signals
-    ):
-        size = monitor.step_size(c, monitor.curvatures.largest) * rule.speed**0.5
-        extra = {"scales": _measurements.preconditioner(rule.log_norms), "size": size}
-        given = zip("yz", ws, rule.lower, monitor.curvatures[1:], strict=True)
-        for name, w, state, curvature in given:
-            own = {} if plan.lower else extra | {"curvature": curvature}
-            move, state = lower.update(means[name], state, w, **own)
-            yield optax.apply_updates(w, move), state
-
     @_precision.highest_unless_set
-    def move(replica: _Replica, means: Signals) -> _Replica:
-        (x, *ws), step, rule = replica
-        own = floored(rule)
-        upper: Any = _rule.upper_rule(plan._replace(constants=own))
-        sizes = rule.upper.units(plan, x), rule.upper.slopes(own)
-        found, bend = _measurements.unpacked(Curvatures(*means["curvatures"]), step)
-        values, effect = Values(*means["values"]), _rule.unit_effect(x, *sizes)
-        monitor = _rule.observe(plan, rule.monitor, found, values, effect, bend)
-        moved, states = zip(*move_lower(rule, monitor, ws, means), strict=True)
-        move, adam = upper.update(means["x"], rule.upper, x, monitor=monitor, done=step)
-        variables = Variables(plan.projected(optax.apply_updates(x, move)), *moved)
+    def move(replica: Replica, means: Signals) -> Replica:
+        (changes, rule), step = update.moves(replica, means), replica.step
         if plan.lower:
             log_norms = _typical(rule.log_norms, means["y"], means["z"], step)
         else:
             log_norms = _probed(rule.log_norms, means["probe"], step)
-        rule = _RuleState(monitor, log_norms, adam, states, rule.speed)
-        return _Replica(variables, step + 1, rule)
+        variables = update.moved(replica.variables, changes)
+        return Replica(variables, step + 1, rule._replace(log_norms=log_norms))
 
-    given = channels_at(None), participants, init, keys, work, move
+    given = channels_at(None), participants, init, keys_of, work, move
     return ServerStep(
         *given,
         lambda replica: replica.variables,
@@ -230,21 +197,45 @@ def server_step(
     )
 
 
+class Ended(NamedTuple):
+    """What the metrics of a step may read."""
+
+    replica: Replica
+    point: Variables  # stacked
+    batch: Tree
+    signals: Signals  # stacked
+    means: Signals
+    traffic: Traffic
+
+
+def _metrics(problem: Problem, plan: _rule.Plan, ended: Ended) -> Metrics:
+    (variables, done, rule), oracle = ended.replica, oracle_of(problem, plan)
+    calls = sum(oracle.calls, Calls() if plan.lower else _measurements.CALLS)
+    given = problem, ended.point, ended.batch, ended.signals["x"], ended.traffic, calls
+    metrics = measured(*given, common="xyz", solution=oracle.solution)
+    _, bend = _measurements.unpacked(Curvatures(*ended.means["curvatures"]), done - 1)
+    at = rule.monitor, rule.upper.origin, variables.x, 0.0, done, bend
+    return metrics._replace(progress=_rule.progress(plan, *at))
+
+
 def simulated(
-    problem: Problem, plan: _rule.Plan, sides: Any, tree: SpanningTree | None = None
+    problem: Problem,
+    plan: _rule.Plan,
+    sides: Any,
+    tree: SpanningTree | None = None,
+    metrics: Callable[[Ended], Metrics] | None = None,
 ) -> Algorithm:
     """Return the method of a `server_step` whose workers are rows of arrays.
 
     With a ``tree``, its root takes the place of the server.
     """
-    oracle = _oracle(problem, plan)
-    calls = sum(oracle.calls, Calls() if plan.lower else _measurements.CALLS)
+    metrics = metrics or functools.partial(_metrics, problem, plan)
 
     def routed(channel: Channel) -> Channel:
         return over_tree(tree, channel) if tree else channel
 
     @nodes.on_blocks
-    def work(y: Tree, power: Tree, batch: Tree, *, key: jax.Array, replica: _Replica):
+    def work(y: Tree, power: Tree, batch: Tree, *, key: jax.Array, replica: Replica):
         def at_worker(worker, power, batch):
             return sides.work(key, worker, replica, power, batch)
 
@@ -253,11 +244,12 @@ def simulated(
 
     @jax.jit
     def begin(x: Tree, y: Tree) -> BilevelState:
-        (variables, step, rule), power = sides.init(*axis.first((x, y)))
-        signals = _zero_signals(plan, variables)
-        (x, y, z), power, signals = axis.repeated(y, value=(variables, power, signals))
+        replica, power = sides.init(*axis.first((x, y)))
+        own = replica.variables, power, sides.like(replica)
+        (x, y, z), power, signals = axis.repeated(y, value=own)
         links = {n: routed(own).init(signals[n]) for n, own in sides.channels.items()}
-        return _trees.copied(BilevelState(x, y, z, _Memory(rule, power), links, step))
+        memory = _Memory(replica.rule, power)
+        return _trees.copied(BilevelState(x, y, z, memory, links, replica.step))
 
     def init(x: Tree, y: Tree) -> BilevelState:
         return begin(*nodes.common(_trees.start(x, y)))
@@ -266,10 +258,12 @@ def simulated(
     def step(key: jax.Array, state: BilevelState, batch: Tree, mask: Any = None):
         _check.key(key)
         state = _states.checked(init, state, _Memory)
-        check_batch(problem, state, batch)
-        samples = batch.outer if isinstance(batch, InnerBatches) else batch
+        check_batch(problem, state, batch, plan.local_steps or 1)
+        samples = batch
+        if isinstance(batch, InnerBatches):
+            samples = by_node(batch) if plan.local_steps else batch.outer
         keys, (rule, before) = sides.keys(key), state.memory
-        replica = _Replica(axis.first(Variables(*state[:3])), state.step, rule)
+        replica = Replica(axis.first(Variables(*state[:3])), state.step, rule)
         signals, power = work(state.y, before, samples, key=key, replica=replica)
         n = nodes.count(state.y)
         if mask is None and sides.participants is not None:
@@ -295,17 +289,12 @@ def simulated(
             total = mask.count * traffic.message + n * traffic.down
             traffic = traffic._replace(total=total)
         given = settled(replica.variables[:2], (replica, axis.first(means)))
-        variables, done, rule = sides.move(*given)
-        x, y, z = axis.repeated(state.y, value=variables)
-        state = BilevelState(x, y, z, _Memory(rule, power), links, done)
-        given = problem, Variables(x, y, z), batch, signals["x"], traffic, calls
-        metrics = measured(*given, common="xyz", solution=oracle.solution)
-        sent = Curvatures(*axis.first(means["curvatures"]))
-        _, bend = _measurements.unpacked(sent, replica.step)
-        at = rule.monitor, rule.upper.origin, variables.x, 0.0, done, bend
-        return state, metrics._replace(progress=_rule.progress(plan, *at))
+        variables, done, rule = replica = sides.move(*given)
+        point = axis.repeated(state.y, value=variables)
+        state = BilevelState(*point, _Memory(rule, power), links, done)
+        return state, metrics(Ended(replica, point, batch, signals, given[1], traffic))
 
     method = _states.checking(*_joined.algorithm(init, step, large=True), _Memory)
-    method = method.with_solution(solution_of(oracle))
-    declare(*method, replicas=Variables._fields)
+    method = method.with_solution(solution_of(oracle_of(problem, plan)))
+    declare(*method, replicas=Variables._fields, local_steps=plan.local_steps)
     return method if tree else with_server_step(method, sides)

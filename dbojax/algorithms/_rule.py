@@ -68,11 +68,14 @@ class Plan(NamedTuple):
     # Replaces the rule of y and z, which are then the two copies of the penalty.
     lower: optax.GradientTransformation | None = None
     penalty: Any = None
+    local_steps: int | None = None  # between two exchanges
+    times: int = 1  # steps of the rule in each of the given steps
 
     @property
     def steps(self) -> jax.Array:
         """The number of steps, as an input of the compiled step."""
-        return as_input("steps", self.given_steps)
+        steps = as_input("steps", self.given_steps)
+        return steps if self.times == 1 else self.times * steps
 
     @property
     def reach(self) -> jax.Array:

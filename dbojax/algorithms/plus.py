@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Literal
 
 import numpy as np
+import optax
 
 from dbojax import compressors
 from dbojax._helpers import _check
-from dbojax.algorithms._plus_graph import on_graph
-from dbojax.algorithms._plus_server import server_step, simulated
+from dbojax.algorithms import _local_graph, _local_server
+from dbojax.algorithms._local_steps import LocalSteps
+from dbojax.algorithms._plus_graph import first_order_oracle, on_graph
+from dbojax.algorithms._plus_server import oracle_of, server_step, simulated
 from dbojax.algorithms._rule import Constants, Plan
 from dbojax.algorithms.c2dfb import mix_of
 from dbojax.algorithms.compose import as_optimizer, as_optimizers
@@ -81,6 +85,7 @@ def ef_soba_plus(
     chunks: bool = False,
     lower_step: Step | None = None,
     penalty: float | None = None,
+    local_steps: int | None = None,
 ) -> Algorithm:
     r"""EF-SOBA+: SOBA with a server, without step sizes, compressed in both directions.
 
@@ -132,6 +137,14 @@ def ef_soba_plus(
             result with ``method.solution(state)``: ``state.y`` also trains on f.
         penalty: lambda of these directions, 2 by default. It suits an f and a g of one
             scale, such as two mean losses. A larger one has less bias and more noise.
+        local_steps: K, the number of steps that each worker takes alone before an
+            exchange; try 10 on a slow link. A step of the method is then one exchange,
+            and ``steps`` counts these. Control variates remove the drift of the
+            workers. ``run`` and ``minimize`` draw a minibatch for each local step;
+            ``step`` itself takes those of :func:`~dbojax.data.samplers.fresh_rounds`,
+            or uses one batch K times. A schedule gets the number of exchanges; one
+            inside an optax transform gets the number of the worker's local steps. The
+            losses in the metrics are those before the local steps.
 
     Returns:
         An algorithm whose metrics have ``progress``. A step takes three Hessian-vector
@@ -149,8 +162,8 @@ def ef_soba_plus(
         (True, [])
     """
     constants = SERVER if lower_step is None else PENALIZED
-    plan = _plan(constants, problem, steps, reach, bounds, upper_step)
-    plan = _with_lower(plan, lower_step, penalty, 1)
+    plan = _plan(constants, problem, steps, reach, bounds, upper_step, local_steps)
+    plan = _with_lower(plan, lower_step, penalty, local_steps or 1)
     if participants is not None:
         _check.count(participants, "participants", "workers")
     messages = _compressors(compressor, plan)
@@ -159,9 +172,14 @@ def ef_soba_plus(
             graph is None, "A `graph` has no server to cut. Omit `chunks=True`."
         )
         check_compressors(*filter(None, messages))
-    sides = server_step(problem, plan, *messages, participants, chunks)
     tree = None if graph is None else SpanningTree(flooding(graph))
-    return simulated(problem, plan, sides, tree)
+    if local_steps is None:
+        sides = server_step(problem, plan, *messages, participants, chunks)
+        return simulated(problem, plan, sides, tree)
+    local = LocalSteps(problem, plan, oracle_of(problem, plan))
+    sides = _local_server.server_step(local, *messages, participants, chunks)
+    metrics = functools.partial(_local_server.metrics, local)
+    return simulated(problem, plan, sides, tree, metrics)
 
 
 def c2dfb_plus(
@@ -176,6 +194,7 @@ def c2dfb_plus(
     upper_step: Step | None = None,
     lower_step: Step | None = None,
     penalty: float | None = None,
+    local_steps: int | None = None,
 ) -> Algorithm:
     """C²DFB+: C²DFB without step sizes, and with all messages compressed.
 
@@ -213,7 +232,10 @@ def c2dfb_plus(
             :func:`c2dfb`, as in :func:`ef_soba_plus`. Pass it if y is a network. A
             schedule gets the number of steps; one inside an optax transform gets the
             number of inner rounds.
-        penalty: lambda of these directions, 1 by default.
+        penalty: lambda of these directions, 1 by default, or 2 with ``local_steps``.
+        local_steps: K, the number of steps that each node takes alone, as in
+            :func:`ef_soba_plus`. A step of the method is then one round of gossip, in
+            which control variates replace gradient tracking.
 
     Returns:
         An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes
@@ -221,7 +243,8 @@ def c2dfb_plus(
 
     Raises:
         ValueError: if a directed graph loses messages, or changes over time and has a
-            compressor.
+            compressor. If ``local_steps`` comes with ``inner_steps`` or with a directed
+            graph.
 
     Examples:
         >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
@@ -232,6 +255,22 @@ def c2dfb_plus(
         >>> bool(loss < 1.01), history.problems()
         (True, [])
     """
+    if local_steps is not None:
+        _check.that(
+            isinstance(inner_steps, _Omitted),
+            "With `local_steps`, a step is one exchange. Omit `inner_steps`.",
+        )
+        constants = SERVER if lower_step is None else PENALIZED
+        plan = _plan(constants, problem, steps, reach, bounds, upper_step, local_steps)
+        plan = _with_lower(plan, lower_step, penalty, local_steps)
+        mix = mix_of(graph, "c2dfb_plus")
+        _check.that(
+            mix.is_symmetric(),
+            "`local_steps` needs an undirected `graph`, or the control variates would "
+            "not add up to zero. Write `graph | graph.T`.",
+        )
+        local = LocalSteps(problem, plan, first_order_oracle(problem, plan))
+        return _local_graph.on_graph(local, *_compressors(compressor, plan), mix)
     plan = _plan(GRAPH, problem, steps, reach, bounds, upper_step)
     _check.count(inner_steps, "inner_steps", "rounds")
     if isinstance(inner_steps, _Omitted):
@@ -255,17 +294,27 @@ def _plan(
     reach: float,
     bounds: Bounds | None,
     upper_step: Step | None,
+    local_steps: int | None = None,
 ) -> Plan:
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check.count(steps, "steps", "steps")
     _check.positive(reach, "reach")
     check_pair(bounds)
+    if local_steps is not None:
+        _check.count(local_steps, "local_steps", "steps")
+    plan = Plan(c, steps, reach, bounds, local_steps=local_steps)
     if upper_step is None:
-        return Plan(c, steps, reach, bounds)
+        return plan
     _check.that(
         reach == 1, "`upper_step` replaces the rule that `reach` scales. Pass one."
     )
-    return Plan(c, steps, reach, bounds, as_optimizer(upper_step))
+    optimizer = _transform(upper_step, local_steps) if local_steps else None
+    return plan._replace(optimizer=optimizer or as_optimizer(upper_step))
+
+
+def _transform(step: Step, times: int) -> optax.GradientTransformation:
+    """Return a transform for so many updates per step; a schedule gets the steps."""
+    return as_optimizers(step, step, None, times, times)[1]
 
 
 def _with_lower(
@@ -277,8 +326,7 @@ def _with_lower(
         return plan
     penalty = plan.constants.penalty if penalty is None else penalty
     _check.positive(penalty, "penalty")
-    _, lower, _ = as_optimizers(step, step, None, rounds, rounds)
-    return plan._replace(lower=lower, penalty=penalty)
+    return plan._replace(lower=_transform(step, rounds), penalty=penalty)
 
 
 def _compressors(

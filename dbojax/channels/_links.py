@@ -179,6 +179,9 @@ class Server(NamedTuple):
     # The last worker serves the first chunk. Two small variables with opposite orders
     # share their bytes.
     backward: bool = False
+    # A mesh gathers the messages along with the chunks of other variables, which saves
+    # a collective. With `chunks`, it does so for a few numbers anyway.
+    rides: bool = False
 
     @staticmethod
     def of(*links: Link, **options: Any) -> Server:
@@ -253,7 +256,7 @@ class Server(NamedTuple):
             mean, share, workers = _simulate_upload(*given)
         else:  # a few numbers ride along with the chunks of other variables
             few = bool(self.chunks) and _trees.size(nodes.one(v)) <= _FEW_NUMBERS
-            mean, share, workers = yield from _upload(*given, few)
+            mean, share, workers = yield from _upload(*given, few or self.rides)
         divisor = 1.0 if per_sender else share
         mean, server = settled(mean, (mean, state.server))
         estimate, server = _codec.decode(up, mean, server, divisor)

@@ -304,6 +304,15 @@ def _for_links(mix: Mix, v: Tree) -> Tree:
     return jax.tree.map(lambda a: jnp.repeat(a[:, None], links, 1), v)
 
 
+def link_ends(mix: Mix, state: mixing.Public | _LinkCopies) -> tuple[Tree, Tree]:
+    """Return the copies of a node and of its neighbor on each link, (n, K - 1, ...)."""
+    if isinstance(state, _LinkCopies):
+        return state.sent, state.received
+    if jax.tree.leaves(state.copies):
+        return _for_links(mix, state.own), state.copies
+    return _for_links(mix, state.own), nodes.exchange(mix.neighbours[:, 1:], state.own)
+
+
 def _traffic(mix: Mix, compressor: Compressor, v: Tree) -> Traffic:
     """Count the bytes of a compressed difference to a copy of v, on each link."""
     size = direct.message_bytes(compressor, _trees.wide_shapes(nodes.one(v)))

@@ -15,6 +15,7 @@ from dbojax._helpers import _check
 from dbojax.base import State, Traffic, Tree
 from dbojax.channels import SmoothedState
 from dbojax.channels.server import ServerState
+from dbojax.optim._corrections import Corrections
 from dbojax.optim.per_node import repeat_numbers
 
 
@@ -47,6 +48,8 @@ def map_workers(f: Callable[[PerWorker], Tree], state: State) -> State:
     if isinstance(state, SmoothedState):
         average, started = f(PerWorker((state.average, state.started)))
         return SmoothedState(average, started, map_workers(f, state.channel))
+    if isinstance(state, Corrections):
+        state = state._replace(channel=map_workers(f, state.channel))
     if not hasattr(state, "workers"):  # a user's channel may have any state
         return state
     mean = getattr(state, "server", ())

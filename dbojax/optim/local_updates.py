@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -19,8 +19,9 @@ from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import declared
 from dbojax.base import Channel, Traffic, Tree
 from dbojax.channels.server import ErrorFeedback
+from dbojax.optim import _corrections
 from dbojax.optim._inner import inner_step, inner_steps
-from dbojax.optim._places import dense_mean, find_mesh, is_apart, leave_out
+from dbojax.optim._places import counted, dense_mean, find_mesh, is_apart, leave_out
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
     is_placeholder,
@@ -54,6 +55,7 @@ def local_updates(
     mesh: jax.sharding.Mesh | None = None,
     axis_name: str | None = "nodes",
     samples: Sequence[float] | np.ndarray | jax.Array | None = None,
+    control_variates: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Train on each worker, and exchange compressed changes every few steps (DiLoCo).
 
@@ -109,6 +111,12 @@ def local_updates(
             proportion, as in federated averaging; by default all count the same. A
             worker without samples has weight 0. Needs a channel with a server, and
             sends one number more.
+        control_variates: correct each worker's gradients by an estimate of their
+            difference from the mean gradient, as SCAFFOLD does. Workers with non-IID
+            data then converge to the minimum of the mean loss. A message has two more
+            numbers for each leaf, and a worker up to three more copies of the
+            parameters. Needs a channel with a server, and excludes ``fragments``,
+            ``delay``, ``keep`` and ``keep_unsent``.
 
     Returns:
         An optax transform on stacked parameters, ``(n, ...)``. In its state, ``anchor``
@@ -151,16 +159,25 @@ def local_updates(
     References:
         McMahan et al. (2017), arXiv:1602.05629, federated averaging; Douillard et al.
         (2023), arXiv:2311.08105, DiLoCo; (2025), arXiv:2501.18512, its fragments.
+        Karimireddy et al. (2020), arXiv:1910.06378, SCAFFOLD's control variates.
     """
     _check_settings(channel, every, fragments, delay, keep, keep_unsent)
     if samples is not None:
         samples = _checked_samples(samples, channel)
+    if control_variates:
+        _check.that(
+            fragments == 1 and not (delay or keep or keep_unsent),
+            "`control_variates` cannot be used with `fragments`, `delay`, `keep` or "
+            "`keep_unsent`.",
+        )
     register_with_flax()
     inner = optax.with_extra_args_support(inner)
     outer = optax.with_extra_args_support(outer)
     if channel.kind != "server":
         outer = per_node(outer)
     rule = _Rule(channel, outer, every, delay, keep, keep_unsent, samples)
+    if control_variates:
+        rule = rule._replace(channel=_corrections.channel_of(channel), corrects=True)
 
     def along(*trees):
         return node_axis.along(axis_name, find_mesh(axis_name, mesh, trees))
@@ -191,7 +208,10 @@ def local_updates(
             _check_copies((params, gradients), len(state.skipped))
             # Inside `shard_map`, the extra arguments are those of one worker.
             n = None if is_apart(axis_name) else len(state.skipped)
-            changes, state = inner_steps(inner, extra, n, gradients, state, params)
+            step = functools.partial(inner_steps, inner, extra, n)
+            if rule.corrects:
+                step = functools.partial(_corrected, step)
+            changes, state = step(gradients, state, params)
             parts = _split(params, fragments)
             changes, state = _outer_step(
                 rule, parts, state, params, changes, mask, sync
@@ -202,12 +222,25 @@ def local_updates(
     return with_sides(optax.GradientTransformationExtraArgs(init, update), sides)
 
 
+def _corrected(
+    step: Callable, gradients: Tree, state: _LocalState, params: Tree
+) -> tuple[Tree, _LocalState]:
+    """Take the workers' inner ``step`` along their corrected gradients."""
+    gradients = _corrections.corrected(*state.channel, gradients)
+    changes, new = step(gradients, state, params)
+    taken = new.skipped == state.skipped
+    memory = _corrections.after_step(*state.channel, gradients, taken)
+    return changes, new._replace(channel=(memory,))
+
+
 def _sides(inner, rule, fragments, nodes, seed) -> Sides:
     """Return the sides of :func:`local_updates`; a round has ``every`` steps."""
     _check.that(
-        fragments == 1 and not rule.delay and not rule.keep and rule.samples is None,
+        fragments == 1
+        and not (rule.delay or rule.keep or rule.corrects)
+        and rule.samples is None,
         "On separate clients, `local_updates` does not support `fragments`, `delay`, "
-        "`keep` and `samples`.",
+        "`keep`, `samples` and `control_variates`.",
     )
 
     def key(params, t):
@@ -251,6 +284,7 @@ class _Rule(NamedTuple):
     keep: float
     keep_unsent: float
     samples: jax.Array | None  # (n,) of each worker; None: all count the same
+    corrects: bool = False  # with control variates, whose state wraps the channel's
 
 
 class _Outer(NamedTuple):
@@ -314,10 +348,12 @@ def _start(inner, rule, key, parts, params):
     memories, traffic = [], Traffic()
     for part in parts:
         values = part.take(known)
-        memories.append(rule.channel.init(values))
-        exchange = rule.channel.exchange
-        sent = jax.eval_shape(exchange, key, values, memories[-1])[2]
-        _warn_of_losses(rule.channel, values, memories[-1], sent)
+        corrections = _corrections.first(values) if rule.corrects else None
+        values = _corrections.message(corrections, values) if corrections else values
+        memory = rule.channel.init(values)
+        sent = jax.eval_shape(rule.channel.exchange, key, values, memory)[2]
+        _warn_of_losses(rule.channel, values, memory, sent)
+        memories.append(corrections._replace(channel=memory) if corrections else memory)
         if rule.samples is not None:
             own = _own_samples(rule, params)
             sent |= jax.eval_shape(dense_mean, own)[1]
@@ -355,12 +391,13 @@ def _like(inner, rule, fragments, placeholder) -> Any:
     count = fragments
     if not isinstance(fragments, int):
         count = len(set(jax.tree.leaves(fragments)))
+    like = _corrections.like_params if rule.corrects else memory_like
     return state_like(
         _LocalState,
         inner=inner.init(placeholder),
         anchor=placeholder,
         outer=(rule.outer.init(placeholder),) * count,
-        channel=(memory_like(rule.channel, placeholder),) * count,
+        channel=(like(rule.channel, placeholder),) * count,
     )
 
 
@@ -426,10 +463,15 @@ def _on_workers(tree):
 
 def _keep_placed(rule, held, n):
     """Apply `_on_workers` to what has rows: anchor, and states of outer and channel."""
-    if rule.channel.kind == "server":
+    if rule.channel.kind == "server" and not rule.corrects:
         channel = map_workers(lambda own: _on_workers(own.rows), held.channel)
         return held._replace(channel=channel)
-    return jax.tree.map(lambda a: _on_workers(a) if a.shape[:1] == (n,) else a, held)
+    placed = functools.partial(
+        jax.tree.map, lambda a: _on_workers(a) if a.shape[:1] == (n,) else a
+    )
+    return (
+        held._replace(channel=placed(held.channel)) if rule.corrects else placed(held)
+    )
 
 
 def _exchange(rule, key, mask, held, params):
@@ -438,17 +480,13 @@ def _exchange(rule, key, mask, held, params):
     wide = optax.tree.cast_like(params, _trees.wide_shapes(params))
     if rule.channel.kind == "server":
         change = _trees.difference(_as_held(anchor, params), wide)
-        present = node_axis.vmap(_trees.finite)(change)
-        if rule.samples is None:
-            change, present = leave_out(change, present, mask, shared=True)
+        finite = node_axis.vmap(_trees.finite)(change)
+        mean_of = functools.partial(_server_mean, rule, key, finite, mask)
+        if rule.corrects:
+            present, _ = counted(finite, mask, shared=True)
+            gradient, memory = _corrections.exchange(mean_of, memory, change, present)
         else:
-            rows = change, _own_samples(rule, change)
-            (change, own), present = leave_out(rows, present, mask, shared=True)
-            # If only workers without samples take part, their mean change is zero.
-            weights = jnp.where(own == 0, 0, own / dense_mean(own, present)[0])
-            change = node_axis.scale(weights, change)
-        mean, memory, _ = rule.channel.send(key, change, memory, mask=present)
-        gradient = _trees.first(mean)
+            gradient, memory = mean_of(change, memory)
     else:
         _check.that(mask is None, "Only channels with a server take a `mask`.")
         # Neighbors get the anchor in place of parameters that are not finite.
@@ -458,6 +496,22 @@ def _exchange(rule, key, mask, held, params):
         gradient = _trees.difference(anchor, mixed)
     updates, outer = rule.outer.update(gradient, outer, anchor)
     return _Outer(optax.apply_updates(anchor, updates), outer, memory)
+
+
+def _server_mean(
+    rule: _Rule, key: jax.Array, finite: jax.Array, mask: Any, rows: Tree, memory: Any
+) -> tuple[Tree, Any]:
+    """Return the weighted mean of the workers that count, and the channel's state."""
+    if rule.samples is None:
+        rows, present = leave_out(rows, finite, mask, shared=True)
+    else:
+        both = rows, _own_samples(rule, rows)
+        (rows, own), present = leave_out(both, finite, mask, shared=True)
+        # If only workers without samples take part, their mean change is zero.
+        weights = jnp.where(own == 0, 0, own / dense_mean(own, present)[0])
+        rows = node_axis.scale(weights, rows)
+    mean, memory, _ = rule.channel.send(key, rows, memory, mask=present)
+    return _trees.first(mean), memory
 
 
 def _own_samples(rule, rows):

@@ -13,7 +13,8 @@ from jax.experimental import checkify
 
 from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache as programs
-from dbojax.base import State, Tree
+from dbojax.base import InnerBatches, State, Tree
+from dbojax.data.samplers import fresh_rounds
 
 
 class FromHost(NamedTuple):
@@ -42,6 +43,31 @@ def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
     """
     _check.function(batch_at, "batch_at", "step")
     return FromHost(batch_at)
+
+
+def for_local_steps(batches: Any, count: int | None, axis: int = 0) -> Any:
+    """Let a sampler or the host give a new batch to each of ``count`` local steps.
+
+    These batches are on ``axis``. A fixed batch and ``InnerBatches`` stay as they are.
+    """
+
+    def moved(batch: InnerBatches) -> InnerBatches:
+        inner = jax.tree.map(lambda a: jnp.moveaxis(a, 0, axis), batch.inner)
+        return batch._replace(inner=inner)
+
+    def load(step: int) -> InnerBatches:
+        inner = stacked(batches.batch_at, range(step * count, (step + 1) * count))
+        return moved(InnerBatches(_trees.first(inner), inner))
+
+    def draw(key: jax.Array, step: Any) -> InnerBatches:
+        if isinstance(batch := batches(key, step), InnerBatches):
+            return batch
+        return moved(fresh_rounds(batches, count)(key, step))
+
+    if count and isinstance(batches, FromHost):
+        is_ready = isinstance(_loaded(batches.batch_at, 0), InnerBatches)
+        return batches if is_ready else FromHost(load)
+    return draw if count and callable(batches) else batches
 
 
 class Source(NamedTuple):

@@ -87,7 +87,8 @@ def run(
             ``donate`` it.
         batches: one batch for all steps, ``dbo.from_host(batch_at)``, or a sampler
             ``(key, step) -> batch``. A sampler runs inside ``jit`` and gets the same
-            key in every step: draw from ``jax.random.fold_in(key, step)``.
+            key in every step: draw from ``jax.random.fold_in(key, step)``. A method
+            with K ``local_steps`` gets batches ``t K`` to ``t K + K - 1`` in step t.
         num_steps: number of steps, including those before a checkpoint.
         evaluate: function ``state -> scores``, a number or a dict, called before the
             callbacks. For a sweep it gets all runs: write ``jax.vmap(evaluate)``.
@@ -235,9 +236,11 @@ def _sources(method: Any, batches: Any) -> tuple[Any, Any]:
     step = getattr(method, "step", method)
     advice = "Methods are in `dbo.algorithms`, e.g. `soba(problem, ...)`."
     _check.function(step, "method", "key", "state", "batch", advice=advice)
-    if isinstance(step, SweepStep) and callable(batches):
-        return step.drawing(batches)
-    return step, batches
+    if not isinstance(step, SweepStep):
+        return step, batching.for_local_steps(batches, declared(step).local_steps)
+    axis = int(step.batch_axis == 0)
+    batches = batching.for_local_steps(batches, step.local_steps(), axis)
+    return step.drawing(batches) if callable(batches) else (step, batches)
 
 
 def _seeded(key, state, seeds):

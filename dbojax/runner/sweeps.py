@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declared
 from dbojax.base import Algorithm, State, Tree
 
 
@@ -83,6 +84,13 @@ class SweepStep(NamedTuple):
         """Return x and the estimate of y*(x) of each run."""
         each = jax.vmap(lambda row, state: self.build(row).solution(state))
         return each(self.settings, state)
+
+    def local_steps(self) -> int | None:
+        """Return the number of local steps, which all runs share."""
+        found = []
+        row = jax.tree.map(lambda a: jnp.asarray(a)[0], self.settings)
+        jax.eval_shape(lambda row: found.append(self.build(row).step), row)
+        return declared(found[0]).local_steps
 
     def drawing(self, sampler: Callable) -> tuple[SweepStep, Callable]:
         """Return the step, and a sampler that draws a batch for each run."""

@@ -13,6 +13,7 @@ import optax
 
 from dbojax import algorithms, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
 from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, Batch, Problem, State, Tree, Variables, by_level
@@ -82,6 +83,7 @@ def prepared(
     )
     data = own_data(data) if own else data
     sampler = _sampler(build, data, batch_size, bool(keyed))
+    sampler = batches.for_local_steps(sampler, declared(method.step).local_steps)
     return Method(method, state, data, sampler, own, "steps" in taken, bool(keyed))
 
 

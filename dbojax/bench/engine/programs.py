@@ -14,6 +14,7 @@ from jax.sharding import Mesh
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declared
 from dbojax._tracing import cache, fingerprint, jaxprs
 from dbojax.base import Algorithm, Calls, Problem, State, Tree
 from dbojax.bench._method import STEPS, Method, Setting
@@ -68,6 +69,7 @@ class Program:
         self._build = functools.partial(_build, method, setting, keywords)
         self._setting = setting
         self._example = self._build(jnp.asarray(np.full(sizes, 0.1)))
+        self.local_steps = declared(self._example.step).local_steps
         self.init, self.step = jax.jit(self._init), jax.jit(self._step)
         self._traces: dict[Any, tuple[Traced, Traced, Traced]] = {}
 

@@ -119,12 +119,14 @@ class Trainer(Shared):
     def parts(self, run: Run) -> _Parts:
         """Return the traced functions of a run."""
         instance, steps = run.instance, self.setting.steps
+        local_steps = self.program(run).local_steps
 
         def sampler() -> Traced:
             batches = self.method.batches(instance.task, self.batch_size)
+            batches = batching.for_local_steps(batches, local_steps)
             return programs.drawing(batches, steps, self.setting.mesh)
 
-        kind = "draw", self.method.indexed, self.batch_size, steps
+        kind = "draw", self.method.indexed, self.batch_size, steps, local_steps
         draw, start = instance.derived(kind, sampler), self._start(instance)[0]
         method = self.program(run).traced(run.sizes, start, draw.results)
         return _Parts(*method, draw, instance.scorer.traced(method[-1].results))

@@ -69,6 +69,9 @@ def _adaptive(label: str, oracle: Callable) -> Method:
 METHODS: dict[str, Method] = {
     "c2dfb": _C2DFB,
     "c2dfb_plus": untuned("C²DFB+", algorithms.c2dfb_plus, "graph"),
+    "c2dfb_plus_local": untuned(
+        "C²DFB+, local steps", algorithms.c2dfb_plus, "graph", local_steps=10
+    ),
     "ef_soba_plus_tree": untuned(
         "EF-SOBA+ on a tree", algorithms.ef_soba_plus, "graph"
     ),

@@ -11,7 +11,10 @@ from dbojax.bench._method import Method, Setting, contraction
 
 
 def untuned(
-    label: str, factory: Callable[..., Algorithm], network: Literal["graph", "server"]
+    label: str,
+    factory: Callable[..., Algorithm],
+    network: Literal["graph", "server"],
+    **defaults: Any,
 ) -> Method:
     """Return a "+" form that needs only the number of steps."""
 
@@ -20,7 +23,8 @@ def untuned(
         if s.compressor is compressors.blockwise():  # then that of x is not rotated
             given = "blockwise"
         place = {"graph": s.mix} if network == "graph" else {}
-        return factory(s.problem, s.steps, **{"compressor": given} | place | keywords)
+        keywords = {"compressor": given} | place | defaults | keywords
+        return factory(s.problem, s.steps, **keywords)
 
     return Method(
         label, build, network, "blockwise", relative=True, tuned=(), factory=factory

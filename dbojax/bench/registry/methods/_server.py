@@ -62,6 +62,9 @@ METHODS: dict[str, Method] = {
     "cm_soba": _uploading("CM-SOBA", algorithms.cm_soba),
     "ef_soba": _uploading("EF-SOBA", algorithms.ef_soba),
     "ef_soba_plus": untuned("EF-SOBA+", algorithms.ef_soba_plus, "server"),
+    "ef_soba_plus_local": untuned(
+        "EF-SOBA+, local steps", algorithms.ef_soba_plus, "server", local_steps=10
+    ),
     "c_soba_msc": _uploading("C-SOBA-MSC", algorithms.c_soba, rounds=2),
     "cm_soba_msc": _uploading("CM-SOBA-MSC", algorithms.cm_soba, rounds=2),
     "ef_soba_msc": _uploading("EF-SOBA-MSC", algorithms.ef_soba, rounds=2),

@@ -1,0 +1,254 @@
+"""C²DFB+ with local steps: one round of gossip, and a control variate for each node."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _joined, compressors, nodes
+from dbojax._helpers import _check, _precision, _trees
+from dbojax._helpers._staging import in_one_round
+from dbojax._helpers._traits import declare
+from dbojax.algorithms import _local_steps, _measurements, _rule, _states
+from dbojax.algorithms._local_steps import (
+    LocalSteps,
+    Named,
+    Walk,
+    packed,
+    unpacked,
+)
+from dbojax.algorithms._phases import by_node, check_batch, delayed, numbered_keys
+from dbojax.algorithms._plus_gossip import (
+    consensus_step,
+    equalized,
+    gossip,
+    preconditioned,
+)
+from dbojax.algorithms.compose import BilevelState, one_number, solution_of
+from dbojax.base import (
+    Algorithm,
+    Channel,
+    Compressor,
+    InnerBatches,
+    Metrics,
+    State,
+    Traffic,
+    Tree,
+    Variables,
+)
+from dbojax.channels import _drift
+from dbojax.channels.gossip import link_ends
+from dbojax.mixing import Mix
+from dbojax.nodes._summaries import pooled, sketch
+
+
+class _Memory(NamedTuple):
+    monitor: _rule.MonitorState
+    reports: jax.Array  # (1 + delay, entries), their means; the oldest is in use
+    gammas: tuple[jax.Array, jax.Array]  # the consensus steps of x, and of y and z
+    log_norms: Tree  # (n, ...), ℓ; () with the penalty
+    corrections: Named  # (n, ...), with a sum of zero
+    nodes: _local_steps.Node  # (n, ...)
+
+
+def _without_drift(walk: Walk, z: Tree, corrections: Named) -> Walk:
+    """Measure the residuals by the corrected directions, whose mean is the same.
+
+    Otherwise the nodes' disagreement about z would count, times their heterogeneity.
+    """
+    values = walk.report.values
+    y, z = (getattr(values, n) - _measurements.inner(z, corrections[n]) for n in "yz")
+    return walk._replace(report=walk.report._replace(values=values._replace(y=y, z=z)))
+
+
+def on_graph(
+    local: LocalSteps, of_x: Compressor | None, of_y: Compressor | None, mix: Mix
+) -> Algorithm:
+    """Return C²DFB+ with local steps, given the compressors of x, and of y and z."""
+    dense = compressors.identity()
+    of_x, of_y = equalized(of_x) if of_x else dense, of_y or dense
+    method = _Method(local, of_x, of_x if local.plan.lower else of_y, mix)
+    on_trees = _joined.algorithm(method.init, method.step, large=True)
+    made = _states.checking(*on_trees, _Memory).with_solution(solution_of(local.oracle))
+    declare(*made, local_steps=local.count)
+    return made
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Method:
+    local: LocalSteps
+    of_x: Compressor  # also of ℓ
+    of_y: Compressor
+    mix: Mix
+
+    def channel(self, name: str, gammas: tuple[Any, Any] = (1.0, 1.0)) -> Channel:
+        if name in ("y", "z"):
+            return gossip(self.mix, self.of_y, gammas[1])
+        return gossip(self.mix, self.of_x, gammas[0])
+
+    def init(self, x: Tree, y: Tree) -> BilevelState:
+        return self._jitted_begin(*_trees.start(x, y))
+
+    @functools.cached_property
+    def _jitted_begin(self) -> Callable[[Tree, Tree], BilevelState]:
+        return jax.jit(lambda x, y: self._begin(x, y))
+
+    def _begin(self, x: Tree, y: Tree) -> BilevelState:
+        start, node = nodes.vmap(self.local.init)(x, y)
+        pairs = (self.of_x, x), (self.of_y, y)
+        first, second = (
+            consensus_step(self.mix, c, nodes.one(v), _drift.CONTRACTION)
+            for c, v in pairs
+        )
+        # The reports go up and down a spanning tree, in at most n rounds.
+        shape = 1 + len(self.mix.neighbours), packed(_local_steps.zero_report()).size
+        memory = _Memory(
+            _rule.MonitorState.first(),
+            jnp.zeros(shape),
+            (first, second),
+            start.get("probe", ()),
+            nodes.zeros(_trees.wide(start)),
+            node,
+        )
+        links = {name: self.channel(name).init(v) for name, v in start.items()}
+        point, step = (start[name] for name in "xyz"), jnp.zeros((), jnp.int32)
+        return _trees.copied(BilevelState(*point, memory, links, step))
+
+    @_precision.highest_unless_set
+    def step(
+        self, key: jax.Array, state: BilevelState, batch: Tree
+    ) -> tuple[BilevelState, Metrics]:
+        _check.key(key)
+        state = _states.checked(self.init, state, _Memory)
+        check_batch(self.local.problem, state, batch, self.local.count)
+        key_steps, key_links = numbered_keys(key, 2)
+        walk, node = self.walk(key_steps, state, batch)
+        state, traffic = self.exchange(key_links, state, walk)
+        state = state._replace(memory=state.memory._replace(nodes=node))
+        return self.agree(state, walk, traffic)
+
+    def walk(
+        self, key: jax.Array, state: BilevelState, batch: Tree
+    ) -> tuple[Walk, Any]:
+        """Take the local steps of all nodes."""
+
+        @nodes.on_blocks
+        def at_nodes(*stacked: Tree, monitor: Any, done: jax.Array) -> Any:
+            def at_node(key, start, node, corrections, batch):
+                given = key, start, node, corrections, monitor, done, batch
+                walk, node = self.local.walk(*given)
+                return _without_drift(walk, start["z"], corrections), node
+
+            return _trees.by_row(at_node, *stacked)
+
+        memory = state.memory
+        named = Variables(*state[:3])._asdict() | {"probe": memory.log_norms}
+        start = {name: named[name] for name in memory.corrections}
+        batch = by_node(batch) if isinstance(batch, InnerBatches) else batch
+        given = nodes.keys(key, state.y), start, memory.nodes, memory.corrections, batch
+        return at_nodes(*given, monitor=memory.monitor, done=state.step)
+
+    def exchange(
+        self, key: jax.Array, state: BilevelState, walk: Walk
+    ) -> tuple[BilevelState, Traffic]:
+        """Gossip all variables in one round; the corrections integrate the changes."""
+        memory, before, mix = state.memory, state.strategies, self.mix
+        channels = {name: self.channel(name, memory.gammas) for name in walk.end}
+        if "probe" in before:
+            for name in "yz":
+                channels[name] = preconditioned(channels[name], -0.5, before["probe"])
+        sizes, table = nodes.vmap(packed)(walk.sizes), mix.neighbours
+        # With one key, a lossy link delivers all messages or none.
+        theirs, *results = in_one_round(
+            functools.partial(mix.fetch, table[:, 1:], table[:, :1], sizes, state.step),
+            *(
+                functools.partial(own.exchange, key, walk.end[name], before[name])
+                for name, own in channels.items()
+            ),
+        )
+        changes, links, sent = (
+            dict(zip(channels, part, strict=True))
+            for part in zip(*results, strict=True)
+        )
+        weights = nodes.own(mix.at(key, state.step), state.y)[:, 1:]
+        corrections = self.corrected(memory, walk, theirs, weights, before, links)
+        new = optax.apply_updates(dict(walk.end), changes)
+        memory = memory._replace(corrections=corrections)
+        if "probe" in new:
+            log_norms = nodes.vmap(_measurements.normalized)(new["probe"])
+            memory = memory._replace(log_norms=log_norms)
+        x = nodes.vmap(self.local.plan.projected)(new["x"])
+        traffic = functools.reduce(Traffic.__or__, sent.values(), mix.traffic(sizes))
+        return BilevelState(x, new["y"], new["z"], memory, links, state.step), traffic
+
+    def corrected(
+        self,
+        memory: _Memory,
+        walk: Walk,
+        theirs: jax.Array,
+        weights: jax.Array,
+        before: dict[str, State],
+        after: dict[str, State],
+    ) -> Named:
+        """Return the new corrections, given the channels' states around a round."""
+
+        def on_link(own, theirs, weight, ends, log_norms):
+            theirs, found = unpacked(theirs, own), {}
+            scales = [_measurements.preconditioner(a) for a in log_norms]
+            for name, (here, there) in ends.items():
+                given = (own[name], theirs[name]), scales if name in ("y", "z") else []
+                along = _drift.on_link(_trees.difference(there, here), *given)
+                found[name] = _trees.scaled(weight, along)
+            return found
+
+        def at_node(own, *links):
+            each = jax.vmap(functools.partial(on_link, own))(*links)
+            return jax.tree.map(lambda a: a.sum(0), each)
+
+        ends = {name: link_ends(self.mix, own) for name, own in after.items()}
+        log_norms = link_ends(self.mix, before["probe"]) if "probe" in before else ()
+        pulls = nodes.vmap(at_node)(walk.sizes, theirs, weights, ends, log_norms)
+        return {
+            name: optax.tree.add(
+                c,
+                _trees.scaled(
+                    _drift.GRAPH_GAIN * memory.gammas[name in ("y", "z")], pulls[name]
+                ),
+            )
+            for name, c in memory.corrections.items()
+        }
+
+    def agree(
+        self, state: BilevelState, walk: Walk, traffic: Traffic
+    ) -> tuple[BilevelState, Metrics]:
+        """Observe the mean report that arrives; the metrics share its collective."""
+        memory, n = state.memory, len(self.mix.neighbours)
+        large = state[:3], memory.nodes.rule.upper.origin, walk.gradient
+        sketches = [*map(sketch, large[0])], *map(sketch, large[1:])
+        reports, (point, origin, direction) = pooled(
+            (nodes.vmap(packed)(walk.report), sketches)
+        )
+        newest = nodes.node_mean(reports)
+        queue = delayed(memory.reports, newest, state.step)
+        arrived, mean = (
+            unpacked(a, _local_steps.zero_report()) for a in (queue[0], newest)
+        )
+        monitor = self.local.observe(memory.monitor, arrived, delay=n)
+        memory = memory._replace(monitor=monitor, reports=queue)
+        state = state._replace(memory=memory, step=state.step + 1)
+        traffic |= one_number(traffic, n) * newest.size
+        consensus = Variables(*map(nodes.consensus_error, point))
+        size = max(1, _trees.size(nodes.one(state.x)))
+        # `progress` takes means over the entries, of which a sketch has fewer.
+        ends = nodes.node_mean((origin, point[0]))
+        ends = _trees.scaled(math.sqrt(_trees.size(ends[1]) / size), ends)
+        at = *ends, consensus.x / math.sqrt(n * size), state.step
+        given = nodes.node_mean(direction), consensus, traffic
+        return state, self.local.metrics(monitor, mean, *given, at)

@@ -1,0 +1,140 @@
+"""EF-SOBA+ with local steps: the two sides of an exchange with a server."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax._helpers import _precision, _trees
+from dbojax.algorithms import _local_steps, _measurements, _plus_server, _rule
+from dbojax.algorithms._local_steps import (
+    LocalSteps,
+    Named,
+    Report,
+    packed,
+    unpacked,
+)
+from dbojax.algorithms._plus_update import Replica
+from dbojax.algorithms._server_step import ServerStep, Signals
+from dbojax.base import Channel, Compressor, Metrics, Tree, Variables
+from dbojax.channels import _drift
+from dbojax.channels._codec import DENSE
+
+
+class _Common(NamedTuple):
+    """What all workers know, beyond x, y and z."""
+
+    monitor: _rule.MonitorState
+    log_norms: Tree  # ℓ; () with the penalty
+    control: Named  # the moving average of the mean signals
+    slopes: Named  # of the last exchange, for the units of the messages
+    origin: Tree  # of x
+    speed: jax.Array  # factor of the gain for messages that deliver little
+
+
+class _Own(NamedTuple):
+    node: _local_steps.Node
+    control: Named  # the moving average of a worker's signals
+
+
+def _anchor(replica: Replica) -> dict[str, Tree]:
+    log_norms = replica.rule.log_norms
+    probe = {"probe": log_norms} if "probe" in replica.rule.control else {}
+    return replica.variables._asdict() | probe
+
+
+def _report(means: Signals) -> Report:
+    return unpacked(means["values"], _local_steps.zero_report())
+
+
+def server_step(
+    local: LocalSteps,
+    of_x: Compressor | None,
+    of_y: Compressor | None,
+    participants: int | None,
+    chunks: bool = False,
+) -> ServerStep:
+    """Return the two sides, given the compressors of x, and of y and z."""
+    compressors = {"x": of_x, "y": of_y, "z": of_y}
+    compressors |= {} if local.plan.lower else {"probe": of_x}
+    options = {"participants": participants, "chunks": chunks}
+    few = functools.partial(_plus_server.plain, DENSE, rides=of_x is not None)
+
+    def channels_at(replica: Replica | None) -> Mapping[str, Channel]:
+        units, rate = dict.fromkeys(compressors), _drift.LINK_GAIN
+        if replica is not None:
+            anchor, rate = _anchor(replica), rate * replica.rule.speed
+            for name, scales in _local_steps.scales_of(anchor).items():
+                slopes = replica.rule.slopes[name]
+                units[name] = _drift.units(slopes, _trees.wide(anchor[name]), scales)
+        return {
+            name: _plus_server.feedback(own, units[name], rate, name == "z", **options)
+            for name, own in compressors.items()
+        } | {"curvatures": few(), "values": few(remembers=bool(participants))}
+
+    def init(x: Tree, y: Tree) -> tuple[Replica, _Own]:
+        start, node = local.init(x, y)
+        zeros = optax.tree.zeros_like(_trees.wide(start))
+        common = _Common(
+            _rule.MonitorState.first(),
+            start.get("probe", ()),
+            zeros,
+            {n: own.slope for n, own in _local_steps.zero_sizes(start).items()},
+            _trees.wide(start["x"]),
+            _plus_server.speed_of(of_y, y),
+        )
+        variables = Variables(*(start[name] for name in "xyz"))
+        return Replica(variables, jnp.zeros((), jnp.int32), common), _Own(node, zeros)
+
+    def like(replica: Replica) -> Signals:
+        numbers = {
+            "curvatures": packed(_local_steps.zero_sizes(_anchor(replica))),
+            "values": packed(_local_steps.zero_report()),
+        }
+        return optax.tree.zeros_like(replica.rule.control) | numbers
+
+    @_precision.highest_unless_set
+    def work(key, worker, replica: Replica, own: _Own, batch: Tree) -> tuple[Any, _Own]:
+        common, key = replica.rule, _plus_server.key_of(key, worker)
+        corrections = optax.tree.sub(own.control, common.control)
+        given = _anchor(replica), own.node, corrections, common.monitor, replica.step
+        walk, node = local.walk(key, *given, batch)
+        signals = optax.tree.add(corrections, walk.directions)
+        control = _drift.tracked(own.control, signals, _drift.GAIN * common.speed)
+        numbers = {"curvatures": packed(walk.sizes), "values": packed(walk.report)}
+        return signals | numbers, _Own(node, control)
+
+    @_precision.highest_unless_set
+    def move(replica: Replica, means: Signals) -> Replica:
+        common, anchor = replica.rule, _anchor(replica)
+        sizes = unpacked(means["curvatures"], _local_steps.zero_sizes(anchor))
+        new = {
+            n: optax.apply_updates(anchor[n], _drift.common_move(means[n], sizes[n], s))
+            for n, s in _local_steps.scales_of(anchor).items()
+        }
+        signals = {name: means[name] for name in anchor}
+        common = common._replace(
+            monitor=local.observe(common.monitor, _report(means)),
+            control=_drift.tracked(common.control, signals, _drift.GAIN * common.speed),
+            slopes={name: own.slope for name, own in sizes.items()},
+        )
+        if "probe" in new:
+            common = common._replace(log_norms=_measurements.normalized(new["probe"]))
+        variables = Variables(local.plan.projected(new["x"]), new["y"], new["z"])
+        return Replica(variables, replica.step + 1, common)
+
+    given = channels_at(None), participants, init, _plus_server.keys_of, work, move
+    return ServerStep(*given, lambda replica: replica.variables, channels_at, like)
+
+
+def metrics(local: LocalSteps, ended: _plus_server.Ended) -> Metrics:
+    """Return the metrics of a step from its messages, without another exchange."""
+    (variables, done, common), mean = ended.replica, _report(ended.means)
+    at = common.origin, variables.x, 0.0, done
+    given = ended.means["x"], Variables(*[jnp.zeros(())] * 3), ended.traffic
+    return local.metrics(common.monitor, mean, *given, at)

@@ -1,0 +1,273 @@
+"""The local steps of EF-SOBA+ and C²DFB+, which a node takes between two exchanges."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _joined
+from dbojax._helpers import _trees
+from dbojax.algorithms import _measurements, _rule
+from dbojax.algorithms._measurements import Curvatures, Values
+from dbojax.algorithms._plus_update import Replica, Update
+from dbojax.base import (
+    Calls,
+    InnerBatches,
+    Metrics,
+    Oracle,
+    Problem,
+    Traffic,
+    Tree,
+    Variables,
+    by_level,
+)
+from dbojax.channels import _drift
+
+Named = Mapping[str, Tree]  # x, y and z; without the penalty also "probe", which is ℓ
+_LONG = 10  # more local steps than this share the step sizes of y and z of so many
+_TRIALS = 4  # a step of x is tried in one of so many local steps
+
+
+class Node(NamedTuple):
+    """The state of a node's optimizers and of its power iteration; it is never sent."""
+
+    rule: Any
+    power: Tree
+
+
+class Report(NamedTuple):
+    """The numbers of a node, whose means the monitor of all nodes observes."""
+
+    values: Values  # before the first local step
+    hyperobjective: jax.Array  # likewise
+    curvatures: Curvatures
+    effect: jax.Array  # see `_rule.unit_effect`
+    pace: jax.Array
+    overshoot: jax.Array
+
+
+class Walk(NamedTuple):
+    """The result of a node's local steps."""
+
+    end: Named
+    directions: Named  # for which its moves stand, see `_drift.summary`
+    sizes: Mapping[str, _drift.Sizes]
+    report: Report
+    gradient: Tree  # the mean corrected direction of x
+
+
+class _Carry(NamedTuple):
+    replica: Replica
+    power: Tree
+    trial: tuple[jax.Array, ...]  # the latest one
+    directions: Named  # the sum of the corrected ones
+    moves: Variables  # the sum of the changes, before the bounds
+
+
+def scales_of(values: Named) -> dict[str, Tree | None]:
+    """Return the preconditioner of each variable, if it has one."""
+    scales = None
+    if "probe" in values:
+        scales = _measurements.preconditioner(values["probe"])
+    return {name: scales if name in ("y", "z") else None for name in values}
+
+
+class LocalSteps(NamedTuple):
+    """A node's steps by the update of EF-SOBA+, and the monitor of all nodes."""
+
+    problem: Problem
+    plan: _rule.Plan  # whose steps are exchanges
+    oracle: Oracle
+
+    @property
+    def count(self) -> int:
+        """K, the number of local steps."""
+        return self.plan.local_steps or 1
+
+    @property
+    def update(self) -> Update:
+        """The update of one local step."""
+        c, count = self.plan.constants, self.count
+        constants = c._replace(
+            step=c.step * min(1, _LONG / count),
+            friction=1.0,  # with momentum, a move would not stand for its directions
+            rate=c.rate / 2,
+            equilibration=c.equilibration * count**0.5,  # ℓ moves once in K steps
+            # A node's own residuals say little, so x waits for those of all nodes.
+            lag_y=math.inf,
+            lag_z=math.inf,
+            wait=0,
+        )
+        plan = self.plan._replace(constants=constants, times=count)
+        return Update(self.problem, plan, self.oracle)
+
+    def init(self, x: Tree, y: Tree) -> tuple[dict[str, Tree], Node]:
+        """Return the first values of the variables, and the state of a node."""
+        (variables, _, rule), power = self.update.init(x, y, jnp.ones(()))
+        probe = {} if self.plan.lower else {"probe": rule.log_norms}
+        return variables._asdict() | probe, Node(rule._replace(log_norms=()), power)
+
+    def walk(
+        self,
+        key: jax.Array,
+        start: Named,
+        node: Node,
+        corrections: Named,
+        monitor: _rule.MonitorState,
+        done: jax.Array,
+        batch: Tree,
+    ) -> tuple[Walk, Node]:
+        """Take K steps along the directions minus their corrections.
+
+        ``done`` is the number of exchanges so far. Unless ``batch`` is an
+        ``InnerBatches``, all steps use the whole of it.
+        """
+        count, is_fresh = self.count, isinstance(batch, InnerBatches)
+        inner = jax.tree.map(lambda a: a[:count], batch.inner) if is_fresh else None
+
+        def step(carry: _Carry, given: tuple) -> tuple[_Carry, Any]:
+            k, key, samples = given
+            own = key, samples if is_fresh else batch, corrections, monitor
+            return self._step(carry, k % _TRIALS == 0, *own)
+
+        variables = Variables(*(start[name] for name in "xyz"))
+        rule = node.rule._replace(log_norms=start.get("probe", ()))
+        zeros = optax.tree.zeros_like((dict(corrections), _trees.wide(variables)))
+        replica, trial = Replica(variables, done * count, rule), (jnp.zeros(()),) * 2
+        given = jnp.arange(count), jax.random.split(key, count), inner
+        first = _Carry(replica, node.power, trial, *zeros)
+        last, measured = jax.lax.scan(step, first, given)
+
+        directions = _trees.scaled(1 / count, last.directions)
+        end, moves = last.replica.variables._asdict(), last.moves._asdict()
+        if "probe" in start:  # a node's own probes would misjudge the others' gradients
+            moves["probe"] = _trees.scaled(-1, directions["probe"])
+            end["probe"] = optax.tree.add(start["probe"], moves["probe"])
+        along, sizes, rule = {}, {}, last.replica.rule
+        for n, scales in scales_of(start).items():
+            along[n], sizes[n] = _drift.summary(directions[n], moves[n], scales)
+        samples = _trees.first(inner) if is_fresh else batch
+        report = self._report(variables, rule, samples, *measured)
+        walk = Walk(end, along, sizes, report, directions["x"])
+        return walk, Node(rule._replace(log_norms=()), last.power)
+
+    def _step(
+        self,
+        carry: _Carry,
+        tries: jax.Array,
+        key: jax.Array,
+        batch: Tree,
+        corrections: Named,
+        monitor: _rule.MonitorState,
+    ) -> tuple[_Carry, tuple[Values, jax.Array, jax.Array]]:
+        """Take one local step; also return its values, its L and its bend of f."""
+        update, (replica, power, before, *sums) = self.update, carry
+        trial = jax.lax.cond(
+            tries, lambda: update.trial(replica, batch), lambda: before
+        )
+        signals, power = update.measure(key, replica, power, batch, trial)
+        measured = Values(*signals["values"]), signals["curvatures"][0], trial[1]
+        if "probe" in signals:  # the change of ℓ is its negative direction
+            signals["probe"] = _trees.scaled(-1, signals["probe"])
+        directions = {n: optax.tree.sub(signals[n], c) for n, c in corrections.items()}
+        # A node with little curvature also takes steps along the others' gradients.
+        curvatures = signals["curvatures"].at[0].max(monitor.curvatures.largest)
+        given = signals | directions | {"curvatures": curvatures}
+        changes, rule = update.moves(replica, given, monitor.pace)
+        variables = update.moved(replica.variables, changes)
+        sums = optax.tree.add(sums, [directions, _trees.widened(changes)])
+        replica = Replica(variables, replica.step + 1, rule)
+        return _Carry(replica, power, trial, *sums), measured
+
+    def _report(
+        self,
+        start: Variables,
+        rule: Any,
+        batch: Tree,
+        values: Values,
+        largest: jax.Array,
+        bends: jax.Array,
+    ) -> Report:
+        values, c = _trees.first(values), self.plan.constants
+        at_solution = values.upper
+        if self.oracle.solution == "z":
+            point = _joined.split((start.x, start.z))
+            at_solution = self.problem.upper(*point, by_level(batch)[0])
+        sizes = rule.upper.units(self.plan, start.x), rule.upper.slopes(c)
+        report = Report(
+            values,
+            at_solution,
+            rule.monitor.curvatures._replace(largest=largest.mean()),
+            _rule.unit_effect(start.x, *sizes),
+            rule.monitor.pace,
+            bends.mean() * rule.monitor.pace,
+        )
+        return optax.tree.cast(report, jnp.result_type(float))
+
+    def observe(
+        self, monitor: _rule.MonitorState, mean: Report, delay: int = 0
+    ) -> _rule.MonitorState:
+        """Return the monitor of all nodes, whose ``pace`` limits their steps of x.
+
+        ``delay`` is the number of exchanges that a report takes to arrive.
+        """
+        c, count = self.plan.constants, self.count
+        waits = {"warm_up": c.warm_up / count, "wait": 3 / count + delay}
+        constants = c._replace(average=0.3, lag_y=2 * c.lag_y, **waits)
+        given = mean.curvatures, mean.values, mean.effect, jnp.zeros(())
+        return _rule.observe(self.plan._replace(constants=constants), monitor, *given)
+
+    def metrics(
+        self,
+        monitor: _rule.MonitorState,
+        mean: Report,
+        direction: Tree,
+        consensus: Variables,
+        traffic: Traffic,
+        at: tuple,
+    ) -> Metrics:
+        """Return the metrics; ``at`` has the arguments of `_rule.progress` about x."""
+        progress = _rule.progress(self.plan, monitor, *at, jnp.zeros(()))
+        calls = sum(
+            self.oracle.calls, Calls() if self.plan.lower else _measurements.CALLS
+        )
+        return Metrics(
+            mean.values.upper,
+            _trees.norm(direction),
+            consensus,
+            traffic,
+            calls * self.count,
+            hyperobjective=mean.hyperobjective,
+            progress=progress._replace(pace=mean.pace, overshoot=mean.overshoot),
+        )
+
+
+def packed(numbers: Tree) -> jax.Array:
+    """Return a tree of numbers as one vector, whether or not its parts are joined."""
+    return _trees.ravel(_joined.in_order(numbers)).astype(float)
+
+
+def unpacked(vector: jax.Array, like: Tree) -> Tree:
+    """Undo :func:`packed`."""
+    return _joined.like(like, _trees.unravel(vector, _joined.in_order(like)))
+
+
+def zero_report() -> Report:
+    """Return a report of zeros."""
+    zeros = _rule.MonitorState.first()
+    return Report(zeros.means, zeros.age, zeros.curvatures, *[zeros.age] * 3)
+
+
+def zero_sizes(values: Named) -> dict[str, _drift.Sizes]:
+    """Return sizes of zeros for these variables."""
+
+    def of(v: Tree) -> _drift.Sizes:
+        zeros = _joined.map_leaves(lambda a: jnp.zeros((), _trees.wide_dtype(a)), v)
+        return _drift.Sizes(zeros, zeros)
+
+    return {name: of(v) for name, v in values.items()}

@@ -1,0 +1,118 @@
+"""Control variates against the drift of local steps, for one message per exchange.
+
+A node takes local steps along its directions minus a correction c. It sends only its
+move. The norms of the move and of the directions turn that into a direction again, so
+any optimizer may take the steps. docs/explanation/local_steps.md has the equations.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _joined
+from dbojax._helpers import _trees
+from dbojax.base import Tree
+from dbojax.channels._codec import DENSE, Link
+
+GAIN = 0.5  # weight of an exchange in the control variates
+LINK_GAIN = 0.25  # in those of the links, which error feedback makes less stable
+# The same on a graph. It is stable for the eigenvalues of I - W up to 4 / (2 + gain),
+# so the consensus steps assume at most this contraction, which keeps them below 4 / 3.
+GRAPH_GAIN, CONTRACTION = 0.75, 2 / 3
+
+
+class Sizes(NamedTuple):
+    """Root mean squares for each leaf, in the preconditioned coordinates."""
+
+    slope: Tree  # of the mean corrected direction
+    move: Tree  # of the sum of the local steps
+
+
+def _rms(leaf: jax.Array) -> jax.Array:
+    """Return the root mean square; no square leaves the range."""
+    unit = _trees.magnitude(leaf)
+    return unit * jnp.sqrt(jnp.sum((leaf / unit) ** 2) / max(leaf.size, 1))
+
+
+def _over(a: jax.Array, b: jax.Array) -> jax.Array:
+    return a / jnp.where(b > 0, b, jnp.inf)
+
+
+def _times(scales: Tree | None, tree: Tree, power: int = 1) -> Tree:
+    if scales is None:
+        return tree
+    return jax.tree.map(lambda s, a: a * s**power, scales, tree)
+
+
+def summary(direction: Tree, move: Tree, scales: Tree | None) -> tuple[Tree, Sizes]:
+    """Return the direction for which a node's move stands, and the sizes of both.
+
+    ``direction`` is the mean of the corrected ones. It is also the result for gradient
+    descent with the preconditioner ``scales**2``, and for a leaf that has not moved.
+    """
+
+    def of_leaf(direction: jax.Array, move: jax.Array) -> tuple[jax.Array, ...]:
+        slope, length = _rms(direction), _rms(move)
+        along = jnp.where(length > 0, -slope * _over(move, length), direction)
+        return along, slope, length
+
+    given = _times(scales, direction), _times(scales, move, -1)
+    if not jax.tree.leaves(given):
+        return direction, Sizes(direction, direction)
+    along, *sizes = _joined.map_leaves(of_leaf, *given)
+    return _times(scales, along, -1), Sizes(*sizes)
+
+
+def tracked(control: Tree, signal: Tree, gain: float = GAIN) -> Tree:
+    """Move a control variate toward a signal.
+
+    A worker's follows its own signals, and the common one their decoded means. The
+    correction is their difference. Both forget, so the mean correction returns to zero
+    after lost messages and restarts.
+    """
+    return _trees.averaged(gain, control, signal)
+
+
+def with_control(link: Link) -> Link:
+    """Return a link that compresses only what the control variates do not predict."""
+    if link.rate or link.compressor is DENSE:
+        return link
+    return link._replace(rate=lambda size: LINK_GAIN, gain=1.0)
+
+
+def common_move(mean: Tree, sizes: Sizes, scales: Tree | None) -> Tree:
+    """Turn the mean signal into a move, which is at most as long as the mean move."""
+
+    def of_leaf(mean: jax.Array, slope: jax.Array, move: jax.Array) -> jax.Array:
+        return -move * _over(mean, jnp.maximum(slope, _rms(mean)))
+
+    return _times(scales, _joined.map_leaves(of_leaf, _times(scales, mean), *sizes))
+
+
+def units(slope: Tree, like: Tree, scales: Tree | None) -> Tree:
+    """Return the units of a signal, which keep others' noise out of small leaves."""
+    largest = jnp.max(jnp.hstack([0, *jax.tree.leaves(slope)]))
+    each = jax.tree.map(
+        lambda a: jnp.where(largest > 0, jnp.maximum(_over(a, largest), 1e-6), 1), slope
+    )
+    return _times(scales, _joined.spread(optax.tree.cast_like(each, slope), like), -1)
+
+
+def on_link(difference: Tree, sizes: tuple[Sizes, Sizes], scales: list[Tree]) -> Tree:
+    """Turn the difference of two neighbors' values into one of directions.
+
+    ``sizes`` and ``scales`` are those of both ends; ``scales`` may be empty.
+    Both ends get opposite results, so the corrections of a graph add up to zero.
+    """
+
+    def of_leaf(a: jax.Array, slope: jax.Array, move: jax.Array) -> jax.Array:
+        return slope * (move > 0) * _over(a, jnp.maximum(move, _rms(a)))
+
+    pooled = jax.tree.map(lambda a, b: (a + b) / 2, *sizes)
+    mean = jax.tree.map(lambda a, b: jnp.sqrt(a * b), *scales) if scales else None
+    along = _joined.map_leaves(of_leaf, _times(mean, difference, -1), *pooled)
+    return _times(mean, along, -1)

@@ -1,0 +1,120 @@
+"""The control variates of ``local_updates``; `channels._drift` has their equations."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import nodes
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._staging import in_one_round
+from dbojax._helpers._traits import declared
+from dbojax.base import Channel, State, Tree
+from dbojax.channels import _drift
+from dbojax.channels._codec import DENSE, Link
+from dbojax.channels._links import Server
+from dbojax.nodes import axis
+from dbojax.optim._states import memory_like, state_like
+
+
+class _Worker(NamedTuple):
+    control: Tree  # the moving average of its signals
+    total: Tree  # the sum of its corrected gradients since the last exchange
+    steps: jax.Array  # their number
+
+
+class Corrections(NamedTuple):
+    """State of the control variates, around that of their channel."""
+
+    workers: _Worker  # (n, ...)
+    common: Tree  # the moving average of the mean signals
+    channel: State
+
+
+def channel_of(given: Channel) -> Channel:
+    """Return the channel of a pair: a signal and its uncompressed sizes."""
+    links = declared(given.exchange).links
+    _check.that(
+        links and declared(given.exchange).ends,
+        "`control_variates` needs a `channel` from `server`, `ef14`, `ef21` or "
+        "`diana`, without `per_sender` and `chunks`. On a graph, take `c2dfb_plus`.",
+    )
+    server = Server.of(*map(_drift.with_control, links), chunks="between processes")
+    rides = links[0].compressor is not DENSE
+    signals = server.channel()
+    numbers = Server.of(Link(DENSE), Link(DENSE), rides=rides).channel()
+
+    def exchange(key: jax.Array, v: tuple, state: State, mask: Any = None) -> tuple:
+        signal, sizes = v
+        (mean, state, sent), (sizes, _, more) = in_one_round(
+            functools.partial(signals.exchange, key, signal, state, mask),
+            functools.partial(numbers.exchange, key, sizes, numbers.init(sizes), mask),
+        )
+        return (mean, sizes), state, sent | more
+
+    return Channel(lambda known: signals.init(known[0]), exchange, "server")
+
+
+def first(zeros: Tree) -> Corrections:
+    """Return the first state without the channel's, given stacked zeros."""
+    steps = nodes.zeros(nodes.vmap(_trees.norm)(zeros))
+    return Corrections(_Worker(zeros, zeros, steps), axis.first(zeros), ())
+
+
+def like_params(channel: Channel, placeholder: Any) -> Corrections:
+    """Return the state for ``optax.tree.map_params``."""
+    signals = channel._replace(init=lambda known: channel.init((known, ())))
+    worker = state_like(_Worker, control=placeholder, total=placeholder)
+    return Corrections(worker, placeholder, memory_like(signals, placeholder))
+
+
+def _own(state: Corrections) -> Tree:
+    return jax.tree.map(lambda a, b: a - b[None], state.workers.control, state.common)
+
+
+def corrected(state: Corrections, gradients: Tree) -> Tree:
+    """Return the workers' gradients minus their corrections."""
+    return optax.tree.cast_like(optax.tree.sub(gradients, _own(state)), gradients)
+
+
+def after_step(state: Corrections, gradients: Tree, taken: jax.Array) -> Corrections:
+    """Add the corrected gradients of the workers that have ``taken`` their step."""
+    control, total, steps = state.workers
+    total = _trees.where(taken, optax.tree.add(total, gradients), total)
+    total = optax.tree.cast_like(total, control)
+    return state._replace(workers=_Worker(control, total, steps + taken))
+
+
+def message(state: Corrections, changes: Tree) -> tuple[Tree, jax.Array]:
+    """Return the workers' signals and sizes, given anchor minus parameters."""
+
+    def of_worker(worker: _Worker, change: Tree) -> tuple[Tree, jax.Array]:
+        direction = _trees.scaled(1 / jnp.maximum(worker.steps, 1), worker.total)
+        along, sizes = _drift.summary(direction, _trees.scaled(-1, change), None)
+        return along, _trees.ravel(sizes)
+
+    along, sizes = nodes.vmap(of_worker)(state.workers, changes)
+    return optax.tree.add(_own(state), along), sizes
+
+
+def exchange(
+    mean_of: Callable[[Tree, State], tuple[Tree, State]],
+    state: Corrections,
+    changes: Tree,
+    present: jax.Array,
+) -> tuple[Tree, Corrections]:
+    """Return the mean change and the new state; ``mean_of`` sends the messages."""
+    signals, sizes = message(state, changes)
+    (mean, sizes), channel = mean_of((signals, sizes), state.channel)
+    numbers = jax.tree.map(lambda a: jax.ShapeDtypeStruct((), a.dtype), mean)
+    sizes = _trees.unravel(sizes, _drift.Sizes(numbers, numbers))
+    before = state.workers.control
+    control = _trees.where(present, _drift.tracked(before, signals), before)
+    workers = _Worker(control, *nodes.zeros(state.workers[1:]))
+    state = Corrections(workers, _drift.tracked(state.common, mean), channel)
+    return _trees.scaled(-1, _drift.common_move(mean, sizes, None)), state
