@@ -67,6 +67,8 @@ def pytest_itemcollected(item):  # noqa: D103
     # Pages and docstrings compile much, and show what tests check.
     if isinstance(item, pytest.DoctestItem):
         item.add_marker("slow")
+        for example in item.dtest.examples:  # Markdown's closing fence is no output
+            example.want = example.want.removesuffix("```\n")
 
 
 @pytest.fixture(autouse=True)

@@ -29,6 +29,8 @@ extensions = [
 ]
 exclude_patterns = ["_build"]
 myst_enable_extensions = ["dollarmath"]
+myst_fence_as_directive = ["math"]
+myst_heading_anchors = 3
 copybutton_exclude = ".linenos, .gp, .go"  # prompts and output
 default_role = "py:obj"
 nitpicky = True

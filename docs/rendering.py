@@ -40,6 +40,12 @@ def link_pages(app, docname, source):
         source[0] = re.sub(pattern, page, source[0])
 
 
+def translate_markdown(app, docname, source):
+    """Turn GitHub's inline math, and the comment with a page's index terms, to MyST."""
+    source[0] = re.sub(r"\$(`[^`\n]+`)\$", r"{math}\1", source[0])
+    source[0] = re.sub(r"\A<!-- index: (.*) -->", r"```{index} \1\n```", source[0])
+
+
 def add_commands(app, docname, source):
     """Append the help texts to the page of the commands."""
     if docname == "commands":
@@ -49,7 +55,7 @@ def add_commands(app, docname, source):
 _PAGES = [
     (r"(\.\./)+benchmarks/results/", "/results/"),
     (r"(\.\./)+notebooks>", "/notebooks/index.rst>"),
-    (r"(\.\./)+notebooks/", "/notebooks/"),
+    (r"(\.\./)+notebooks/(\w+)\.ipynb", r"/notebooks/\2.md"),
     (r"\((\.\./)+CHANGELOG\.md\)", "(/changelog.md)"),
     (r"(\.\./)+README\.md>", "/examples.md>"),
     (r"`([^`<>]+?)\s<([\w./]+)\.(?:rst|md|ipynb)>`__", r":doc:`\1 <\2>`"),
@@ -159,6 +165,7 @@ def setup(app):
     """Register the functions above."""
     app.connect("builder-inited", write_pages)
     app.connect("source-read", link_pages)
+    app.connect("source-read", translate_markdown)
     app.connect("source-read", add_commands)
     app.connect("autodoc-process-docstring", add_fields, priority=400)
     app.connect("autodoc-process-signature", name_types)

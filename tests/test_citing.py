@@ -20,7 +20,7 @@ SYSTEMS = {
 
 @pytest.mark.parametrize("page", SYSTEMS)
 def test_citations_agree_with_the_bibtex_of_the_page(page, capsys):
-    text = (PAGES / f"{page}.rst").read_text("utf-8")
+    text = (PAGES / f"{page}.md").read_text("utf-8")
     entry = dict(re.findall(r"(\w+) = \{(.*?)\},", text, re.DOTALL))
     *others, last = (name.split()[-1] for name in re.split(r"\sand\s", entry["author"]))
     expected = f"{', '.join(others)} and {last} ({entry['year']}). {entry['title']}."

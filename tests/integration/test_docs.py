@@ -21,6 +21,7 @@ from dbojax.bench.sources import command as sources_command
 
 DOCS = Path(__file__).parents[2] / "docs"
 README = (DOCS.parent / "README.md").read_text("utf-8")
+WITH_EQUATIONS = [DOCS.parent / "README.md", *sorted(DOCS.glob("explanation/*.md"))]
 
 
 @pytest.fixture
@@ -186,6 +187,22 @@ def test_links_lead_somewhere(name):
     page = (DOCS.parent / name).with_suffix(".md")
     for link in re.findall(r"\]\((?!https:)(.*?)\)", page.read_text("utf-8")):
         assert (page.parent / link).exists(), link
+
+
+@pytest.mark.parametrize("page", WITH_EQUATIONS, ids=lambda page: page.stem)
+def test_equations_avoid_what_github_cannot_render(page):
+    inline, fenced = r"(?<![^\s(])\$`([^`\n]+)`\$(?!\w)", r"(?ms)^```math\n(.*?)^```$"
+    text = page.read_text("utf-8")
+    for equation in re.findall(inline, text) + re.findall(fenced, text):
+        assert not re.search(r"\\operatorname|\\phantom|\\mbox|<\S", equation), equation
+        assert "\\\\" not in equation or "\\begin{" in equation, equation
+    # Markdown would consume escapes between bare dollars. Math in a list's fence or in
+    # a link stays raw, and a bar ends a table's cell.
+    prose = re.sub(r"(?ms)^```.*?^```$", "", text)
+    rest = re.sub(inline, lambda math: "\1" if "|" in math[1] else "\0", prose)
+    assert not re.findall(
+        r"(?m).*(?:\$|```math|\[[^]]*[\x00\x01][^]]*\]\().*|^\|.*\x01", rest
+    )
 
 
 def test_the_versions_agree():
