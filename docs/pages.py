@@ -57,7 +57,8 @@ def write(docs: Path) -> None:
     """Write the gallery and the pages behind it; copy the tables."""
     directory = docs / "notebooks"
     directory.mkdir(exist_ok=True)
-    lines = ["Notebooks", "=========", "", ".. container:: gallery"]
+    first = "Begin with :doc:`06_own_problem`, which states the bilevel problem."
+    lines = ["Notebooks", "=========", "", first, "", ".. container:: gallery"]
     for path in sorted(ROOT.glob("notebooks/*.ipynb")):
         shown = notebook(path, directory).name
         lines += ["", f"   .. figure:: {shown}", f"      :target: {path.stem}.html"]

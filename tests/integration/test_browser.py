@@ -139,6 +139,8 @@ def port_of(server, runtime):
 
 
 SESSION = "window.jupyterapp?.shell.currentWidget?.sessionContext"
+RUN_ALL = """void jupyterapp.commands.execute("notebook:run-all-cells")
+    .finally(() => window.hasRun = true)"""
 # The text of an error in any cell, or else a new figure below the controls.
 OUTCOME = """before => {
     const outputs = [...document.querySelectorAll(".jp-OutputArea-output")];
@@ -172,12 +174,14 @@ def test_sliders_redraw_the_figure(page, lab, name):
     page.locator(".jp-RenderedImage img").first.wait_for(state="attached")  # stored
     page.wait_for_function(f"{SESSION}?.isReady && {SESSION}.session?.kernel != null")
     page.evaluate(f"{SESSION}.session.kernel.info")  # resolves once the kernel answers
-    page.evaluate("void jupyterapp.commands.execute('notebook:run-all-cells')")
     start = time.perf_counter()
+    page.evaluate(RUN_ALL)
+    page.wait_for_function("window.hasRun")
     figure, sliders = next_figure(page), page.locator(".widget-interact .noUi-handle")
     print(f"{name}, all cells: {time.perf_counter() - start:.0f} s")
     assert page.evaluate(COMPILATIONS, LISTEN) == 0
-    assert sliders.count() == 2
+    source = (ROOT / "notebooks" / name).read_text("utf-8")
+    assert sliders.count() == source.count("Slider(") >= 2
     for number, slider in enumerate(sliders.all()):
         start = time.perf_counter()
         slider.press("ArrowRight")
