@@ -10,6 +10,7 @@ import textwrap
 from pathlib import Path
 
 import jax
+import numpy as np
 import pytest
 
 import dbojax
@@ -74,15 +75,40 @@ x = 3  # E|v|^2, z_
     }
 
 
-@pytest.mark.slow
-def test_the_examples_of_the_readme_solve_their_problem():
-    names = {}
+def run_example(number, old="", new=""):
+    """Run an example of the README by itself; return its variables."""
+    source, names = re.findall(r"```python\n(.*?)```", README, re.DOTALL)[number], {}
+    assert old in source
     with jax.enable_x64(False):
-        exec("".join(re.findall(r"```python\n(.*?)```", README, re.DOTALL)), names)
-    assert names["result"].status == "success"
-    assert names["accuracy"] > 0.88
+        exec(source.replace(old, new), names)
+    return names
+
+
+@pytest.mark.slow
+def test_the_first_example_of_the_readme_succeeds():
+    assert run_example(0)["result"].status == "success"
+
+
+@pytest.mark.slow
+def test_the_second_example_of_the_readme_needs_its_upper_level():
+    names = run_example(1)
+    assert names["accuracy"] > 0.8
+    is_wrong = np.arange(40) % 10 < 6
+    assert names["x"][is_wrong].max() < -2 < 0 < names["x"][~is_wrong].min()
     dense = 2 * sum(a.nbytes for a in jax.tree.leaves(names["state"][:3]))
     assert names["history"]["total_bytes"][0] < dense / 15
+
+    frozen = run_example(1, "steps=400", "steps=400, bounds=(0, 0)")
+    assert not frozen["x"].any()
+    assert frozen["accuracy"] < names["accuracy"] - 0.1
+
+    # The strongest simple remedy: the same training on the trusted images alone.
+    images, trusted = (
+        "images[rows], noisy, source",
+        "images[trusted], labels[trusted], source[:, :10]",
+    )
+    alone = run_example(1, images, trusted)
+    assert alone["accuracy"] < names["accuracy"]
 
 
 def cells(line):
@@ -100,24 +126,41 @@ def test_the_manual_has_the_verdict_of_every_claim():
     assert f"{verdicts.table()}\n\n" in verdicts.PAGE.read_text("utf-8")
 
 
-def test_the_figures_of_the_readme_are_those_of_the_result_pages():
-    def plus(heading, row, ours, baselines):
-        *scores, sent = measured("plus", heading, row)[:5]
-        best = max(baselines, key=lambda i: float(scores[i].split()[0]))
-        return [a for i in (ours, best) for a in (scores[i], sent.split(" / ")[i])]
+def test_the_table_of_the_readme_is_that_of_the_result_pages():
+    def of_rows(page, heading, labels, score, sent):
+        frozen, ours, baseline = (measured(page, heading, label) for label in labels)
+        ratio = float(baseline[sent]) / float(ours[sent])
+        return [frozen[score], ours[score], baseline[score], f"{ratio:.0f} ×"]
 
-    tasks = "representation, label skew", "representation, CIFAR-10", "20 Newsgroups"
-    tasks += "coefficients, a9a", "representation, uncentered"
+    plain, server = "plain training", "EF-SOBA+ |"
+    gossip = "C²DFB, top 20 %, x frozen", "C²DFB+", "C²DFB, dense"
+    unrolled = "(FG)²U, x frozen", "(FG)²U+", "exact"
+    small = measured("plus", "RAFBO+", "loss tuning")
+    frozen, full = (
+        measured("rabo", "Loss tuning", f"RAFBO, {n}")
+        for n in ("x frozen", "full size")
+    )
+    dense, _, single, _, _, ratio = measured("plus", "CD-Adam+", "MLP")
     wanted = [
-        *(plus("EF-SOBA+", task, 2, [0, 1]) for task in tasks),
-        *(plus("C²DFB+", task, 1, [0]) for task in tasks),
-        plus("CD-Adam+", "MLP", 2, [0, 1]),
-        plus("(FG)²U+", "data condensation", 0, [1, 2, 3]),
-        plus("RAFBO+", "loss tuning", 0, [2])[:2]
-        + measured("rabo", "Loss tuning", "RAFBO, full size")[:2],
+        of_rows("networks", "Adapters", (plain, server, "RAFBO+"), 1, 3),
+        of_rows("networks", "A convolutional", (plain, server, "the filter"), 1, 3),
+        of_rows("demo", "C²DFB", gossip, 0, 4),
+        of_rows("demo", "(FG)²U", unrolled, 0, 4),
+        [
+            frozen[0],
+            small[0],
+            full[0],
+            f"{float(full[1]) / float(small[4].split()[0]):.0f} ×",
+        ],
+        [single, dense, f"{float(ratio):.0f} ×"],
     ]
-    rows = map(cells, re.findall(r"^\| .*±.*", README, re.M))
-    assert [row[1:3] + row[4:] for row in rows] == wanted
+    rows = re.findall(r"^\| .*±.*", README, re.M)
+    assert [re.findall(r"[\d.]+ (?:± [\d.]+|×)", row) for row in rows] == wanted
+    without, ours = (round(float(cell.split()[0])) for cell in wanted[0][:2])
+    assert f"{ours} % accuracy instead of {without} %" in README
+
+
+def test_the_race_of_the_readme_is_that_of_its_page():
     races = [
         measured("link", "The race", f"{n}+ /") for n in ("EF-SOBA", "C²DFB", "CD-Adam")
     ]
@@ -186,7 +229,11 @@ def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
 def test_links_lead_somewhere(name):
     page = (DOCS.parent / name).with_suffix(".md")
     for link in re.findall(r"\]\((?!https:)(.*?)\)", page.read_text("utf-8")):
-        assert (page.parent / link).exists(), link
+        file, _, anchor = link.partition("#")
+        target = page.parent / file if file else page
+        assert target.exists(), link
+        heading = f"# {anchor.replace('-', ' ')}\n"
+        assert not anchor or heading in target.read_text("utf-8").lower(), link
 
 
 @pytest.mark.parametrize("page", WITH_EQUATIONS, ids=lambda page: page.stem)
