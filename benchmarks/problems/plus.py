@@ -25,8 +25,8 @@ FORMS = {"EF-SOBA+": (plus.SERVER, 1000), "C²DFB+": (plus.GRAPH, 300)}
 GROUPS = {
     "development": problems.DEVELOPMENT,
     "held out": problems.HELD_OUT,
-    "later": problems.LATER,
-    "more": problems.MORE,
+    "textbook": problems.LATER,
+    "hard lower levels": problems.MORE,
 }
 WHOLE = "nothing"
 REMOVED = {

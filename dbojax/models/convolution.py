@@ -23,10 +23,11 @@ def conv_by_patches(
 ) -> jax.Array:
     """Compute ``jax.lax.conv_general_dilated``; on CPU as one matrix product.
 
-    ``vmap`` over nodes turns a convolution into a grouped one, which XLA computes
-    slowly on CPU. Pass this function as ``conv_general_dilated`` to a ``Conv`` of linen
-    or nnx. It stores a copy of the images for each pixel of the kernel. Other devices,
-    and dilated, grouped or other than two-dimensional convolutions, use XLA's own.
+    On CPU, XLA is slow for the derivatives of a convolution inside a loop, and for the
+    grouped convolution that ``vmap`` over nodes produces. Pass this function as
+    ``conv_general_dilated`` to a ``Conv`` of linen or nnx. It stores a copy of the
+    images for each pixel of the kernel. Other devices, and dilated, grouped or other
+    than two-dimensional convolutions, use XLA's own.
     """
     native = functools.partial(
         jax.lax.conv_general_dilated, window_strides=strides, padding=padding, **options

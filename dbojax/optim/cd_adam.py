@@ -156,8 +156,8 @@ def scale_by_amsgrad(
         ``optax.scale_by_learning_rate``.
 
     References:
-        Reddi, Kale and Kumar (2018), arXiv:1904.09237; step 6 of our formulation of
-        CD-Adam (arXiv 2111.00705), following the authors' public code.
+        Reddi, Kale and Kumar (2018), arXiv:1904.09237; the order of the maximum and the
+        bias correction follows the public code of CD-Adam (arXiv:2111.00705).
     """
     check_decays(eps, b1=b1, b2=b2)
 
