@@ -66,6 +66,14 @@ def train(form, case, constants, key, start, data):
     return dbo.node_mean((state.x, state.y)), *history
 
 
+def closed(referee: problems.Referee, point: tuple) -> float:
+    """Return the fraction of the gap that x closes; minus infinity if it diverged."""
+    try:
+        return float(np.nan_to_num(referee.score(*point)["closed"], nan=-np.inf))
+    except (ValueError, np.linalg.LinAlgError):  # the referee overflows at x
+        return -np.inf
+
+
 def runs_of(parts, name):
     """Return the fraction of the gap and `problems()` of three runs of each variant."""
     case, referee = problems.load(name), problems.Referee(problems.load(name))
@@ -73,11 +81,8 @@ def runs_of(parts, name):
 
     def judged(point, progress, upper):
         columns = {f"progress_{n}": a for n, a in progress._asdict().items()}
-        try:
-            closed = np.nan_to_num(referee.score(*point)["closed"], nan=-np.inf)
-        except (ValueError, np.linalg.LinAlgError):  # the referee overflows at x
-            closed = -np.inf
-        return float(closed), dbo.History(columns | {"upper": upper}).problems()
+        history = dbo.History(columns | {"upper": upper})
+        return closed(referee, point), history.problems()
 
     found = {}
     for form, (constants, _) in FORMS.items():
@@ -92,8 +97,8 @@ def runs_of(parts, name):
 
 
 def cell(results, names, form, part):
-    closed = np.array([[run[0] for run in results[n][form, part]] for n in names])
-    return f"{(np.median(closed, 1) >= 0.95).sum()} ({(closed < 0).sum()})"
+    shares = np.array([[run[0] for run in results[n][form, part]] for n in names])
+    return f"{(np.median(shares, 1) >= 0.95).sum()} ({(shares < 0).sum()})"
 
 
 def report(results):
@@ -136,9 +141,9 @@ def main(arguments=None):
         for name, own in zip(flags.problems, found, strict=True):
             results[name] = own
             for (form, part), runs in own.items():
-                closed = (f"{run[0]:.3f}" for run in runs)
+                shares = (f"{run[0]:.3f}" for run in runs)
                 said = {text for run in runs for text in run[1] if part == WHOLE}
-                print(name, form, part, *closed, *said, sep="; ", flush=True)
+                print(name, form, part, *shares, *said, sep="; ", flush=True)
     print("", *(lines := report(results)), sep="\n")
     if flags.save:
         insert(PAGE, "A collection of problems", [*lines, f"{header()}."], "plus")

@@ -91,7 +91,7 @@ def ef_soba_plus(
 
     This form is ours, not the paper's. The workers send the directions of :func:`soba`,
     and the server sends back their means. Both directions have error feedback and the
-    control variates of :func:`~dbojax.channels.diana`. A step is one round.
+    control variates of :func:`~dbojax.channels.diana`. A step is one exchange.
 
     - y and z move by Nesterov's method with a diagonal preconditioner, which random
       probes of the lower Hessian equilibrate. A power iteration gives the step size.

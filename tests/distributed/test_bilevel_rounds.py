@@ -76,6 +76,9 @@ METHODS = {
     "ef_soba_plus with a penalty, replicas": lambda: A.ef_soba_plus(
         PROBLEM, ROUNDS, participants=2, lower_step=0.05
     ),
+    "ef_soba_plus with local steps, replicas": lambda: A.ef_soba_plus(
+        PROBLEM, ROUNDS, participants=2, local_steps=3
+    ),
 }
 
 

@@ -1,0 +1,154 @@
+"""Local steps with control variates as NumPy loops, with the symbols of their page."""
+
+import collections
+
+import numpy as np
+
+from tests.reference.gossip import identity
+from tests.reference.plus import (
+    SERVER,
+    Adam,
+    Link,
+    Monitor,
+    avg,
+    measure,
+    normalized,
+    probe_weight,
+    rms,
+    unit,
+    warm,
+)
+
+NAMES = "x", "y", "z", "ell"
+
+
+def by_leaf(v, leaves):
+    """Repeat the root mean square of each leaf for its entries."""
+    return np.hstack([np.full_like(v[j], rms(v[j])) for j in leaves])
+
+
+def over(a, b):
+    return a / np.where(b > 0, b, np.inf)
+
+
+def summary(d, u, S, leaves):
+    """Return the direction for which a move stands, and its sizes."""
+    sigma, omega = by_leaf(S * d, leaves), by_leaf(u / S, leaves)
+    return np.where(omega > 0, -sigma * over(u, omega) / S**2, d), sigma, omega
+
+
+def scales(ell):
+    S = np.exp(-ell / 2)
+    return {"x": 1, "y": S, "z": S, "ell": 1}
+
+
+class Site:
+    """The optimizers of one node."""
+
+    def __init__(self, node, x, d, leaves, N, K):
+        self.node, self.K = node, K
+        self.leaves = dict.fromkeys(NAMES, (slice(None),)) | {"x": leaves}
+        self.c = SERVER._replace(e=SERVER.e * K**0.5, t_x=0)
+        self.monitor, self.adam = Monitor(self.c, N * K), Adam(x, leaves, rate=0.04)
+        self.h, self.pi = {"y": 0, "z": 0}, np.zeros(d)
+
+    def walk(self, t, start, corrections, common, signs):
+        """Return the end of K steps, their summaries, and the report r, λ and E."""
+        c, K, own, S, v = (
+            self.c,
+            self.K,
+            self.monitor,
+            scales(start["ell"]),
+            dict(start),
+        )
+        total, found = dict.fromkeys(NAMES, 0), []
+        for k in range(K):
+            n = t * K + k
+            if k % 4 == 0:
+                beta = self.adam.beta(self.node, v["x"], v["y"], own)
+            at = v["x"], v["y"], v["z"], S["y"], 0 * S["y"], probe_weight(c, n)
+            (*d, r, change, largest, _), self.pi = measure(
+                self.node, *at, signs[k], self.pi
+            )
+            d = {
+                m: a - corrections[m] for m, a in zip(NAMES, [*d, -change], strict=True)
+            }
+            own.observe(n, max(largest, common.L), 0, np.zeros(3), 0, beta)
+            own.p = min(own.p, common.p)
+            eta = min(1, 10 / K) * c.eta * warm(c, n + 1) / own.L
+            for m in "yz":
+                h = self.h[m] = avg(self.h[m], unit(S[m] * d[m]), 1 / c.t_h, n)
+                v[m] = v[m] - min(1, c.s * h @ h) * eta * S[m] ** 2 * d[m]
+            v["x"] = v["x"] + self.adam.move(v["x"], d["x"], own, n, n)
+            total = {m: total[m] + d[m] / K for m in NAMES}
+            found.append((r, largest))
+        v["ell"] = v["ell"] - total["ell"]
+        sums = {
+            m: summary(total[m], v[m] - start[m], S[m], self.leaves[m]) for m in NAMES
+        }
+        E = self.adam.U(start["x"]) @ self.adam.rms(self.adam.D())
+        return v, sums, np.array([*found[0][0], np.mean([a for _, a in found]), E])
+
+
+def setting(nodes, x, y, leaves, signs, delay=0):
+    N, _, K, d = signs.shape
+    c = SERVER._replace(theta=0.3, y=0.1, t_w=15 / K, t_x=3 / K + delay)
+    start = dict(zip(NAMES, (x, y, 0 * y, 0 * y), strict=True))
+    return [Site(node, x, d, leaves, N, K) for node in nodes], Monitor(c, N), start
+
+
+def with_server(nodes, x, y, leaves, signs, C=identity, delta=1):
+    """Yield x, y and z of EF-SOBA+; ``signs`` is (exchanges, nodes, K, entries)."""
+    (sites, common, a), phi = setting(nodes, x, y, leaves, signs), min(1, delta / 0.6)
+    links = collections.defaultdict(lambda: Link(C, phi / 4))
+    m, M = (
+        {n: np.zeros((len(nodes), len(v))) for n, v in a.items()},
+        dict.fromkeys(a, 0),
+    )
+    G = dict.fromkeys(a, 1)
+    for t, own in enumerate(signs):
+        c, S = {n: m[n] - M[n] for n in a}, scales(a["ell"])
+        walks = [
+            site.walk(t, a, {n: c[n][i] for n in a}, common, own[i])
+            for i, site in enumerate(sites)
+        ]
+        for n in NAMES:
+            Delta, *sizes = np.swapaxes([sums[n] for _, sums, _ in walks], 0, 1)
+            s, (sigma, omega) = c[n] + Delta, np.mean(sizes, 1)
+            sent = [links[n, i].send(row, G[n] / S[n]) for i, row in enumerate(s)]
+            s_hat = links[n, "server"].send(np.mean(sent, 0), G[n] / S[n])
+            m[n], M[n] = m[n] + phi / 2 * (s - m[n]), M[n] + phi / 2 * (s_hat - M[n])
+            most = np.maximum(sigma, by_leaf(S[n] * s_hat, sites[0].leaves[n]))
+            a[n] = a[n] - omega * S[n] ** 2 * over(s_hat, most)
+            G[n] = np.maximum(sigma / sigma.max(), 1e-6) if sigma.any() else 1
+        a["ell"] = normalized(a["ell"])
+        *r, largest, E = np.mean([report for *_, report in walks], 0)
+        common.observe(t, largest, 0, np.array(r), E)
+        yield a["x"], a["y"], a["z"]
+
+
+def on_graph(nodes, x, y, leaves, signs, W):
+    """Yield x, y and z of the last node of C²DFB+, without compression."""
+    sites, common, start = setting(nodes, x, y, leaves, signs, delay=len(W))
+    v, c = [start] * len(W), [{n: 0 * a for n, a in start.items()} for _ in W]
+    known, reports, gamma = v, [], min(1, 2 / 3 / (1 - W.diagonal().min()))
+    for t, own in enumerate(signs):
+        walks = [s.walk(t, v[i], c[i], common, own[i]) for i, s in enumerate(sites)]
+        ends, sums, rows = zip(*walks, strict=True)
+        for i, row in enumerate(rows):
+            row[:2] -= v[i]["z"] @ c[i]["y"], v[i]["z"] @ c[i]["z"]
+        v = [dict(end) for end in ends]
+        for (i, j), weight in np.ndenumerate(gamma * W):
+            for n, S in scales((known[i]["ell"] + known[j]["ell"]) / 2).items():
+                delta = ends[j][n] - ends[i][n]
+                _, sigma, omega = np.add(sums[i][n], sums[j][n]) / 2
+                most = np.maximum(omega, by_leaf(delta / S, sites[0].leaves[n]))
+                v[i][n] = v[i][n] + weight * delta
+                c[i][n] += (
+                    0.75 * weight * sigma * (omega > 0) * over(delta, most) / S**2
+                )
+        v, known = [a | {"ell": normalized(a["ell"])} for a in v], ends
+        reports.append(np.mean(rows, 0))
+        *r, largest, E = reports[max(0, t - len(W))]
+        common.observe(t, largest, 0, np.array(r), E)
+        yield v[-1]["x"], v[-1]["y"], v[-1]["z"]

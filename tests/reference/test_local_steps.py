@@ -1,0 +1,54 @@
+"""The "+" forms with local steps equal NumPy loops from the equations of their page."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import dbojax as dbo
+from dbojax.algorithms import _measurements
+from tests.reference import local_steps
+from tests.reference.test_plus import PROBLEM, N, Reading, lossy
+
+STEPS, K, D = 14, 12, 6  # above ten local steps, those of y and z shrink
+
+
+def upper(x, y, b):
+    return PROBLEM.upper(x, y, b) + 50 * jnp.sum(jnp.hstack(x) ** 2)
+
+
+def assert_same(build, options, loop, key, **twin):
+    rng, keys = np.random.default_rng(0), jax.random.split(key, STEPS)
+    roots = rng.normal(size=(N, D, D)) * np.geomspace(1, 9, D)
+    data = roots.mT @ roots, 30 * rng.normal(size=(N, D, 5)), rng.normal(size=(N, D))
+    x, y = (rng.normal(size=3), np.zeros(2)), rng.normal(size=D)
+    method = build(PROBLEM._replace(upper=upper), STEPS, local_steps=K, **options)
+
+    def signs(key):
+        return jax.vmap(_measurements._signs, (0, None))(jax.random.split(key, K), y)
+
+    def step(state, key):
+        own = dbo.nodes.keys(jax.random.fold_in(key, 0), state.y)
+        state, _ = method.step(key, state, data)
+        last = jnp.hstack(state.x)[-1], state.y[-1], state.z[-1]
+        return state, (jnp.hstack(last), jax.vmap(signs)(own))
+
+    _, (ours, probes) = jax.lax.scan(step, method.init(*dbo.replicate((x, y), N)), keys)
+    given = list(map(Reading, *data)), np.hstack(x), y, [slice(3), slice(3, 5)]
+    theirs = list(map(np.hstack, loop(*given, np.asarray(probes), **twin)))
+    # The contraction and the weights of the headings are float32 in every precision.
+    np.testing.assert_allclose(ours, theirs, atol=1e-4, equal_nan=False)
+    assert np.abs(ours[-1, :5] - np.hstack(x)).max() > 0.1
+
+
+def test_compressed_ef_soba_plus(key):
+    compressor, twin = lossy(0.58)  # below 0.6, the gains are lowered
+    given = dbo.algorithms.ef_soba_plus, {"compressor": compressor}
+    assert_same(*given, local_steps.with_server, key, **twin)
+
+
+@pytest.mark.slow
+def test_c2dfb_plus(key):
+    star = dbo.topology.star(N)  # its consensus step is below 1
+    given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": None}
+    assert_same(*given, local_steps.on_graph, key, W=dbo.topology.metropolis(star))
