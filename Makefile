@@ -53,6 +53,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save
+	$(RUN) benchmarks.problems.local_steps --save
 	$(RUN) benchmarks.problems.large --save
 	$(RUN) benchmarks.problems.draws --save
 	$(RUN) benchmarks.problems.sizes --save

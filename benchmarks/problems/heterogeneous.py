@@ -1,4 +1,4 @@
-"""Three problems whose eight sites differ much, with F and its gradient in closed form."""
+"""Three problems with eight non-IID sites, whose F has a closed form."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple

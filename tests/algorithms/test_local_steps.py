@@ -45,7 +45,7 @@ def test_one_device_equals_eight_and_finds_the_bounded_solution(name, key):
     given = dbo.start(method, X, Y, mesh, N), draw(dbo.place(DATA, mesh))
     eight, other = dbo.run(method, key, *given, 12)
     chex.assert_trees_all_close(one[:3], eight[:3], atol=1e-7)
-    assert abs(one.x["a"] - X["a"]).max() > 1e-3
+    assert abs(one.x["a"] - X["a"][None]).max() > 1e-3
     for column in "upper", "hyperobjective", "total_bytes", "progress_pace":
         np.testing.assert_allclose(history[column], other[column], rtol=1e-6)
 
