@@ -77,7 +77,7 @@ def on_graph(
     method = _Method(local, of_x, of_x if local.plan.lower else of_y, mix)
     on_trees = _joined.algorithm(method.init, method.step, large=True)
     made = _states.checking(*on_trees, _Memory).with_solution(solution_of(local.oracle))
-    declare(*made, local_steps=local.count)
+    declare(*made, local_steps=local.length)
     return made
 
 
@@ -118,7 +118,7 @@ class _Method:
             node,
         )
         links = {name: self.channel(name).init(v) for name, v in start.items()}
-        point, step = (start[name] for name in "xyz"), jnp.zeros((), jnp.int32)
+        point, step = (start["x"], start["y"], start["z"]), jnp.zeros((), jnp.int32)
         return _trees.copied(BilevelState(*point, memory, links, step))
 
     @_precision.highest_unless_set
@@ -127,7 +127,7 @@ class _Method:
     ) -> tuple[BilevelState, Metrics]:
         _check.key(key)
         state = _states.checked(self.init, state, _Memory)
-        check_batch(self.local.problem, state, batch, self.local.count)
+        check_batch(self.local.problem, state, batch, self.local.length)
         key_steps, key_links = numbered_keys(key, 2)
         walk, node = self.walk(key_steps, state, batch)
         state, traffic = self.exchange(key_links, state, walk)
@@ -179,7 +179,7 @@ class _Method:
         )
         weights = nodes.own(mix.at(key, state.step), state.y)[:, 1:]
         corrections = self.corrected(memory, walk, theirs, weights, before, links)
-        new = optax.apply_updates(dict(walk.end), changes)
+        new: Any = optax.apply_updates(dict(walk.end), changes)
         memory = memory._replace(corrections=corrections)
         if "probe" in new:
             log_norms = nodes.vmap(_measurements.normalized)(new["probe"])
@@ -247,8 +247,8 @@ class _Method:
         consensus = Variables(*map(nodes.consensus_error, point))
         size = max(1, _trees.size(nodes.one(state.x)))
         # `progress` takes means over the entries, of which a sketch has fewer.
-        ends = nodes.node_mean((origin, point[0]))
-        ends = _trees.scaled(math.sqrt(_trees.size(ends[1]) / size), ends)
-        at = *ends, consensus.x / math.sqrt(n * size), state.step
+        origin, x = nodes.node_mean((origin, point[0]))
+        origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
+        at = origin, x, consensus.x / math.sqrt(n * size), state.step
         given = nodes.node_mean(direction), consensus, traffic
         return state, self.local.metrics(monitor, mean, *given, at)

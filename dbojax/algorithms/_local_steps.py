@@ -85,14 +85,14 @@ class LocalSteps(NamedTuple):
     oracle: Oracle
 
     @property
-    def count(self) -> int:
+    def length(self) -> int:
         """K, the number of local steps."""
         return self.plan.local_steps or 1
 
     @property
     def update(self) -> Update:
         """The update of one local step."""
-        c, count = self.plan.constants, self.count
+        c, count = self.plan.constants, self.length
         constants = c._replace(
             step=c.step * min(1, _LONG / count),
             friction=1.0,  # with momentum, a move would not stand for its directions
@@ -127,7 +127,7 @@ class LocalSteps(NamedTuple):
         ``done`` is the number of exchanges so far. Unless ``batch`` is an
         ``InnerBatches``, all steps use the whole of it.
         """
-        count, is_fresh = self.count, isinstance(batch, InnerBatches)
+        count, is_fresh = self.length, isinstance(batch, InnerBatches)
         inner = jax.tree.map(lambda a: a[:count], batch.inner) if is_fresh else None
 
         def step(carry: _Carry, given: tuple) -> tuple[_Carry, Any]:
@@ -197,7 +197,7 @@ class LocalSteps(NamedTuple):
         at_solution = values.upper
         if self.oracle.solution == "z":
             point = _joined.split((start.x, start.z))
-            at_solution = self.problem.upper(*point, by_level(batch)[0])
+            at_solution = self.problem.upper(point[0], point[1], by_level(batch)[0])
         sizes = rule.upper.units(self.plan, start.x), rule.upper.slopes(c)
         report = Report(
             values,
@@ -207,7 +207,7 @@ class LocalSteps(NamedTuple):
             rule.monitor.pace,
             bends.mean() * rule.monitor.pace,
         )
-        return optax.tree.cast(report, jnp.result_type(float))
+        return jax.tree.map(lambda a: jnp.asarray(a, float), report)
 
     def observe(
         self, monitor: _rule.MonitorState, mean: Report, delay: int = 0
@@ -216,7 +216,7 @@ class LocalSteps(NamedTuple):
 
         ``delay`` is the number of exchanges that a report takes to arrive.
         """
-        c, count = self.plan.constants, self.count
+        c, count = self.plan.constants, self.length
         waits = {"warm_up": c.warm_up / count, "wait": 3 / count + delay}
         constants = c._replace(average=0.3, lag_y=2 * c.lag_y, **waits)
         given = mean.curvatures, mean.values, mean.effect, jnp.zeros(())
@@ -229,7 +229,7 @@ class LocalSteps(NamedTuple):
         direction: Tree,
         consensus: Variables,
         traffic: Traffic,
-        at: tuple,
+        at: tuple[Tree, Tree, Any, jax.Array],
     ) -> Metrics:
         """Return the metrics; ``at`` has the arguments of `_rule.progress` about x."""
         progress = _rule.progress(self.plan, monitor, *at, jnp.zeros(()))
@@ -241,7 +241,7 @@ class LocalSteps(NamedTuple):
             _trees.norm(direction),
             consensus,
             traffic,
-            calls * self.count,
+            calls * self.length,
             hyperobjective=mean.hyperobjective,
             progress=progress._replace(pace=mean.pace, overshoot=mean.overshoot),
         )

@@ -290,7 +290,7 @@ def simulated(
             traffic = traffic._replace(total=total)
         given = settled(replica.variables[:2], (replica, axis.first(means)))
         variables, done, rule = replica = sides.move(*given)
-        point = axis.repeated(state.y, value=variables)
+        point = Variables(*axis.repeated(state.y, value=variables))
         state = BilevelState(*point, _Memory(rule, power), links, done)
         return state, metrics(Ended(replica, point, batch, signals, given[1], traffic))
 

@@ -226,10 +226,10 @@ def _corrected(
     step: Callable, gradients: Tree, state: _LocalState, params: Tree
 ) -> tuple[Tree, _LocalState]:
     """Take the workers' inner ``step`` along their corrected gradients."""
-    gradients = _corrections.corrected(*state.channel, gradients)
+    gradients = _corrections.corrected(state.channel[0], gradients)
     changes, new = step(gradients, state, params)
     taken = new.skipped == state.skipped
-    memory = _corrections.after_step(*state.channel, gradients, taken)
+    memory = _corrections.after_step(state.channel[0], gradients, taken)
     return changes, new._replace(channel=(memory,))
 
 

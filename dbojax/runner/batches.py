@@ -50,6 +50,8 @@ def for_local_steps(batches: Any, count: int | None, axis: int = 0) -> Any:
 
     These batches are on ``axis``. A fixed batch and ``InnerBatches`` stay as they are.
     """
+    if count is None:
+        return batches
 
     def moved(batch: InnerBatches) -> InnerBatches:
         inner = jax.tree.map(lambda a: jnp.moveaxis(a, 0, axis), batch.inner)
@@ -64,10 +66,10 @@ def for_local_steps(batches: Any, count: int | None, axis: int = 0) -> Any:
             return batch
         return moved(fresh_rounds(batches, count)(key, step))
 
-    if count and isinstance(batches, FromHost):
+    if isinstance(batches, FromHost):
         is_ready = isinstance(_loaded(batches.batch_at, 0), InnerBatches)
         return batches if is_ready else FromHost(load)
-    return draw if count and callable(batches) else batches
+    return draw if callable(batches) else batches
 
 
 class Source(NamedTuple):

@@ -41,9 +41,11 @@ def test_one_device_equals_eight_and_finds_the_bounded_solution(name, key):
         functools.partial(dbo.data.samplers.minibatches, batch_size=2),
     )
     start = method.init(*dbo.replicate((X, Y), N))
-    one, history = dbo.run(method, key, start, draw(DATA), 12)
+    one, history = dbo.run(method, key, start, draw(DATA), 24)
     given = dbo.start(method, X, Y, mesh, N), draw(dbo.place(DATA, mesh))
-    eight, other = dbo.run(method, key, *given, 12)
+    eight, other = dbo.run(
+        method, key, *given, 24
+    )  # on a graph, x first waits for N reports
     chex.assert_trees_all_close(one[:3], eight[:3], atol=1e-7)
     assert abs(one.x["a"] - X["a"][None]).max() > 1e-3
     for column in "upper", "hyperobjective", "total_bytes", "progress_pace":
