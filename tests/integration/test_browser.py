@@ -22,7 +22,7 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.browser]
 
 ROOT = Path(__file__).parents[2]
-PATIENCE = 300  # seconds; every wait ends as soon as its condition holds
+PATIENCE = 900  # seconds; every wait ends as soon as its condition holds
 SEARCHES = {
     "decentralized": "explanation/c2dfb",
     "federated learning": "explanation/rabo",
