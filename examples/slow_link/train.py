@@ -64,6 +64,11 @@ def load(directory, part, mesh):
     return dbo.load(read, SITES, mesh)
 
 
+def levels(train):
+    """Give the even rows to the upper level, and the odd rows to the lower one."""
+    return dbo.Batch(*(tuple(a[:, first::2] for a in train) for first in (0, 1)))
+
+
 problem = dbo.Problem(upper, lower)
 
 if __name__ == "__main__":
@@ -75,7 +80,7 @@ if __name__ == "__main__":
         method,
         jax.random.key(0),
         dbo.start(method, *initial(0), mesh, n=SITES),
-        dbo.data.samplers.minibatches(dbo.Batch(train, train), BATCH),
+        dbo.data.samplers.minibatches(levels(train), BATCH),
         STEPS,
         evaluate=lambda state: {"accuracy": accuracy(state.x, state.y, test)},
         callbacks=[dbo.progress()],
