@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -216,20 +216,25 @@ def costs_of(comparison: Comparison) -> dict[str, str]:
     return ({ESTIMATE: f"estimated seconds ({link})"} if link else {}) | COSTS
 
 
-def on_link(comparison: Comparison, link: Link | None) -> Comparison:
-    """Add the estimated seconds to all curves."""
+def on_link(
+    comparison: Comparison,
+    link: Link | None,
+    share: Callable[[Outcome], float | None] = lambda outcome: None,
+) -> Comparison:
+    """Add the estimated seconds to all curves; ``share`` is the busiest link's."""
     if link is None:
         return comparison
 
-    def estimated(curve: Curve) -> Curve:
+    def estimated(curve: Curve, busiest: float | None) -> Curve:
         costs = [np.array(curve[n]) for n in ("seconds", "total_megabytes", "rounds")]
-        seconds = link.seconds(*costs, nodes=comparison.experiment.nodes)
+        seconds = link.seconds(*costs, nodes=comparison.experiment.nodes, share=busiest)
         return curve | {ESTIMATE: seconds.tolist()}
 
-    outcomes = [
-        dataclasses.replace(each, curves=list(map(estimated, each.curves)))
-        for each in comparison.outcomes
-    ]
+    outcomes = []
+    for each in comparison.outcomes:
+        busiest = share(each) if link.each else None
+        curves = [estimated(curve, busiest) for curve in each.curves]
+        outcomes.append(dataclasses.replace(each, curves=curves))
     return dataclasses.replace(comparison, outcomes=outcomes, _link=link)
 
 

@@ -50,7 +50,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--link",
         metavar="BANDWIDTH,LATENCY[,each]",
         help="estimate the seconds on a link that all nodes share, e.g. 10mbit,20ms; "
-        "with `each`, every node has such a link and a computer of its own",
+        "with `each`, every node has such a link and a computer of its own, and "
+        "the busiest link counts",
     )
     for field in options():
         kind, default = field.metadata["kind"], field.default

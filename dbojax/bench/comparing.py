@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 import jax
 
 from dbojax._helpers import _check
-from dbojax.bench import presets, tuning
+from dbojax.algorithms.plus import ef_soba_plus
+from dbojax.bench import _link, presets, tuning
 from dbojax.bench._method import STEPS
 from dbojax.bench._outcomes import Comparison, Outcome, Trial
 from dbojax.bench.engine.execution import Finished, Row, Wanted
@@ -163,6 +164,21 @@ class Job:
             _entries=learned.entries(problems, seeds_of(e)),
             _fitted=learned.fitted(problems, e, outcomes),
         )
+
+    def busiest_share(self, outcome: Outcome) -> float | None:
+        """Return the share of a row's bytes that its busiest node's link carries."""
+        [entry] = (each for each in self.trainers.entries if each.name == outcome.name)
+        trainer = self.trainers[entry]
+        if entry.method.network == "graph":
+            is_tree = entry.method.factory is ef_soba_plus
+            share = _link.tree_share if is_tree else _link.gossip_share
+            return share(trainer.setting.mix)
+        values = self.plans[entry.name].example | dict(outcome.keywords)
+        with precision(self.experiment):
+            parts = trainer.parts(
+                self.trainers.run(seeds_of(self.experiment)[0], values)
+            )
+        return _link.server_share(parts.step.results[1]["traffic"])
 
     def _references(self) -> list[tuple[float, bool]]:
         """Tune a single strength for each seed of a user's file, or beside a gain."""

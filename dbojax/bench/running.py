@@ -122,7 +122,10 @@ def compare(
             engine.execute(bar)
         groups = [[job.comparison(with_reference) for job in table] for table in tables]
         results = Results(
-            [on_link(each, network) for each in _titled(experiments, groups)],
+            [
+                on_link(each, network, job.busiest_share)
+                for each, job in zip(_titled(experiments, groups), jobs, strict=True)
+            ],
             merged(each for job in jobs for each in job.environments),
             engine.computed,
             engine.reused,

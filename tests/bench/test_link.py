@@ -1,10 +1,12 @@
 """The estimate of `dbojax bench --link`."""
 
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
+import dbojax as dbo
 from dbojax import bench, cli
-from dbojax.bench._link import parsed
+from dbojax.bench._link import gossip_share, parsed, server_share, tree_share
 
 
 def test_a_link_is_read_with_its_units():
@@ -13,6 +15,68 @@ def test_a_link_is_read_with_its_units():
     assert parsed("1gbit,each") == (1e9, 0, True)
     assert parsed("8mbit,50ms").seconds(4, 6, 10, nodes=5) == 4 + 6 + 1
     assert parsed("8mbit,50ms,each").seconds(4, 6, 10, nodes=5) == 2 + 1
+
+
+def mix_of(*graphs):
+    return dbo.mixing.mixer(*map(dbo.topology.metropolis, graphs))
+
+
+def test_own_links_wait_for_the_busiest_one():
+    assert parsed("8mbit,50ms,each").seconds(5, 6, 10, 5, share=0.5) == 1 + 3 + 1
+    assert parsed("8mbit,50ms").seconds(5, 6, 10, 5, share=0.5) == 5 + 6 + 1
+    assert server_share(dbo.Traffic(message=10, total=100, down=30)) == 0.4
+    assert server_share(dbo.Traffic()) is None
+    ring, star = dbo.topology.ring(6), dbo.topology.star(6)
+    assert gossip_share(mix_of(ring)) == 1 / 6
+    assert gossip_share(mix_of(star)) == 5 / 10
+    assert gossip_share(mix_of(ring, star)) == (2 + 5) / 2 / 12
+    assert tree_share(mix_of(ring)) == 2 / 5
+    assert tree_share(mix_of(star)) == 1
+    alone = dbo.mixing.mixer(np.ones((1, 1)))
+    assert gossip_share(alone) is None
+    assert tree_share(alone) is None
+
+
+def test_the_busiest_node_of_a_directed_graph_may_send_or_receive():
+    # A directed ring, and a link back from the first node to the second.
+    weights = (np.eye(4) + np.eye(4)[[1, 2, 3, 0]] + np.eye(4)[[1, 0, 2, 3]]) / 3
+    for each in weights, weights.T:  # five links; a node has two of them one way
+        assert gossip_share(dbo.mixing.mixer(each)) == 2 / 5
+    listening = np.eye(4)
+    listening[0] = 0.25  # the first node receives from all others
+    assert gossip_share(dbo.mixing.mixer(listening / listening.sum(0))) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("bench_on_one_device")
+@pytest.mark.parametrize(
+    ("method", "options", "share"),
+    [
+        ("c2dfb", {"graph": "star"}, 1 / 2),
+        ("ef_soba_plus_tree", {"graph": "ring"}, 2 / 3),
+        ("rafbo", {"capacities": [1, 0.25, 0.25, 0.25]}, None),
+    ],
+)
+def test_a_benchmark_charges_the_busiest_link(method, options, share):
+    sizes = {} if "plus" in method else {"step_sizes": {method: (0.01, 0.01)}}
+    experiment = bench.Experiment(
+        task="representation",
+        model="mlp:16",
+        methods=[method],
+        nodes=4,
+        steps=2,
+        evaluations=1,
+        seeds=1,
+        controls="none",
+        **sizes | options,
+    )
+    [row] = bench.run(experiment, link="8bit,0ms,each").to_frame().itertuples()
+    found = row.estimated_seconds - row.seconds / 4  # a second for each byte
+    if share is None:  # x, y and z of the whole model, down and up in two steps
+        entries = (64 * 16 + 16) + 2 * (16 * 10 + 10)
+        assert found == pytest.approx(4 * jnp.zeros(entries).nbytes, rel=0.02)
+    else:
+        assert found == pytest.approx(1e6 * share * row.total_megabytes)
 
 
 @pytest.mark.parametrize(
