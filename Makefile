@@ -49,6 +49,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.first_call --save
 	$(RUN) benchmarks.demo --save
 	$(RUN) benchmarks.performance.network.wire results/link
+	$(RUN) benchmarks.performance.network.controls results/link
 	$(RUN) benchmarks.performance.network.race results/link
 	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.problems --save

@@ -38,13 +38,11 @@ def test_own_links_wait_for_the_busiest_one():
 
 
 def test_the_busiest_node_of_a_directed_graph_may_send_or_receive():
-    # A directed ring, and a link back from the first node to the second.
-    weights = (np.eye(4) + np.eye(4)[[1, 2, 3, 0]] + np.eye(4)[[1, 0, 2, 3]]) / 3
-    for each in weights, weights.T:  # five links; a node has two of them one way
-        assert gossip_share(dbo.mixing.mixer(each)) == 2 / 5
-    listening = np.eye(4)
-    listening[0] = 0.25  # the first node receives from all others
-    assert gossip_share(dbo.mixing.mixer(listening / listening.sum(0))) == 1
+    links = np.roll(np.eye(4, dtype=bool), 1, 0)
+    links[0, 1:] = True  # beside a directed ring, the first node hears all others
+    for graph in links, links.T:
+        mix = dbo.mixing.mixer(dbo.topology.push_weights(graph))
+        assert gossip_share(mix) == 3 / 6
 
 
 @pytest.mark.slow

@@ -1,14 +1,16 @@
 """Processes of one host in a network namespace, whose only link they share.
 
 This needs Linux, the right to make namespaces, and `tc` (Debian's iproute2). A delay
-also needs `wirefilter` (Debian's vde2).
+also needs `wirefilter` (Debian's vde2), and the right to real-time priority.
 """
 
+import contextlib
 import json
 import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +29,8 @@ for tap in out back; do
         echo 1 > /proc/sys/net/ipv4/conf/$tap/$option
     done
 done
-dpipe vde_plug tap://out = wirefilter -d {{delay}} = vde_plug tap://back >&2 &
+chrt --rr 2 dpipe vde_plug tap://out \
+    = wirefilter -d {{delay}} = vde_plug tap://back >&2 &
 ip route add 127.0.0.0/8 dev out src 127.0.0.1 table 100
 ip rule add pref 1 iif lo lookup 100
 ip rule add pref 2 lookup local
@@ -58,6 +61,22 @@ def shape(rate: int) -> None:
     bucket = f"tbf rate {rate}mbit burst {max(3200, 30 * rate)} limit 100000000"
     command = f"tc qdisc replace dev {os.environ[LINK]} root {bucket}"
     subprocess.run(command.split(), check=True)
+
+
+@contextlib.contextmanager
+def priority() -> Iterator[None]:
+    """Give all threads of this process real-time priority over other load."""
+
+    def schedule(policy: int, level: int) -> None:
+        for thread in os.listdir("/proc/self/task"):
+            with contextlib.suppress(ProcessLookupError):  # it has ended
+                os.sched_setscheduler(int(thread), policy, os.sched_param(level))
+
+    schedule(os.SCHED_RR, 1)
+    try:
+        yield
+    finally:
+        schedule(os.SCHED_OTHER, 0)
 
 
 def isolated(command: list[str], delay: int = 0) -> list[str]:

@@ -23,7 +23,7 @@ def arguments(description: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=description.splitlines()[0])
     advice = "keeps the finished cases; take a new one after changing the code"
     parser.add_argument("out", type=Path, help=advice)
-    parser.add_argument("only", nargs="*", help="measure these cases; write no table")
+    parser.add_argument("only", nargs="*", help="measure only these; see the script")
     given = parser.parse_args()
     out = given.out = given.out.resolve()
     if not can_isolate():

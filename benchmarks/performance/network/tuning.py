@@ -1,100 +1,92 @@
-"""Choose the settings of the race in the simulation, by validation accuracy.
+"""Choose the settings of the races in the simulation, by validation accuracy.
 
-    python -m benchmarks.performance.network.tuning [METHOD ...]
+    python -m benchmarks.performance.network.tuning results/link [RACE/METHOD ...]
 
-All methods get the same search. It doubles or halves one setting at a time, until none
-lowers the steps to the target, averaged over two seeds that the race does not use. A
-run must arrive within nine tenths of its planned steps, or other seeds might never.
+Each method gets eight trials on a seed that the races do not use. A trial doubles or
+halves one setting of the best trial so far. The settings take turns, and one that did
+not help turns round. The cost is the estimate of `--link` until the target. A trial
+must reach it within nine tenths of its planned steps, or other seeds might never.
 """
 
-import functools
-import sys
-import tempfile
+import itertools
+import math
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 
 import dbojax as dbo
-from benchmarks.performance.network import methods
-from examples.slow_link import train as example
-from examples.slow_link.split import split
+from benchmarks.performance.network import record, timing
+from benchmarks.performance.network.racers import RACERS, Racer, Settings, exchanges
+from benchmarks.performance.network.tasks import TASKS
+from benchmarks.performance.network.timing import Run
+from dbojax.bench._link import parsed
+from examples.slow_link.train import SITES
 
-TARGET, EVERY, MOST = 0.95, 5, 500
-SEEDS = {"C²DFB, dense": 6}  # its best setting for two seeds failed on a third
-ADAM, RULE = {"rate": 0.01, "steps": 200}, {"reach": 1.0, "steps": 200}
-FIRST = {
-    "SOBA": ADAM | {"lower_step": 0.02},
-    "EF-SOBA+": RULE,
-    "C²DFB, dense": ADAM | {"lower_step": 0.005, "penalty": 10.0},
-    "C²DFB+": RULE,
-    "Adam": ADAM,
-    "CD-Adam+": ADAM,
-}
-# What this script prints.
-BEST = {
-    "EF-SOBA+": {"reach": 0.5, "steps": 200},
-    "SOBA": {"rate": 0.01, "steps": 400, "lower_step": 0.01},
-    "C²DFB+": {"reach": 0.5, "steps": 100},
-    "C²DFB, dense": {"rate": 0.01, "steps": 400, "lower_step": 0.01, "penalty": 40.0},
-    "CD-Adam+": {"rate": 0.01, "steps": 200},
-    "Adam": {"rate": 0.01, "steps": 200},
-}
+TARGET = TASKS["features"].target
+LINK, TRIALS, SEED = "10mbit,50ms", 8, 10
+LONGEST = 200  # estimated seconds after which a trial gives up
+STATIC = "K", "inner_steps", "rank", "batch"  # these compile again, so they come last
 
 
-def tuned(name: str, directory: Path) -> dict[str, Any]:
-    """Return the best settings."""
-    mesh = dbo.mesh(example.SITES)
-    parts = [example.load(directory, part, mesh) for part in ("train", "validation")]
-    train, validation = jax.device_put(jax.device_get(parts))
+def estimate(run: Run) -> float:
+    costs = timing.computing(run), run["reported"][-1] / 1e6, run["rounds"][-1]
+    return parsed(LINK).seconds(*costs, nodes=SITES)
 
-    @functools.partial(jax.jit, static_argnums=0)
-    def chunk(
-        steps: int, settings: dict, key: jax.Array, state: Any, first: int, data: Any
-    ) -> Any:
-        method = methods.built(name, **settings | {"steps": steps})
-        draw = methods.batches(data)
 
-        def step(state: Any, t: jax.Array) -> tuple:
-            return method.step(jax.random.fold_in(key, t), state, draw(key, t))
+def simulated(
+    race: str, racer: Racer, settings: Settings, out: Path, seed: int, limit: float
+) -> Run:
+    """Run on one device; only the tuning's seed sees the validation images."""
+    task, part = TASKS[race], "validation" if seed == SEED else "test"
+    method = timing.without_metrics(racer.build(task, settings, None))
+    state = method.init(*dbo.replicate(task.start(seed), SITES))
+    draw = timing.batches(task, racer, settings, record.load(out, "train"))
 
-        return jax.lax.scan(step, state, first + jnp.arange(EVERY))[0]
+    def gives_up(run: Run) -> bool:
+        is_late = seed == SEED and run["steps"][-1] >= 0.9 * exchanges(settings)
+        return is_late or estimate(run) > limit
 
-    method = methods.built(name)
+    given = jax.random.key(seed), state, draw
+    return timing.timed(task, method, settings, given, record.load(out, part), gives_up)
 
-    def steps(settings: dict, seed: int, most: float) -> float:
-        state = method.init(*dbo.replicate(methods.start(name, seed), example.SITES))
-        for done in range(EVERY, 1 + int(min(most, 0.9 * settings["steps"])), EVERY):
-            given = jax.random.key(seed), state, done - EVERY, train
-            state = chunk(settings["steps"], settings, *given)
-            score = float(methods.accuracy(method.solution(state), validation))
-            if score >= TARGET:
-                return done
-        return MOST + 1 - score
 
-    @functools.cache
-    def cost(*values: float) -> float:
-        settings = dict(zip(FIRST[name], values, strict=True))
-        seeds = range(10, 10 + SEEDS.get(name, 2))
-        found = [steps(settings, seed, min(MOST, 1.3 * least)) for seed in seeds]
-        print(name, settings, found, flush=True)
-        return float(np.mean(found))
+def tuned(race: str, name: str, out: Path) -> tuple[Settings, Run]:
+    """Return the best settings, and their trial."""
+    racer, tried = RACERS[race][name], []
 
-    best, least, before = FIRST[name], np.inf, None
-    least = cost(*best.values())
-    while best != before:
-        before = best
-        for setting in best:
-            for factor in (2, 0.5):
-                trial = best | {setting: type(best[setting])(factor * best[setting])}
-                if (found := cost(*trial.values())) < least:
-                    best, least = trial, found
-    return best
+    def trial(settings: Settings, limit: float) -> tuple[float, Settings, Run]:
+        tried.append(settings)
+        given = race, racer, settings, out, SEED, min(limit, LONGEST)
+        run = record.once(out, f"{race} {name} {settings}", simulated, *given)
+        # Trials that miss the target rank behind all others, by their accuracy.
+        missed = max(run["accuracy"]) < TASKS[race].target
+        cost = 1e6 - max(run["accuracy"]) if missed else estimate(run)
+        return cost, settings, run
+
+    best = trial(racer.first, math.inf)
+    factors = dict.fromkeys(sorted(racer.first, key=STATIC.__contains__), 2.0)
+    for key in itertools.islice(itertools.cycle(factors), 10 * TRIALS):
+        least, settings, _ = best
+        value = type(settings[key])(factors[key] * settings[key])
+        if value and settings | {key: value} not in tried and len(tried) < TRIALS:
+            best = min(best, trial(settings | {key: value}, least), key=lambda t: t[0])
+        if best[0] == least:
+            factors[key] = 1 / factors[key]
+    return best[1:]
+
+
+def chosen(only: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the race and the method of each case on the command line, or of all."""
+    every = (f"{race}/{name}" for race, racers in RACERS.items() for name in racers)
+    for case in only or every:
+        race, name = case.split("/")
+        yield race, name
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as directory:
-        split(Path(directory))
-        print({name: tuned(name, Path(directory)) for name in sys.argv[1:] or FIRST})
+    given = record.arguments(__doc__)
+    for race, name in chosen(given.only):
+        settings, run = tuned(race, name, given.out)
+        reached = f"{max(run['accuracy']):.2%} after an estimated {estimate(run):.1f} s"
+        print(f"{race}/{name}: {settings}, {reached}", flush=True)

@@ -1,6 +1,6 @@
 """Bytes that methods report, beside those of the compiled program and of the kernel.
 
-    python -m benchmarks.performance.network.wire results/link
+    python -m benchmarks.performance.network.wire results/link [TABLE ...]
 
 It takes ten minutes on two cores, and needs what `hosts` needs.
 """
@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import dbojax as dbo
-from benchmarks.performance.network import methods, record
+from benchmarks.performance.network import methods, record, timing
 from benchmarks.performance.network.hosts import launched
 
 SYSTEMS = "EF-SOBA", "C²DFB", "CD-Adam", "RAFBO", "(FG)²U"
@@ -24,12 +24,14 @@ CALLS = {
     "minimize": "`minimize`",
 }
 CLIPPED = "CD-Adam+, clipped AdamW"
+LOCAL = [f"{name}, local steps" for name in ("EF-SOBA+", "C²DFB+", "Adam")]
 FURTHER = {"EF-SOBA+": 2, "C²DFB+": 2, "CD-Adam+": 1}  # calls after the first
 
 
 def in_kernel(name: str, out: Path) -> dict[str, str]:
     calls = list(CALLS)[: 1 + FURTHER.get(name, 0)]
-    case = {"method": name, "directory": str(out), "steps": 300, "calls": calls}
+    steps = 300 // methods.LOCAL_STEPS if name in LOCAL else 300
+    case = {"method": name, "directory": str(out), "steps": steps, "calls": calls}
     found = record.once(out, f"bytes {name}", launched, case)
     row = {"method": name, "reported, MB": f"{found['run'][0] / 1e6:.1f}"}
     ratios = {call: f"{sent / said:.2f}" for call, (said, sent) in found.items()}
@@ -45,7 +47,7 @@ def stepped(name: str, n: int, steps: int, mesh: Any) -> tuple[Any, Any, np.ndar
     @jax.jit
     def step(state: tuple, batch: tuple) -> tuple:
         state, metrics = method.step(jax.random.key(0), state, batch)
-        return state, methods.traffic(metrics)
+        return state, timing.traffic(metrics)
 
     if mesh is None:
         state = method.init(*dbo.replicate(start, n))
@@ -81,14 +83,21 @@ def flat(tree: tuple) -> np.ndarray:
     return np.concatenate([leaf.ravel() for leaf in jax.tree.leaves(tree)])
 
 
-def main(out: Path) -> None:
+def main(out: Path, only: list[str]) -> None:
+    """Write the page's tables, or only the named ones: programs, kernel, local."""
     cases = [(name, n) for name in ("EF-SOBA+", "CD-Adam+", CLIPPED) for n in (4, 32)]
-    rows = [record.once(out, f"program {a} {n}", in_program, a, n) for a, n in cases]
-    record.write("programs", rows)
     names = [system + form for system in SYSTEMS for form in ("+", "")]
-    record.write("kernel", [in_kernel(name, out) for name in [*names, CLIPPED]])
+    tables = {
+        "programs": (
+            record.once(out, f"program {a} {n}", in_program, a, n) for a, n in cases
+        ),
+        "kernel": (in_kernel(name, out) for name in [*names, CLIPPED]),
+        "local": (in_kernel(name, out) for name in LOCAL),
+    }
+    for part in only or tables:
+        record.write(part, list(tables[part]))
 
 
 if __name__ == "__main__":
     jax.config.update("jax_num_cpu_devices", 32)
-    main(record.directory(__doc__))
+    main(**vars(record.arguments(__doc__)))

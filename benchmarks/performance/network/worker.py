@@ -8,11 +8,13 @@ import warnings
 from typing import Any
 
 import jax
-from jax.experimental.multihost_utils import sync_global_devices
+import numpy as np
+from jax.experimental.multihost_utils import process_allgather, sync_global_devices
 
 import dbojax as dbo
-from benchmarks.performance.network import hosts, methods
-from benchmarks.performance.network.tuning import EVERY, TARGET
+from benchmarks.performance.network import hosts, methods, timing
+from benchmarks.performance.network.racers import RACERS
+from benchmarks.performance.network.tasks import TASKS
 from examples.slow_link import train as example
 
 
@@ -24,17 +26,17 @@ def sent() -> int:
 def counted(case: dict, mesh: Any, train: Any) -> dict[str, Any]:
     """Return the reported and the kernel's bytes of each call, from `dbo.start` on."""
     name, steps = case["method"], case["steps"]
-    method, start = methods.built(name, steps=steps), methods.start(name, 0)
+    method, start = methods.built(name, steps=steps, mesh=mesh), methods.start(name, 0)
 
     def run(**options: Any) -> int:
         state = dbo.start(method, *start, mesh, n=example.SITES)
-        given = method, jax.random.key(0), state, methods.batches(train), steps
+        given = method, jax.random.key(0), state, methods.batches(name, train), steps
         return int(dbo.run(*given, **options)[1]["total_bytes"][-1])
 
     def minimize() -> int:
         options = {"steps": steps, "batch_size": example.BATCH, "check_rounds": 0}
         with warnings.catch_warnings(action="ignore"):  # of the missing check
-            data = dbo.Batch(train, train)
+            data = example.levels(train)
             found = dbo.minimize(
                 example.problem, *start, data, method=lambda _: method, **options
             )
@@ -53,38 +55,33 @@ def counted(case: dict, mesh: Any, train: Any) -> dict[str, Any]:
     return found
 
 
-def raced(case: dict, mesh: Any, train: Any) -> list[dict[str, Any]]:
-    """Run until the test accuracy reaches the target, for each bandwidth and seed."""
-    name, test = case["method"], example.load(case["directory"], "test", mesh)
-    method, draw = methods.built(name, **case["settings"]), methods.batches(train)
+def raced(case: dict, mesh: Any, train: Any) -> list[timing.Run]:
+    """Run until the test accuracy reaches the target, for each seed."""
+    task, racer = TASKS[case["race"]], RACERS[case["race"]][case["method"]]
+    settings, test = case["settings"], example.load(case["directory"], "test", mesh)
+    method = timing.without_metrics(racer.build(task, settings, mesh))
+    method = method._replace(step=jax.jit(method.step))  # all seeds share one trace
+    draw, begin = timing.batches(task, racer, settings, train), time.process_time()
 
-    @functools.cache
-    def started(seed: int) -> Any:
-        return dbo.start(method, *methods.start(name, seed), mesh, n=example.SITES)
+    started = jax.jit(lambda x, y: dbo.start(method, x, y, mesh, n=example.SITES))
 
-    def once(rate: int, seed: int) -> dict[str, Any]:
-        def evaluate(state: Any) -> None:
-            scores.append(float(methods.accuracy(method.solution(state), test)))
-            marks.append(time.perf_counter())
-            if scores[-1] >= TARGET:
-                raise dbo.Stop
+    def given(seed: int) -> tuple:
+        return jax.random.key(seed), started(*task.start(seed)), draw
 
+    # One chunk compiles the steps and the evaluation, and opens all connections.
+    timing.timed(task, method, settings, given(0), test, lambda run: True)
+    compilation = time.process_time() - begin
+
+    def once(rate: int, seed: int) -> timing.Run:
         if jax.process_index() == 0:
             hosts.shape(rate)
-        before, begin, marks, scores = sent(), time.perf_counter(), [], []
-        given = jax.random.key(seed), started(seed), draw, case["settings"]["steps"]
-        _, history = dbo.run(method, *given, evaluate=evaluate, every=EVERY)
-        first = float(history["seconds"][EVERY - 1])
-        return {
-            "rate": rate,
-            "accuracy": scores,
-            "seconds": [first + mark - marks[0] for mark in marks],
-            "compilation": marks[0] - begin - first,
-            "steps": len(history),
-            "rounds": int(history["rounds"][-1]),
-            "reported": int(history["total_bytes"][-1]),
-            "sent": sent() - before,
-        }
+        start, before = given(seed), sent()
+        with hosts.priority():
+            run = timing.timed(task, method, settings, start, test)
+        # A chunk ends with its last process, whose messages may still be on the link.
+        chunks = process_allgather(np.diff(np.float32([0, *run["seconds"]]))).max(0)
+        run["seconds"] = np.cumsum(chunks).tolist()
+        return run | {"sent": sent() - before, "compilation": compilation}
 
     return [once(rate, seed) for rate, seed in case["runs"]]
 

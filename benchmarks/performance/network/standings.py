@@ -1,0 +1,134 @@
+"""The tables and the figure of the races."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
+from matplotlib.figure import Figure
+
+from benchmarks.performance.network import record, tuning
+from benchmarks.performance.network.racers import Settings
+from benchmarks.performance.network.timing import Run
+from dbojax.bench.statistics import number, spread
+
+OURS = "EF-SOBA+, local steps"
+# The panels of the figure. Each compares its first method with the others.
+GROUPS = {
+    ("features", "Features, with a server"): [
+        OURS,
+        "EF-SOBA+",
+        "FedBiO, bfloat16",
+        "FedBiO, compressed",
+        "SimFBO",
+    ],
+    ("features", "Features, on a ring"): ["C²DFB+, local steps", "C²DFB+"],
+    ("features", "The same network, with one level"): [
+        "Adam, local steps",
+        "DiLoCo, bfloat16",
+        "DiLoCo, compressed",
+        "PowerSGD",
+    ],
+    ("sources", "Weights of sources"): [
+        OURS,
+        "EF-SOBA+",
+        "FedBiO, bfloat16",
+        "FedBiO, compressed",
+        "EF-SOBA+, bfloat16",
+    ],
+}
+
+
+class Entry(NamedTuple):
+    settings: Settings
+    trial: Run  # the best one of the tuning
+    runs: list[Run]  # none if that trial missed the target
+    target: float
+
+    def reaches(self, run: Run) -> bool:
+        return run["accuracy"][-1] >= self.target
+
+    def last(self, column: str) -> list[float]:
+        """Return the last value of each run that reaches the target."""
+        return [run[column][-1] for run in self.runs if self.reaches(run)]
+
+
+def results(entries: dict[str, Entry]) -> Iterator[dict]:
+    for name, entry in entries.items():
+        times, runs = entry.last("seconds"), entry.runs
+        best = max(max(run["accuracy"]) for run in runs or [entry.trial])
+        where = "" if runs else " in the simulation"
+        sent = [run["sent"] / 1e6 for run in runs if entry.reaches(run)]
+        yield {
+            "method": name,
+            "seeds that reach the target": f"{len(times)} of {len(runs)}" * bool(runs),
+            "steps": spread(entry.last("steps")) if times else "",
+            "kernel's MB": spread(sent) if times else "",
+            "seconds": spread(times) if times else f"{100 * best:.1f} %{where}",
+            "compilation, CPU s": f"{runs[0]['compilation']:.0f}" if runs else "",
+        }
+
+
+def ratios(race: str, entries: dict[str, Entry]) -> Iterator[dict]:
+    for first, *others in (names for key, names in GROUPS.items() if key[0] == race):
+        for other in others:
+            pair = entries[first], entries[other]
+            if all(entry.last("seconds") for entry in pair):
+                times = np.array([np.mean(entry.last("seconds")) for entry in pair])
+                totals = times + [entry.runs[0]["compilation"] for entry in pair]
+                yield {
+                    "ratio": f"{first} / {other}",
+                    "seconds": f"{times[0] / times[1]:.2f}",
+                    "with compilation": f"{totals[0] / totals[1]:.2f}",
+                }
+
+
+def settings(race: str, entries: dict[str, Entry]) -> Iterator[dict]:
+    for name, entry in entries.items():
+        chosen = ", ".join(f"{key} {value:g}" for key, value in entry.settings.items())
+        yield {"method": f"{race}: {name}", "settings": chosen}
+
+
+def estimates(race: str, entries: dict[str, Entry]) -> Iterator[dict]:
+    """Apply `--link` to the steps of the race, with the costs of a simulated step."""
+    for name, entry in entries.items():
+        if times := entry.last("seconds"):
+            step = tuning.estimate(entry.trial) / entry.trial["steps"][-1]
+            estimated = step * np.mean(entry.last("steps"))
+            yield {
+                "method": f"{race}: {name}",
+                "estimated, s": number(estimated),
+                "measured, s": number(np.mean(times)),
+                "error, %": f"{100 * (estimated / np.mean(times) - 1):+.0f}",
+            }
+
+
+def draw(found: dict[str, dict[str, Entry]]) -> None:
+    figure = Figure(figsize=(9, 5.4), layout="constrained")
+    axes = figure.subplots(2, 2).ravel()
+    for ax, ((race, title), names) in zip(axes, GROUPS.items(), strict=True):
+        for color, name in enumerate(names):
+            for seed, run in enumerate(found[race][name].runs):
+                style = {"color": f"C{color}", "lw": 1, "label": None if seed else name}
+                ax.plot(run["seconds"], 100 * np.array(run["accuracy"]), **style)
+        target = 100 * found[race][names[0]].target
+        ax.axhline(target, color="gray", lw=0.8, ls=":")
+        ax.set(title=title, xlim=(0, None), ylim=(target - 20, target + 3))
+        ax.legend(frameon=False, loc="lower right", fontsize=8)
+        ax.grid(alpha=0.25)
+    figure.supxlabel("seconds on 10 Mbit/s and 50 ms", fontsize=10)
+    figure.supylabel("test accuracy (%)", fontsize=10)
+    figure.savefig(record.PAGE.with_suffix(".png"), dpi=130)
+
+
+def write(
+    found: dict[str, dict[str, Entry]], fast: dict[str, Entry], frozen: list[Run]
+) -> None:
+    for race, entries in found.items():
+        record.write(race, list(results(entries)), list(ratios(race, entries)))
+    best = spread([100 * max(run["accuracy"]) for run in frozen])
+    row = {"control": f"{OURS}, x frozen", "best test accuracy, %": best}
+    record.write("frozen", [row])
+    record.write("fast", list(results(fast)))
+    for part, rows in ("settings", settings), ("estimates", estimates):
+        record.write(part, [row for each in found.items() for row in rows(*each)])
+    draw(found)
