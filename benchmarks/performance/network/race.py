@@ -2,8 +2,9 @@
 
     python -m benchmarks.performance.network.race results/link [RACE/METHOD ...]
 
-It tunes each method, races it, and writes the page; with names, it only measures these.
-It takes two hours, and needs what `hosts` needs, and PyTorch.
+It tunes and races the named methods, by default all, and writes the page from all that
+the directory has. RACE is features, sources or fast. All take two hours. This needs
+what `hosts` needs, and PyTorch.
 """
 
 from pathlib import Path
@@ -18,7 +19,9 @@ RATE, DELAY, SEEDS = 10, 50, range(3)  # Mbit/s, and ms in each direction
 FAST = "EF-SOBA+, local steps", "EF-SOBA+"  # these also race on 1 Gbit/s without delay
 
 
-def raced(race: str, name: str, out: Path, is_fast: bool = False) -> Entry:
+def raced(race: str, name: str, out: Path) -> Entry:
+    if is_fast := race == "fast":
+        race = "features"
     settings, trial = tuning.tuned(race, name, out)
     entry = Entry(settings, trial, [], TASKS[race].target)
     if not entry.reaches(trial):
@@ -42,13 +45,16 @@ def frozen(out: Path) -> list[timing.Run]:
 
 
 def main(out: Path, only: list[str]) -> None:
-    found: dict[str, dict[str, Entry]] = {race: {} for race in RACERS}
-    for race, name in tuning.chosen(only):
-        found[race][name] = raced(race, name, out)
-    if only:
-        return
-    fast = {name: raced("features", name, out, is_fast=True) for name in FAST}
-    standings.write(found, fast, frozen(out))
+    cases = [*tuning.chosen([]), *(("fast", name) for name in FAST)]
+    asked = list(tuning.chosen(only)) if only else cases
+    found: dict[str, dict[str, Entry]] = {race: {} for race, _ in cases}
+    for race, name in cases:
+        title = f"entry {race} {name}"
+        if (race, name) in asked or record.has(out, title):
+            found[race][name] = Entry(*record.once(out, title, raced, race, name, out))
+    fast = found.pop("fast")
+    runs = frozen(out) if standings.OURS in found["sources"] else []
+    standings.write(found, fast, runs)
 
 
 if __name__ == "__main__":

@@ -40,15 +40,20 @@ def load(out: Path, part: str) -> tuple:
     return jax.device_put(jax.device_get(placed))
 
 
+def has(out: Path, name: str) -> bool:
+    return (out / f"{name}.json").exists()
+
+
 def once(out: Path, name: str, measure: Callable, *args: Any) -> Any:
     """Measure a case, unless the directory has it."""
-    if not (file := out / f"{name}.json").exists():
+    file = out / f"{name}.json"
+    if not has(out, name):
         print(f"Measuring {name}.", flush=True)
         file.write_text(json.dumps(measure(*args)))
     return json.loads(file.read_text())
 
 
 def write(part: str, *tables: list[dict]) -> None:
-    lines = [line for rows in tables for line in (*table(rows), "")]
+    lines = [line for rows in tables if rows for line in (*table(rows), "")]
     print(*lines, sep="\n")
     insert(PAGE, "Seconds on a real link", [*lines, f"{header()}."], part)

@@ -8,6 +8,7 @@ from matplotlib.figure import Figure
 
 from benchmarks.performance.network import record, tuning
 from benchmarks.performance.network.racers import Settings
+from benchmarks.performance.network.tasks import TASKS
 from benchmarks.performance.network.timing import Run
 from dbojax.bench.statistics import number, spread
 
@@ -70,7 +71,7 @@ def results(entries: dict[str, Entry]) -> Iterator[dict]:
 
 def ratios(race: str, entries: dict[str, Entry]) -> Iterator[dict]:
     for first, *others in (names for key, names in GROUPS.items() if key[0] == race):
-        for other in others:
+        for other in (name for name in others if {first, name} <= entries.keys()):
             pair = entries[first], entries[other]
             if all(entry.last("seconds") for entry in pair):
                 times = np.array([np.mean(entry.last("seconds")) for entry in pair])
@@ -107,10 +108,10 @@ def draw(found: dict[str, dict[str, Entry]]) -> None:
     axes = figure.subplots(2, 2).ravel()
     for ax, ((race, title), names) in zip(axes, GROUPS.items(), strict=True):
         for color, name in enumerate(names):
-            for seed, run in enumerate(found[race][name].runs):
+            for seed, run in enumerate(found[race][name].runs if name in found[race] else ()):
                 style = {"color": f"C{color}", "lw": 1, "label": None if seed else name}
                 ax.plot(run["seconds"], 100 * np.array(run["accuracy"]), **style)
-        target = 100 * found[race][names[0]].target
+        target = 100 * TASKS[race].target
         ax.axhline(target, color="gray", lw=0.8, ls=":")
         ax.set(title=title, xlim=(0, None), ylim=(target - 20, target + 3))
         ax.legend(frameon=False, loc="lower right", fontsize=8)
@@ -125,9 +126,9 @@ def write(
 ) -> None:
     for race, entries in found.items():
         record.write(race, list(results(entries)), list(ratios(race, entries)))
-    best = spread([100 * max(run["accuracy"]) for run in frozen])
-    row = {"control": f"{OURS}, x frozen", "best test accuracy, %": best}
-    record.write("frozen", [row])
+    if best := [100 * max(run["accuracy"]) for run in frozen]:
+        row = {"control": f"{OURS}, x frozen", "best test accuracy, %": spread(best)}
+        record.write("frozen", [row])
     record.write("fast", list(results(fast)))
     for part, rows in ("settings", settings), ("estimates", estimates):
         record.write(part, [row for each in found.items() for row in rows(*each)])
