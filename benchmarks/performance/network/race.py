@@ -19,18 +19,21 @@ RATE, DELAY, SEEDS = 10, 50, range(3)  # Mbit/s, and ms in each direction
 FAST = "EF-SOBA+, local steps", "EF-SOBA+"  # these also race on 1 Gbit/s without delay
 
 
-def raced(race: str, name: str, out: Path) -> Entry:
+def raced(race: str, name: str, out: Path, is_asked: bool) -> Entry | None:
+    """Return what the directory has of a method; measure the rest if it is asked."""
     if is_fast := race == "fast":
         race = "features"
+    if not (is_asked or record.has(out, f"tuned {race} {name}")):
+        return None
     settings, trial = tuning.tuned(race, name, out)
     entry = Entry(settings, trial, [], TASKS[race].target)
-    if not entry.reaches(trial):
-        return entry
+    title = f"{'fast' if is_fast else 'race'} {race} {name} {settings}"
+    if not record.has(out, title) and not (is_asked and entry.reaches(trial)):
+        return None if is_fast else entry
     runs = [(1000 if is_fast else RATE, seed) for seed in SEEDS]
     case = {"race": race, "method": name, "settings": settings, "runs": runs}
     worker = "pytorch.py" if name == "PowerSGD" else "worker.py"
     given = case | {"directory": str(out)}, worker, 0 if is_fast else DELAY
-    title = f"{'fast' if is_fast else 'race'} {race} {name} {settings}"
     return entry._replace(runs=record.once(out, title, launched, *given))
 
 
@@ -49,12 +52,12 @@ def main(out: Path, only: list[str]) -> None:
     asked = list(tuning.chosen(only)) if only else cases
     found: dict[str, dict[str, Entry]] = {race: {} for race, _ in cases}
     for race, name in cases:
-        title = f"entry {race} {name}"
-        if (race, name) in asked or record.has(out, title):
-            found[race][name] = Entry(*record.once(out, title, raced, race, name, out))
-    fast = found.pop("fast")
-    runs = frozen(out) if standings.OURS in found["sources"] else []
-    standings.write(found, fast, runs)
+        if entry := raced(race, name, out, (race, name) in asked):
+            found[race][name] = entry
+    fast, ours = found.pop("fast"), ("sources", standings.OURS)
+    has_control = ours in asked or record.has(out, "frozen")
+    control = record.once(out, "frozen", frozen, out) if has_control else []
+    standings.write(found, fast, control)
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ GROUPS = {
 class Entry(NamedTuple):
     settings: Settings
     trial: Run  # the best one of the tuning
-    runs: list[Run]  # none if that trial missed the target
+    runs: list[Run]  # none if it has not raced
     target: float
 
     def reaches(self, run: Run) -> bool:
@@ -55,17 +55,22 @@ class Entry(NamedTuple):
 
 def results(entries: dict[str, Entry]) -> Iterator[dict]:
     for name, entry in entries.items():
-        times, runs = entry.last("seconds"), entry.runs
-        best = max(max(run["accuracy"]) for run in runs or [entry.trial])
-        where = "" if runs else " in the simulation"
+        times, runs, trial = entry.last("seconds"), entry.runs, entry.trial
         sent = [run["sent"] / 1e6 for run in runs if entry.reaches(run)]
+        counted = [run for run in runs if "reported" in run]
+        excess = [run["sent"] / run["reported"][-1] for run in counted]
+        estimate = f"{100 * max(trial['accuracy']):.1f} % at best"
+        if entry.reaches(trial):
+            estimate = number(tuning.estimate(trial))
         yield {
             "method": name,
-            "seeds that reach the target": f"{len(times)} of {len(runs)}" * bool(runs),
+            "seeds": f"{len(times)} of {len(runs)}" if runs else "not raced",
+            "seconds": spread(times) if times else "",
             "steps": spread(entry.last("steps")) if times else "",
             "kernel's MB": spread(sent) if times else "",
-            "seconds": spread(times) if times else f"{100 * best:.1f} %{where}",
+            "kernel's / reported": f"{np.mean(excess):.2f}" if excess else "",
             "compilation, CPU s": f"{runs[0]['compilation']:.0f}" if runs else "",
+            "best trial, estimated s": estimate,
         }
 
 

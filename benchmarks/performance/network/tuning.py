@@ -53,6 +53,10 @@ def simulated(
 
 def tuned(race: str, name: str, out: Path) -> tuple[Settings, Run]:
     """Return the best settings, and their trial."""
+    return record.once(out, f"tuned {race} {name}", _search, race, name, out)
+
+
+def _search(race: str, name: str, out: Path) -> tuple[Settings, Run]:
     racer, tried = RACERS[race][name], []
 
     def trial(settings: Settings, limit: float) -> tuple[float, Settings, Run]:
