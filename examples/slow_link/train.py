@@ -15,7 +15,7 @@ import optax
 
 import dbojax as dbo
 
-SITES, STEPS, BATCH = 4, 60, 64  # a step is one exchange
+SITES, STEPS, BATCH = 4, 200, 64
 
 
 def initial(seed):
@@ -75,15 +75,14 @@ if __name__ == "__main__":
     dbo.processes.start()
     directory, mesh = sys.argv[1], dbo.mesh(SITES)
     train, test = load(directory, "train", mesh), load(directory, "test", mesh)
-    method = dbo.algorithms.ef_soba_plus(problem, STEPS, local_steps=10)
+    method = dbo.algorithms.ef_soba_plus(problem, STEPS)
     state, history = dbo.run(
         method,
         jax.random.key(0),
         dbo.start(method, *initial(0), mesh, n=SITES),
         dbo.data.samplers.minibatches(levels(train), BATCH),
         STEPS,
-        evaluate=lambda state: {"accuracy": accuracy(*method.solution(state), test)},
-        every=10,
+        evaluate=lambda state: {"accuracy": accuracy(state.x, state.y, test)},
         callbacks=[dbo.progress()],
         checkpoint=f"{directory}/run",
     )

@@ -21,7 +21,7 @@ dbo.processes.start()
 me = jax.process_index()
 
 def die(state, history):
-    if me == 2 and len(history) == 40:
+    if me == 2 and len(history) == 150:
         os.kill(os.getpid(), signal.SIGKILL)
 
 def trained(name):

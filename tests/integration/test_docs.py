@@ -161,11 +161,10 @@ def test_the_table_of_the_readme_is_that_of_the_result_pages():
 
 
 def test_the_race_of_the_readme_is_that_of_its_page():
-    races = [
-        measured("link", "The race", f"{n}+ /") for n in ("EF-SOBA", "C²DFB", "CD-Adam")
-    ]
-    for column in 0, 2:
-        assert "{}, {} and {}".format(*(race[column] for race in races)) in README
+    ratio = "EF-SOBA+, local steps / FedBiO, bfloat16"
+    races = [measured("link", race, ratio) for race in ("Race 1", "Race 2")]
+    for column in 0, 1:
+        assert "{} and {}".format(*(race[column] for race in races)) in README
 
 
 @pytest.mark.slow

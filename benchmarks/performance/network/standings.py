@@ -113,7 +113,9 @@ def draw(found: dict[str, dict[str, Entry]]) -> None:
     axes = figure.subplots(2, 2).ravel()
     for ax, ((race, title), names) in zip(axes, GROUPS.items(), strict=True):
         for color, name in enumerate(names):
-            for seed, run in enumerate(found[race][name].runs if name in found[race] else ()):
+            for seed, run in enumerate(
+                found[race][name].runs if name in found[race] else ()
+            ):
                 style = {"color": f"C{color}", "lw": 1, "label": None if seed else name}
                 ax.plot(run["seconds"], 100 * np.array(run["accuracy"]), **style)
         target = 100 * TASKS[race].target
