@@ -11,7 +11,7 @@ from pathlib import Path
 
 from benchmarks.performance.network import record, standings, timing, tuning
 from benchmarks.performance.network.hosts import launched
-from benchmarks.performance.network.racers import FROZEN, RACERS
+from benchmarks.performance.network.racers import FROZEN
 from benchmarks.performance.network.standings import Entry
 from benchmarks.performance.network.tasks import TASKS
 
