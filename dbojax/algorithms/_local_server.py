@@ -26,6 +26,25 @@ from dbojax.channels import _drift
 from dbojax.channels._codec import DENSE
 
 
+class _Momentum(NamedTuple):
+    velocity: Tree
+    age: jax.Array  # grows while the moves follow the velocity
+
+
+def _accelerated(move: Tree, old: _Momentum, scales: Tree) -> tuple[Tree, _Momentum]:
+    """Apply Nesterov's method to the common move of y or z.
+
+    A move against the velocity halves the age. This is a softer form of the adaptive
+    restart of O'Donoghue and Candès (arXiv:1204.3982), and needs no curvature.
+    """
+    both = (optax.tree.div(a, scales) for a in (move, old.velocity))
+    turned = _measurements.inner(*map(_measurements.direction_of, both)) < 0
+    age = jnp.where(turned, old.age / 2, old.age + 1)
+    keep = age / (age + 3)
+    velocity = optax.tree.add(move, _trees.scaled(keep, old.velocity))
+    return optax.tree.add(move, _trees.scaled(keep, velocity)), _Momentum(velocity, age)
+
+
 class _Common(NamedTuple):
     """What all workers know, beyond x, y and z."""
 
@@ -35,6 +54,7 @@ class _Common(NamedTuple):
     slopes: Named  # of the last exchange, for the units of the messages
     origin: Tree  # of x
     speed: jax.Array  # factor of the gain for messages that deliver little
+    momenta: Mapping[str, _Momentum]  # of y and z; none with the penalty
 
 
 class _Own(NamedTuple):
@@ -80,6 +100,7 @@ def server_step(
     def init(x: Tree, y: Tree) -> tuple[Replica, _Own]:
         start, node = local.init(x, y)
         zeros = optax.tree.zeros_like(_trees.wide(start))
+        ours = "" if local.plan.lower else "yz"
         common = _Common(
             _rule.MonitorState.first(),
             start.get("probe", ()),
@@ -87,6 +108,7 @@ def server_step(
             {n: own.slope for n, own in _local_steps.zero_sizes(start).items()},
             _trees.wide(start["x"]),
             _plus_server.speed_of(of_y, y),
+            {name: _Momentum(zeros[name], jnp.zeros(())) for name in ours},
         )
         variables = Variables(*(start[name] for name in "xyz"))
         return Replica(variables, jnp.zeros((), jnp.int32), common), _Own(node, zeros)
@@ -113,15 +135,17 @@ def server_step(
     def move(replica: Replica, means: Signals) -> Replica:
         common, anchor = replica.rule, _anchor(replica)
         sizes = unpacked(means["curvatures"], _local_steps.zero_sizes(anchor))
-        new = {
-            n: optax.apply_updates(anchor[n], _drift.common_move(means[n], sizes[n], s))
-            for n, s in _local_steps.scales_of(anchor).items()
-        }
+        scales, momenta = _local_steps.scales_of(anchor), {}
+        moves = {n: _drift.common_move(means[n], sizes[n], scales[n]) for n in anchor}
+        for n, old in common.momenta.items():
+            moves[n], momenta[n] = _accelerated(moves[n], old, scales[n])
+        new: Any = optax.apply_updates(anchor, moves)
         signals = {name: means[name] for name in anchor}
         common = common._replace(
             monitor=local.observe(common.monitor, _report(means)),
             control=_drift.tracked(common.control, signals, _drift.GAIN * common.speed),
             slopes={name: own.slope for name, own in sizes.items()},
+            momenta=momenta,
         )
         if "probe" in new:
             common = common._replace(log_norms=_measurements.normalized(new["probe"]))

@@ -31,6 +31,7 @@ from dbojax.channels import _drift
 Named = Mapping[str, Tree]  # x, y and z; without the penalty also "probe", which is ℓ
 _LONG = 10  # more local steps than this share the step sizes of y and z of so many
 _TRIALS = 4  # a step of x is tried in one of so many local steps
+_GROWTH = 4  # L is at least this times a negative curvature, for each local step
 
 
 class Node(NamedTuple):
@@ -171,7 +172,11 @@ class LocalSteps(NamedTuple):
             tries, lambda: update.trial(replica, batch), lambda: before
         )
         signals, power = update.measure(key, replica, power, batch, trial)
-        measured = Values(*signals["values"]), signals["curvatures"][0], trial[1]
+        # Along a negative curvature, each step multiplies a node's drift.
+        least = jnp.minimum(*replica.rule.monitor.curvatures[1:])
+        bound = -_GROWTH * min(self.length, _LONG) * least
+        largest = jnp.maximum(signals["curvatures"][0], bound)
+        measured = Values(*signals["values"]), largest, trial[1]
         if "probe" in signals:  # the change of ℓ is its negative direction
             signals["probe"] = _trees.scaled(-1, signals["probe"])
         directions = {n: optax.tree.sub(signals[n], c) for n, c in corrections.items()}
@@ -217,8 +222,14 @@ class LocalSteps(NamedTuple):
         ``delay`` is the number of exchanges that a report takes to arrive.
         """
         c, count = self.plan.constants, self.length
-        waits = {"warm_up": c.warm_up / count, "wait": 3 / count + delay}
-        constants = c._replace(average=0.3, lag_y=2 * c.lag_y, **waits)
+        share = 0 if self.plan.lower else self.plan.steps / 100
+        constants = c._replace(
+            average=0.3,
+            warm_up=c.warm_up / count,
+            wait=jnp.maximum(3 / count, share) + delay,
+            lag_y=2 * c.lag_y,
+            lag_z=c.lag_z / 4,  # x takes K steps before z is corrected
+        )
         given = mean.curvatures, mean.values, mean.effect, jnp.zeros(())
         return _rule.observe(self.plan._replace(constants=constants), monitor, *given)
 

@@ -144,8 +144,7 @@ def ef_soba_plus(
             ``step`` itself takes those of :func:`~dbojax.data.samplers.fresh_rounds`,
             or uses one batch K times. A schedule gets the number of exchanges; one
             inside an optax transform gets the number of the worker's local steps. The
-            losses in the metrics are those before the local steps. y and z have no
-            momentum then, so omit it if the lower level is ill-conditioned.
+            losses in the metrics are those before the local steps.
 
     Returns:
         An algorithm whose metrics have ``progress``. A step takes three Hessian-vector

@@ -51,6 +51,7 @@ class Site:
         self.c = SERVER._replace(e=SERVER.e * K**0.5, t_x=0)
         self.monitor, self.adam = Monitor(self.c, N * K), Adam(x, leaves, rate=0.04)
         self.h, self.pi = {"y": 0, "z": 0}, np.zeros(d)
+        self.e, self.kappa = {"y": np.zeros(d), "z": np.zeros(d)}, {"y": 0, "z": 0}
 
     def walk(self, t, start, corrections, common, signs):
         """Return the end of K steps, their summaries, and the report r, λ and E."""
@@ -66,10 +67,12 @@ class Site:
             n = t * K + k
             if k % 4 == 0:
                 beta = self.adam.beta(self.node, v["x"], v["y"], own)
-            at = v["x"], v["y"], v["z"], S["y"], 0 * S["y"], probe_weight(c, n)
-            (*d, r, change, largest, _), self.pi = measure(
-                self.node, *at, signs[k], self.pi
+            turn, least = "yz"[n % 2], min(self.kappa.values())
+            at = v["x"], v["y"], v["z"], S["y"], unit(self.e[turn] / S["y"])
+            (*d, r, change, largest, kappa), self.pi = measure(
+                self.node, *at, probe_weight(c, n), signs[k], self.pi
             )
+            self.kappa[turn] = kappa
             d = {
                 m: a - corrections[m] for m, a in zip(NAMES, [*d, -change], strict=True)
             }
@@ -78,10 +81,11 @@ class Site:
             eta = min(1, 10 / K) * c.eta * warm(c, n + 1) / own.L
             for m in "yz":
                 h = self.h[m] = avg(self.h[m], unit(S[m] * d[m]), 1 / c.t_h, n)
-                v[m] = v[m] - min(1, c.s * h @ h) * eta * S[m] ** 2 * d[m]
+                self.e[m] = -min(1, c.s * h @ h) * eta * S[m] ** 2 * d[m]
+                v[m] = v[m] + self.e[m]
             v["x"] = v["x"] + self.adam.move(v["x"], d["x"], own, n, n)
             total = {m: total[m] + d[m] / K for m in NAMES}
-            found.append((r, largest))
+            found.append((r, max(largest, -4 * min(K, 10) * least)))
         v["ell"] = v["ell"] - total["ell"]
         sums = {
             m: summary(total[m], v[m] - start[m], S[m], self.leaves[m]) for m in NAMES
@@ -92,7 +96,8 @@ class Site:
 
 def setting(nodes, x, y, leaves, signs, delay=0):
     N, _, K, d = signs.shape
-    c = SERVER._replace(theta=0.3, y=0.1, t_w=15 / K, t_x=3 / K + delay)
+    t_x = max(3 / K, N / 100) + delay
+    c = SERVER._replace(theta=0.3, y=0.1, z=0.5, t_w=15 / K, t_x=t_x)
     start = dict(zip(NAMES, (x, y, 0 * y, 0 * y), strict=True))
     return [Site(node, x, d, leaves, N, K) for node in nodes], Monitor(c, N), start
 
@@ -105,7 +110,7 @@ def with_server(nodes, x, y, leaves, signs, C=identity, delta=1):
         {n: np.zeros((len(nodes), len(v))) for n, v in a.items()},
         dict.fromkeys(a, 0),
     )
-    G = dict.fromkeys(a, 1)
+    G, w, age = dict.fromkeys(a, 1), dict.fromkeys("yz", 0), dict.fromkeys("yz", 0)
     for t, own in enumerate(signs):
         c, S = {n: m[n] - M[n] for n in a}, scales(a["ell"])
         walks = [
@@ -119,7 +124,13 @@ def with_server(nodes, x, y, leaves, signs, C=identity, delta=1):
             s_hat = links[n, "server"].send(np.mean(sent, 0), G[n] / S[n])
             m[n], M[n] = m[n] + phi / 2 * (s - m[n]), M[n] + phi / 2 * (s_hat - M[n])
             most = np.maximum(sigma, by_leaf(S[n] * s_hat, sites[0].leaves[n]))
-            a[n] = a[n] - omega * S[n] ** 2 * over(s_hat, most)
+            u = -omega * S[n] ** 2 * over(s_hat, most)
+            if n in w:
+                age[n] = age[n] / 2 if sum(u * w[n] / S[n] ** 2) < 0 else age[n] + 1
+                mu = age[n] / (age[n] + 3)
+                w[n] = mu * w[n] + u
+                u = u + mu * w[n]
+            a[n] = a[n] + u
             G[n] = np.maximum(sigma / sigma.max(), 1e-6) if sigma.any() else 1
         a["ell"] = normalized(a["ell"])
         *r, largest, E = np.mean([report for *_, report in walks], 0)

@@ -9,7 +9,9 @@ from numpy.linalg import norm
 from tests.reference.gossip import gossip, identity
 from tests.reference.pages import copies, means, soba_directions
 
-Constants = collections.namedtuple("Constants", "eta t_w m t_h b s e theta y t_x f g l")
+Constants = collections.namedtuple(
+    "Constants", "eta t_w m t_h b s e theta y t_x f g l z", defaults=[2]
+)
 SERVER = Constants(0.7, 15, 1, 20, 25, 25, 0.3, 0.17, 0.05, 15, 1, 0.03, 0.01)
 GRAPH = Constants(0.3, 3, 0.4, 130, 6, 80, 0.15, 0.3, 0.06, 4, 3, 0.02, 0.2)
 
@@ -92,7 +94,7 @@ class Monitor:
         r_hat = self.r_hat = avg(self.r_hat, abs(r), c.theta, t)
         s = np.maximum(0, 2 * abs(r_bar) - r_hat)
         lag_y = rho(s[0], E) / c.y
-        lag_z = rho(s[1], min(abs(r_bar[1] + r_bar[2]), r_hat[2])) / 2
+        lag_z = rho(s[1], min(abs(r_bar[1] + r_bar[2]), r_hat[2])) / c.z
         speed = warm(c, t) / (1 + lag_y**2 + lag_z**2)
         limit = tried * np.clip((beta * tried) ** -0.25, 0.25, 1.5) if beta else 1
         self.p = 0 if self.tau < c.t_x and t < self.N / 5 else min(speed, limit)

@@ -20,7 +20,9 @@ def upper(x, y, b):
 def assert_same(build, options, loop, key, **twin):
     rng, keys = np.random.default_rng(0), jax.random.split(key, STEPS)
     roots = rng.normal(size=(N, D, D)) * np.geomspace(1, 9, D)
-    data = roots.mT @ roots, 30 * rng.normal(size=(N, D, 5)), rng.normal(size=(N, D))
+    hessians = roots.mT @ roots
+    hessians[0] = -hessians[0] / 8  # one node's own problem is concave
+    data = hessians, 30 * rng.normal(size=(N, D, 5)), rng.normal(size=(N, D))
     x, y = (rng.normal(size=3), np.zeros(2)), rng.normal(size=D)
     method = build(PROBLEM._replace(upper=upper), STEPS, local_steps=K, **options)
 
