@@ -21,9 +21,10 @@ if "XLA_FLAGS" not in os.environ:
 gc.set_threshold(100_000, 20, 100)  # tracing makes many objects
 
 # Child processes import the package, the benchmarks and the helpers of this checkout.
-os.environ["PYTHONPATH"] = str(Path(__file__).parent)
+ROOT = Path(__file__).parent
+os.environ["PYTHONPATH"] = f"{ROOT}{os.pathsep}{ROOT / 'tests/helpers/startup'}"
 # They also share the compiled programs.
-CACHE = Path(__file__).parent / ".pytest_cache" / "xla"
+CACHE = ROOT / ".pytest_cache" / "xla"
 os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(CACHE))
 os.environ["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0.05"
 os.environ["JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES"] = "-1"

@@ -1,6 +1,8 @@
 """The notebooks in JupyterLab and the search of the site, in headless Chromium.
 
-`pytest -m browser` needs the extra `browser`, and Chromium or Chrome on the PATH.
+`pytest -m browser` needs the extra `browser`, and Chromium or Chrome on the PATH. It
+prints the seconds that users would wait. With `DBOJAX_QUICK`, the notebooks compile with
+less optimization, as the other tests do.
 """
 
 import contextlib
@@ -103,10 +105,12 @@ def lab(tmp_path_factory):
     settings.mkdir(parents=True)
     # Otherwise only the cells on the screen exist.
     (settings / "tracker.jupyterlab-settings").write_text('{"windowingMode": "none"}')
-    token = secrets.token_hex()
+    token, flags = secrets.token_hex(), ""  # as users have them
+    if os.environ.get("DBOJAX_QUICK"):  # level 0 would slow down their long runs
+        flags = os.environ["XLA_FLAGS"].replace("level=0", "level=1")
     environment = os.environ | {
         "PYTHONPATH": str(home / "packages"),
-        "XLA_FLAGS": "",  # as users have them
+        "XLA_FLAGS": flags,
         "JUPYTER_TOKEN": token,
         "JUPYTERLAB_SETTINGS_DIR": str(home / "settings"),
         "JUPYTERLAB_WORKSPACES_DIR": str(home / "workspaces"),
@@ -176,7 +180,7 @@ def test_sliders_redraw_the_figure(page, lab, name):
     page.evaluate(f"{SESSION}.session.kernel.info")  # resolves once the kernel answers
     start = time.perf_counter()
     page.evaluate(RUN_ALL)
-    page.wait_for_function("window.hasRun")
+    page.wait_for_function("window.hasRun", polling=500)
     figure, sliders = next_figure(page), page.locator(".widget-interact .noUi-handle")
     print(f"{name}, all cells: {time.perf_counter() - start:.0f} s")
     assert page.evaluate(COMPILATIONS, LISTEN) == 0
