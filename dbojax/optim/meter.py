@@ -57,12 +57,13 @@ def sent(
         Inside ``jit``, the fields are arrays. ``dbo.run`` records those that a step
         returns as metrics:
 
+        >>> params = jnp.ones((4, 31_250), jnp.float32)
         >>> def step(key, state, batch):
         ...     updates, state = tx.update(params, state, params)
         ...     return state, {"megabytes": sent(state, params, every=100).megabytes}
         >>> _, history = dbo.run(step, jax.random.key(0), tx.init(params), None, 200)
         >>> history["megabytes"][[98, 99, 199]].tolist()
-        [0.0, 8.0, 16.0]
+        [0.0, 0.25, 0.5]
     """
     _check.count(every, "every", "steps")
     _check.positive(link, "link")
