@@ -2,7 +2,7 @@
 
     python -m benchmarks.problems.local_steps [gaps] [collection] [--save]
 
-The gaps take about 5 CPU minutes, and the collection 15.
+Both parts together take about 25 CPU minutes.
 """
 
 import argparse
