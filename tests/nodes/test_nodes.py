@@ -192,7 +192,10 @@ def test_rows_of_every_type_cross_unchanged_and_have_derivatives(graph, devices)
 
     found, slope = run(*dbo.place((tree, jnp.asarray(draws)), mesh))
     for kind, leaf in tree.items():
-        np.testing.assert_array_equal(found[kind], np.asarray(leaf)[table])
+        assert found[kind].dtype == leaf.dtype
+        # NumPy does not recognize the NaN of bfloat16 with every version of ml_dtypes.
+        ours, wanted = (np.asarray(a).astype(float) for a in (found[kind], leaf))
+        np.testing.assert_array_equal(ours, wanted[table])
     back = np.zeros((16, 3))
     np.add.at(back, table, weights)
     np.testing.assert_allclose(slope, back, rtol=0, atol=1e-13)
