@@ -1,8 +1,8 @@
 """The notebooks in JupyterLab and the search of the site, in headless Chromium.
 
 `pytest -m browser` needs the extra `browser`, and Chromium or Chrome on the PATH. It
-prints the seconds that users would wait. With `DBOJAX_QUICK`, the notebooks compile with
-less optimization, as the other tests do.
+prints the seconds that users would wait. With `DBOJAX_QUICK`, the notebooks compile
+with less optimization, as the other tests do.
 """
 
 import contextlib
