@@ -11,6 +11,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax._helpers._traits import declare, declared
+from dbojax.algorithms import _local_server
 
 A, N, K = dbo.algorithms, 8, 3
 RING = dbo.topology.ring(N)
@@ -59,6 +60,17 @@ def test_one_device_equals_eight_and_finds_the_bounded_solution(name, key):
     if "ring" in name:
         assert optax.tree.norm(end.memory.corrections) > 1
         assert optax.tree.norm(dbo.node_mean(end.memory.corrections)) < 1e-9
+
+
+@pytest.mark.parametrize(("scale", "age"), [(1.0, 7), (4.0, 3)])
+def test_a_move_against_the_velocity_halves_the_age_of_the_momentum(scale, age):
+    """The angle is that of the preconditioned coordinates."""
+    move, velocity = np.array([2.0, -1.0]), np.ones(2)
+    old = _local_server._Momentum(velocity, jnp.array(6.0))
+    step, new = _local_server._accelerated(move, old, np.array([scale, 1.0]))
+    keep = age / (age + 3)
+    assert new.age == age
+    np.testing.assert_allclose(step, (1 + keep) * move + keep**2 * velocity)
 
 
 def recording():
