@@ -21,7 +21,7 @@ jobs:
         with:
           python-version: "3.x"
       # flax stays out, since it may hold JAX back.
-      - run: python -m pip install ".[graphs]" pytest chex hypothesis
+      - run: python -m pip install ".[graphs]" pytest chex hypothesis flatbuffers
       - run: python -c "import jax; jax.print_environment_info()"
       - name: Run the tests that `.ci/run --all` repeats on the newest JAX
         run: >-
