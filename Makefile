@@ -47,6 +47,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save --only steps --hidden 1280
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.first_call --save
+	$(RUN) benchmarks.performance.memory --save
 	$(RUN) benchmarks.demo --save
 	$(RUN) benchmarks.performance.network.wire results/link
 	$(RUN) benchmarks.performance.network.controls results/link
