@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -75,7 +74,12 @@ def on_graph(
     dense = compressors.identity()
     of_x, of_y = equalized(of_x) if of_x else dense, of_y or dense
     method = _Method(local, of_x, of_x if local.plan.lower else of_y, mix)
-    on_trees = _joined.algorithm(method.init, method.step, large=True)
+    begin = jax.jit(method.init)
+
+    def init(x: Tree, y: Tree) -> BilevelState:
+        return begin(*_trees.start(x, y))
+
+    on_trees = _joined.algorithm(init, method.step, large=True)
     made = _states.checking(*on_trees, _Memory).with_solution(solution_of(local.oracle))
     declare(*made, local_steps=local.length)
     return made
@@ -94,13 +98,6 @@ class _Method:
         return gossip(self.mix, self.of_x, gammas[0])
 
     def init(self, x: Tree, y: Tree) -> BilevelState:
-        return self._jitted_begin(*_trees.start(x, y))
-
-    @functools.cached_property
-    def _jitted_begin(self) -> Callable[[Tree, Tree], BilevelState]:
-        return jax.jit(lambda x, y: self._begin(x, y))
-
-    def _begin(self, x: Tree, y: Tree) -> BilevelState:
         start, node = nodes.vmap(self.local.init)(x, y)
         pairs = (self.of_x, x), (self.of_y, y)
         first, second = (

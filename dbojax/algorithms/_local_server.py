@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -24,6 +23,7 @@ from dbojax.algorithms._server_step import ServerStep, Signals
 from dbojax.base import Channel, Compressor, Metrics, Tree, Variables
 from dbojax.channels import _drift
 from dbojax.channels._codec import DENSE
+from dbojax.compressors.direct import in_units
 
 
 class _Momentum(NamedTuple):
@@ -50,7 +50,7 @@ class _Common(NamedTuple):
 
     monitor: _rule.MonitorState
     log_norms: Tree  # ℓ; () with the penalty
-    control: Named  # the moving average of the mean signals
+    control: Named  # the moving average of the mean directions
     slopes: Named  # of the last exchange, for the units of the messages
     origin: Tree  # of x
     speed: jax.Array  # factor of the gain for messages that deliver little
@@ -59,13 +59,22 @@ class _Common(NamedTuple):
 
 class _Own(NamedTuple):
     node: _local_steps.Node
-    control: Named  # the moving average of a worker's signals
+    control: Named  # an estimate of the worker's own directions
 
 
 def _anchor(replica: Replica) -> dict[str, Tree]:
     log_norms = replica.rule.log_norms
     probe = {"probe": log_norms} if "probe" in replica.rule.control else {}
     return replica.variables._asdict() | probe
+
+
+def _reset(replica: Replica) -> Replica:
+    zeros = optax.tree.zeros_like(replica.rule.control)
+    return replica._replace(rule=replica.rule._replace(control=zeros))
+
+
+def _numbers(sizes: Mapping[str, _drift.Sizes], report: Report) -> dict[str, Tree]:
+    return {"curvatures": _drift.with_count(packed(sizes)), "values": packed(report)}
 
 
 def _report(means: Signals) -> Report:
@@ -82,20 +91,25 @@ def server_step(
     """Return the two sides, given the compressors of x, and of y and z."""
     compressors = {"x": of_x, "y": of_y, "z": of_y}
     compressors |= {} if local.plan.lower else {"probe": of_x}
-    options = {"participants": participants, "chunks": chunks}
-    few = functools.partial(_plus_server.plain, DENSE, rides=of_x is not None)
+    rows, rides = chunks or "between processes", of_x is not None
+
+    def channel(name: str, units: Tree) -> Channel:
+        if (compressor := compressors[name]) is None:
+            return _drift.channel()
+        own = in_units(compressor, units)
+        return _drift.channel(own, own, chunks=rows, backward=name == "z")
 
     def channels_at(replica: Replica | None) -> Mapping[str, Channel]:
-        units, rate = dict.fromkeys(compressors), _drift.LINK_GAIN
+        units = dict.fromkeys(compressors)
         if replica is not None:
-            anchor, rate = _anchor(replica), rate * replica.rule.speed
+            anchor = _anchor(replica)
             for name, scales in _local_steps.scales_of(anchor).items():
                 slopes = replica.rule.slopes[name]
                 units[name] = _drift.units(slopes, _trees.wide(anchor[name]), scales)
-        return {
-            name: _plus_server.feedback(own, units[name], rate, name == "z", **options)
-            for name, own in compressors.items()
-        } | {"curvatures": few(), "values": few(remembers=bool(participants))}
+        return {name: channel(name, own) for name, own in units.items()} | {
+            "curvatures": _drift.channel(rides=rides),
+            "values": _plus_server.plain(DENSE, bool(participants), rides=rides),
+        }
 
     def init(x: Tree, y: Tree) -> tuple[Replica, _Own]:
         start, node = local.init(x, y)
@@ -114,11 +128,9 @@ def server_step(
         return Replica(variables, jnp.zeros((), jnp.int32), common), _Own(node, zeros)
 
     def like(replica: Replica) -> Signals:
-        numbers = {
-            "curvatures": packed(_local_steps.zero_sizes(_anchor(replica))),
-            "values": packed(_local_steps.zero_report()),
-        }
-        return optax.tree.zeros_like(replica.rule.control) | numbers
+        sizes = _local_steps.zero_sizes(_anchor(replica))
+        numbers = _numbers(sizes, _local_steps.zero_report())
+        return optax.tree.zeros_like(replica.rule.control | numbers)
 
     @_precision.highest_unless_set
     def work(key, worker, replica: Replica, own: _Own, batch: Tree) -> tuple[Any, _Own]:
@@ -126,24 +138,25 @@ def server_step(
         corrections = optax.tree.sub(own.control, common.control)
         given = _anchor(replica), own.node, corrections, common.monitor, replica.step
         walk, node = local.walk(key, *given, batch)
-        signals = optax.tree.add(corrections, walk.directions)
-        control = _drift.tracked(own.control, signals, _drift.GAIN * common.speed)
-        numbers = {"curvatures": packed(walk.sizes), "values": packed(walk.report)}
-        return signals | numbers, _Own(node, control)
+        signals = dict(walk.directions)
+        control = _drift.tracked(own.control, signals, common.control, common.speed)
+        return signals | _numbers(walk.sizes, walk.report), _Own(node, control)
 
     @_precision.highest_unless_set
-    def move(replica: Replica, means: Signals) -> Replica:
+    def move(replica: Replica, received: Signals) -> Replica:
         common, anchor = replica.rule, _anchor(replica)
-        sizes = unpacked(means["curvatures"], _local_steps.zero_sizes(anchor))
+        sums = {name: received[name] for name in anchor}
+        means, sizes, share = _drift.of_present(sums, received["curvatures"])
+        sizes = unpacked(sizes, _local_steps.zero_sizes(anchor))
         scales, momenta = _local_steps.scales_of(anchor), {}
         moves = {n: _drift.common_move(means[n], sizes[n], scales[n]) for n in anchor}
         for n, old in common.momenta.items():
             moves[n], momenta[n] = _accelerated(moves[n], old, scales[n])
         new: Any = optax.apply_updates(anchor, moves)
-        signals = {name: means[name] for name in anchor}
+        weight = share * common.speed
         common = common._replace(
-            monitor=local.observe(common.monitor, _report(means)),
-            control=_drift.tracked(common.control, signals, _drift.GAIN * common.speed),
+            monitor=local.observe(common.monitor, _report(received)),
+            control=_drift.tracked(common.control, means, common.control, weight),
             slopes={name: own.slope for name, own in sizes.items()},
             momenta=momenta,
         )
@@ -153,12 +166,15 @@ def server_step(
         return Replica(variables, replica.step + 1, common)
 
     given = channels_at(None), participants, init, _plus_server.keys_of, work, move
-    return ServerStep(*given, lambda replica: replica.variables, channels_at, like)
+    return ServerStep(
+        *given, lambda replica: replica.variables, channels_at, like, reset=_reset
+    )
 
 
 def metrics(local: LocalSteps, ended: _plus_server.Ended) -> Metrics:
     """Return the metrics of a step from its messages, without another exchange."""
     (variables, done, common), mean = ended.replica, _report(ended.means)
     at = common.origin, variables.x, 0.0, done
-    given = ended.means["x"], Variables(*[jnp.zeros(())] * 3), ended.traffic
+    direction, *_ = _drift.of_present(ended.means["x"], ended.means["curvatures"])
+    given = direction, Variables(*[jnp.zeros(())] * 3), ended.traffic
     return local.metrics(common.monitor, mean, *given, at)

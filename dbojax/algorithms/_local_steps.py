@@ -152,10 +152,25 @@ class LocalSteps(NamedTuple):
         along, sizes, rule = {}, {}, last.replica.rule
         for n, scales in scales_of(start).items():
             along[n], sizes[n] = _drift.summary(directions[n], moves[n], scales)
+        if self.plan.bounds is not None:
+            along["x"] = self._within_bounds(along["x"], variables.x, moves["x"])
         samples = _trees.first(inner) if is_fresh else batch
         report = self._report(variables, rule, samples, *measured)
         walk = Walk(end, along, sizes, report, directions["x"])
         return walk, Node(rule._replace(log_norms=()), last.power)
+
+    def _within_bounds(self, direction: Tree, x: Tree, move: Tree) -> Tree:
+        """Shorten each entry of a direction as much as the bounds shorten its move.
+
+        Otherwise an active bound would keep the noise of compression alive.
+        """
+
+        def of_leaf(direction: jax.Array, move: jax.Array, cut: jax.Array) -> jax.Array:
+            return direction * jnp.clip(1 - cut / jnp.where(move == 0, 1, move), 0, 1)
+
+        free = optax.tree.add(_trees.widened(x), move)
+        cut = _trees.difference(free, self.plan.projected(free))
+        return jax.tree.map(of_leaf, direction, move, cut)
 
     def _step(
         self,
@@ -228,7 +243,6 @@ class LocalSteps(NamedTuple):
             warm_up=c.warm_up / count,
             wait=jnp.maximum(3 / count, share) + delay,
             lag_y=2 * c.lag_y,
-            lag_z=c.lag_z / 4,  # x takes K steps before z is corrected
         )
         given = mean.curvatures, mean.values, mean.effect, jnp.zeros(())
         return _rule.observe(self.plan._replace(constants=constants), monitor, *given)

@@ -38,6 +38,8 @@ class ServerStep(NamedTuple):
     # (directions, a worker's state) -> (signals, its state), as in `work`. It is only
     # traced, to compare the options of the server and of a client.
     rehearse: Callable[[Signals, State], tuple[Signals, State]] | None = None
+    # Replica -> the one after all workers restart, if it depends on their states.
+    reset: Callable[[State], State] | None = None
 
 
 def with_server_step(method: Algorithm, step: ServerStep) -> Algorithm:

@@ -34,6 +34,10 @@ class Link(NamedTuple):
     decay: float = 1.0  # factor of the residual in the next message
 
 
+class SummedLink(Link):
+    """An uplink whose server divides by all workers, so that absent ones count as 0."""
+
+
 class ServerState(NamedTuple):
     """State of a channel with a server; () where a link has none."""
 
@@ -156,6 +160,7 @@ def decode(
         memory: of the receiver.
         share: fraction of the workers that take part; their mean is ``sent / share``.
     """
+    share = 1.0 if isinstance(link, SummedLink) else share
     estimate = jax.tree.map(lambda c: c / share, sent)
     if link.rate is None:
         return estimate, ()

@@ -7,7 +7,7 @@ any optimizer may take the steps. docs/explanation/local_steps.md has the equati
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -15,11 +15,11 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _trees
-from dbojax.base import Tree
-from dbojax.channels._codec import DENSE, Link
+from dbojax.base import Channel, Compressor, Tree
+from dbojax.channels._codec import DENSE, Link, SummedLink
+from dbojax.channels._links import Server
 
 GAIN = 0.5  # weight of an exchange in the control variates
-LINK_GAIN = 0.25  # in those of the links, which error feedback makes less stable
 # The same on a graph. It is stable for the eigenvalues of I - W up to 4 / (2 + gain),
 # so the consensus steps assume at most this contraction, which keeps them below 4 / 3.
 GRAPH_GAIN, CONTRACTION = 0.75, 2 / 3
@@ -67,21 +67,35 @@ def summary(direction: Tree, move: Tree, scales: Tree | None) -> tuple[Tree, Siz
     return _times(scales, along, -1), Sizes(*sizes)
 
 
-def tracked(control: Tree, signal: Tree, gain: float = GAIN) -> Tree:
-    """Move a control variate toward a signal.
+def channel(up: Compressor = DENSE, down: Compressor = DENSE, **how: Any) -> Channel:
+    """Return the channel of a server, whose result is the workers' sum divided by n.
 
-    A worker's follows its own signals, and the common one their decoded means. The
-    correction is their difference. Both forget, so the mean correction returns to zero
-    after lost messages and restarts.
+    With error feedback, the results add up to all that the workers have given, except
+    for the residuals. So the mean correction is a multiple of these, whoever is absent.
     """
-    return _trees.averaged(gain, control, signal)
+    uplink = SummedLink(up, residual=up is not DENSE)
+    return Server.of(uplink, Link(down, residual=down is not DENSE), **how).channel()
 
 
-def with_control(link: Link) -> Link:
-    """Return a link that compresses only what the control variates do not predict."""
-    if link.rate or link.compressor is DENSE:
-        return link
-    return link._replace(rate=lambda size: LINK_GAIN, gain=1.0)
+def with_count(numbers: jax.Array) -> jax.Array:
+    """Append a 1, which :func:`channel` turns into the share of the present workers."""
+    return jnp.pad(numbers, (0, 1), constant_values=1)
+
+
+def of_present(sums: Tree, numbers: jax.Array) -> tuple[Tree, jax.Array, jax.Array]:
+    """Return two results of :func:`channel` as means, and the share of the workers."""
+    share = numbers[-1]
+    factor = _over(jnp.ones_like(share), share)
+    return _trees.scaled(factor, sums), factor * numbers[:-1], share
+
+
+def tracked(control: Tree, direction: Tree, common: Tree, weight: Any = 1.0) -> Tree:
+    """Update a worker's control variate, or the ``common`` one, as SCAFFOLD does.
+
+    A worker's correction is the difference of the two.
+    """
+    news = optax.tree.sub(direction, common)
+    return optax.tree.add(control, _trees.scaled(GAIN * weight, news))
 
 
 def common_move(mean: Tree, sizes: Sizes, scales: Tree | None) -> Tree:

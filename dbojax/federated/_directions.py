@@ -59,6 +59,7 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
         model=step.variables,
         drawn=drawn if count < n else None,
         needs=step.needs,
+        reset=step.reset,
     )
 
 

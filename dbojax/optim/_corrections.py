@@ -17,13 +17,12 @@ from dbojax._helpers._traits import declared
 from dbojax.base import Channel, State, Tree
 from dbojax.channels import _drift
 from dbojax.channels._codec import DENSE, Link
-from dbojax.channels._links import Server
 from dbojax.nodes import axis
 from dbojax.optim._states import memory_like, state_like
 
 
 class _Worker(NamedTuple):
-    control: Tree  # the moving average of its signals
+    control: Tree  # an estimate of its own gradient
     total: Tree  # the sum of its corrected gradients since the last exchange
     steps: jax.Array  # their number
 
@@ -32,22 +31,27 @@ class Corrections(NamedTuple):
     """State of the control variates, around that of their channel."""
 
     workers: _Worker  # (n, ...)
-    common: Tree  # the moving average of the mean signals
+    common: Tree  # the moving average of the mean gradients
     channel: State
+
+
+def _loses_nothing(link: Link) -> bool:
+    keeps_rest = link.residual and link.decay == 1
+    return not link.rate and (link.compressor is DENSE or keeps_rest)
 
 
 def channel_of(given: Channel) -> Channel:
     """Return the channel of a pair: a signal and its uncompressed sizes."""
     links = declared(given.exchange).links
     _check.that(
-        links and declared(given.exchange).ends,
-        "`control_variates` needs a `channel` from `server`, `ef14`, `ef21` or "
-        "`diana`, without `per_sender` and `chunks`. On a graph, take `c2dfb_plus`.",
+        links and declared(given.exchange).ends and all(map(_loses_nothing, links)),
+        "`control_variates` needs a `channel` that loses nothing: `server()`, or "
+        "`ef14` without `decay`, `per_sender` and `chunks`. On a graph, take "
+        "`c2dfb_plus`.",
     )
-    server = Server.of(*map(_drift.with_control, links), chunks="between processes")
-    rides = links[0].compressor is not DENSE
-    signals = server.channel()
-    numbers = Server.of(Link(DENSE), Link(DENSE), rides=rides).channel()
+    up, down = (link.compressor for link in links)
+    signals = _drift.channel(up, down, chunks="between processes")
+    numbers = _drift.channel(rides=up is not DENSE)
 
     def exchange(key: jax.Array, v: tuple, state: State, mask: Any = None) -> tuple:
         signal, sizes = v
@@ -73,13 +77,10 @@ def like_params(channel: Channel, placeholder: Any) -> Corrections:
     return Corrections(worker, placeholder, memory_like(signals, placeholder))
 
 
-def _own(state: Corrections) -> Tree:
-    return jax.tree.map(lambda a, b: a - b[None], state.workers.control, state.common)
-
-
 def corrected(state: Corrections, gradients: Tree) -> Tree:
     """Return the workers' gradients minus their corrections."""
-    return optax.tree.cast_like(optax.tree.sub(gradients, _own(state)), gradients)
+    own = optax.tree.sub(state.workers.control, _trees.as_row(state.common))
+    return optax.tree.cast_like(optax.tree.sub(gradients, own), gradients)
 
 
 def after_step(state: Corrections, gradients: Tree, taken: jax.Array) -> Corrections:
@@ -96,10 +97,9 @@ def message(state: Corrections, changes: Tree) -> tuple[Tree, jax.Array]:
     def of_worker(worker: _Worker, change: Tree) -> tuple[Tree, jax.Array]:
         direction = _trees.scaled(1 / jnp.maximum(worker.steps, 1), worker.total)
         along, sizes = _drift.summary(direction, _trees.scaled(-1, change), None)
-        return along, _trees.ravel(sizes)
+        return along, _drift.with_count(_trees.ravel(sizes))
 
-    along, sizes = nodes.vmap(of_worker)(state.workers, changes)
-    return optax.tree.add(_own(state), along), sizes
+    return nodes.vmap(of_worker)(state.workers, changes)
 
 
 def exchange(
@@ -110,11 +110,13 @@ def exchange(
 ) -> tuple[Tree, Corrections]:
     """Return the mean change and the new state; ``mean_of`` sends the messages."""
     signals, sizes = message(state, changes)
-    (mean, sizes), channel = mean_of((signals, sizes), state.channel)
+    sums, channel = mean_of((signals, sizes), state.channel)
+    mean, sizes, share = _drift.of_present(*sums)
     numbers = jax.tree.map(lambda a: jax.ShapeDtypeStruct((), a.dtype), mean)
     sizes = _trees.unravel(sizes, _drift.Sizes(numbers, numbers))
-    before = state.workers.control
-    control = _trees.where(present, _drift.tracked(before, signals), before)
+    before, common = state.workers.control, state.common
+    after = _drift.tracked(before, signals, _trees.as_row(common))
+    control = _trees.where(present, after, before)
     workers = _Worker(control, *nodes.zeros(state.workers[1:]))
-    state = Corrections(workers, _drift.tracked(state.common, mean), channel)
+    state = Corrections(workers, _drift.tracked(common, mean, common, share), channel)
     return _trees.scaled(-1, _drift.common_move(mean, sizes, None)), state

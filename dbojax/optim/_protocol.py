@@ -56,6 +56,7 @@ class Exchange(NamedTuple):
     at_server: optax.GradientTransformation | None = None  # applied before it sends
     drawn: Callable[[jax.Array], jax.Array] | None = None  # key -> participants, (n,)
     needs: Callable[[Tree], Tree] | None = None  # the parameters that `work` reads
+    reset: Callable[[Tree], Tree] | None = None  # of them, when all clients restart
 
 
 def protocol(
@@ -258,9 +259,13 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         return compute(method.stand_in, key, zero, zero, state, sent, ())
 
     def reset(state: _Server) -> _Server:
+        if method.reset:
+            params = method.reset(state.replica.params)
+            state = state._replace(replica=state.replica._replace(params=params))
         zeros = jax.tree.map(jnp.zeros_like, state.channel.server)
         return state._replace(channel=state.channel._replace(server=zeros))
 
+    is_coupled = method.reset or jax.tree.leaves(server_like.channel.server)
     return RoundProtocol(
         n,
         init_server=lambda: begin(start)[0],
@@ -270,7 +275,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         aggregate=aggregate,
         shapes=lambda client, current: (message(server_like, current), answer_like()),
         model=lambda state: method.model(state.replica.params),
-        reset=reset if jax.tree.leaves(server_like.channel.server) else None,
+        reset=reset if is_coupled else None,
         norms=lambda key, state, answers: norms(state, stacked(answers)),
         carried=lambda state: state.uplink,
         draws=draws,

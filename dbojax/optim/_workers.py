@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 from jax.core import Tracer
@@ -63,7 +64,8 @@ def resize(state: Any, params: Tree, n: int) -> tuple[Tree, Any]:
     Every worker starts at the anchor. New worker i continues the optimizer state of old
     worker ``i % old_n``. The new states of the channel are the mean of the old ones,
     so changes that were not sent yet are not lost, except those that ``keep_unsent``
-    has left in the parameters.
+    has left in the parameters. With ``control_variates``, these and the channel start
+    again from zero.
 
     Args:
         state: state after an exchange of all fragments. The channel must have a server.
@@ -108,6 +110,8 @@ def resize(state: Any, params: Tree, n: int) -> tuple[Tree, Any]:
         return node_axis.node_mean(rows)
 
     def memory(channel):
+        if isinstance(channel, Corrections):  # they belong to the old workers' data
+            channel = jax.tree.map(jnp.zeros_like, channel)
         return map_workers(
             lambda own: node_axis.replicate(jax.tree.map(mean, own.rows), n), channel
         )

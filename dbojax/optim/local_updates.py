@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -19,9 +19,9 @@ from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import declared
 from dbojax.base import Channel, Traffic, Tree
 from dbojax.channels.server import ErrorFeedback
-from dbojax.optim import _corrections
+from dbojax.optim import _corrections, _exchanges
 from dbojax.optim._inner import inner_step, inner_steps
-from dbojax.optim._places import counted, dense_mean, find_mesh, is_apart, leave_out
+from dbojax.optim._places import dense_mean, find_mesh, is_apart
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
     is_placeholder,
@@ -29,7 +29,7 @@ from dbojax.optim._states import (
     register_with_flax,
     state_like,
 )
-from dbojax.optim._workers import _LocalState, map_workers
+from dbojax.optim._workers import _LocalState
 from dbojax.optim._workers import resize as resize
 from dbojax.optim.per_node import per_node
 
@@ -114,9 +114,9 @@ def local_updates(
         control_variates: correct each worker's gradients by an estimate of their
             difference from the mean gradient, as SCAFFOLD does. Workers with non-IID
             data then converge to the minimum of the mean loss. A message has two more
-            numbers for each leaf, and a worker up to three more copies of the
-            parameters. Needs a channel with a server, and excludes ``fragments``,
-            ``delay``, ``keep`` and ``keep_unsent``.
+            numbers for each leaf and a count, and a worker two more copies of the
+            parameters. Needs the channel ``server()`` or ``ef14``, and excludes
+            ``fragments``, ``delay``, ``keep`` and ``keep_unsent``.
 
     Returns:
         An optax transform on stacked parameters, ``(n, ...)``. In its state, ``anchor``
@@ -175,7 +175,7 @@ def local_updates(
     outer = optax.with_extra_args_support(outer)
     if channel.kind != "server":
         outer = per_node(outer)
-    rule = _Rule(channel, outer, every, delay, keep, keep_unsent, samples)
+    rule = _exchanges.Rule(channel, outer, every, delay, keep, keep_unsent, samples)
     if control_variates:
         rule = rule._replace(channel=_corrections.channel_of(channel), corrects=True)
 
@@ -198,7 +198,7 @@ def local_updates(
         params = rows(_trees.floating(params, "params"))
         with along(params):
             _check_copies(params)
-            parts = _split(params, fragments)
+            parts = _exchanges.split(params, fragments)
             return _start(inner, rule, jax.random.key(seed), parts, params)
 
     def update(updates, state, params=None, *, mask=None, sync=None, **extra) -> Any:
@@ -212,8 +212,8 @@ def local_updates(
             if rule.corrects:
                 step = functools.partial(_corrected, step)
             changes, state = step(gradients, state, params)
-            parts = _split(params, fragments)
-            changes, state = _outer_step(
+            parts = _exchanges.split(params, fragments)
+            changes, state = _exchanges.outer_step(
                 rule, parts, state, params, changes, mask, sync
             )
             return _trees.first(changes) if is_apart(axis_name) else changes, state
@@ -245,7 +245,7 @@ def _sides(inner, rule, fragments, nodes, seed) -> Sides:
 
     def key(params, t):
         del params
-        return _exchange_key(jax.random.key(seed), (t + 1) * rule.every, 0)
+        return _exchanges.exchange_key(jax.random.key(seed), (t + 1) * rule.every, 0)
 
     def update(rows, gradient, state, params):
         del rows
@@ -261,81 +261,19 @@ def _sides(inner, rule, fragments, nodes, seed) -> Sides:
 
         params = anchor
         if rule.keep_unsent:
-            params = _with_unsent(rule, anchor, channel_state)
+            params = _exchanges.with_unsent(rule, anchor, channel_state)
             channel_state = jax.tree.map(jnp.zeros_like, channel_state)
         params = optax.tree.cast_like(params, like)
         params, state = jax.lax.fori_loop(0, rule.every, step, (params, state))
-        change = _trees.difference(_as_held(anchor, params), _trees.widened(params))
+        change = _trees.difference(
+            _exchanges.as_held(anchor, params), _trees.widened(params)
+        )
         return change, state, channel_state
 
     def init(params):
         return _trees.wide(params), inner.init(params)
 
     return Sides(nodes, rule.channel, key, init, work, (rule.outer,))
-
-
-class _Rule(NamedTuple):
-    """Options of the exchanges."""
-
-    channel: Channel
-    outer: optax.GradientTransformationExtraArgs
-    every: int
-    delay: int
-    keep: float
-    keep_unsent: float
-    samples: jax.Array | None  # (n,) of each worker; None: all count the same
-    corrects: bool = False  # with control variates, whose state wraps the channel's
-
-
-class _Outer(NamedTuple):
-    """The part of the state that an exchange of one fragment changes."""
-
-    anchor: Tree
-    optimizer: Any  # state of `outer`
-    channel: Any
-
-
-class _Fragment(NamedTuple):
-    """A group of leaves that are sent together."""
-
-    number: int
-    of: int  # number of fragments
-    labels: Tree  # for each leaf, the number of its fragment
-
-    def take(self, tree: Tree) -> Tree:
-        """Return the tree with None in place of the leaves of other fragments."""
-        return jax.tree.map(
-            lambda label, leaf: leaf if label == self.number else None,
-            self.labels,
-            tree,
-        )
-
-
-def _split(params, fragments):
-    """Return the fragments that have at least one leaf.
-
-    A number of fragments splits the leaves, in their order, into groups of about the
-    same size.
-    """
-    leaves, structure = jax.tree.flatten(params)
-    if isinstance(fragments, int):
-        sizes = np.array([leaf.size for leaf in leaves])
-        middles = np.cumsum(sizes) - sizes / 2
-        labels, count = fragments * middles // sizes.sum(), fragments
-    else:
-        labels = jax.tree.leaves(fragments)
-        count = 1 + max(labels)
-    tree = structure.unflatten(map(int, labels))
-    return [_Fragment(f, count, tree) for f in sorted(set(jax.tree.leaves(tree)))]
-
-
-def _joined(parts):
-    """Undo `_Fragment.take`, given the trees of all fragments."""
-
-    def present(*leaves):
-        return next((leaf for leaf in leaves if leaf is not None), None)
-
-    return jax.tree.map(present, *parts, is_leaf=lambda leaf: leaf is None)
 
 
 def _start(inner, rule, key, parts, params):
@@ -354,8 +292,8 @@ def _start(inner, rule, key, parts, params):
         sent = jax.eval_shape(rule.channel.exchange, key, values, memory)[2]
         _warn_of_losses(rule.channel, values, memory, sent)
         memories.append(corrections._replace(channel=memory) if corrections else memory)
-        if rule.samples is not None:
-            own = _own_samples(rule, params)
+        if rule.samples is not None and not rule.corrects:
+            own = _exchanges.own_samples(rule, params)
             sent |= jax.eval_shape(dense_mean, own)[1]
         traffic += sent
     finite = node_axis.vmap(_trees.finite)(node_axis.zeros(wide))
@@ -399,162 +337,6 @@ def _like(inner, rule, fragments, placeholder) -> Any:
         outer=(rule.outer.init(placeholder),) * count,
         channel=(like(rule.channel, placeholder),) * count,
     )
-
-
-def _outer_step(rule, parts, state, params, updates, mask, sync):
-    """Send the fragments that are due, and use the results that are due."""
-    updates = optax.tree.cast_like(updates, _trees.wide_shapes(params))
-    done = []
-    for i, part in enumerate(parts):
-        values, change = part.take(params), part.take(updates)
-        held = _Outer(part.take(state.anchor), state.outer[i], state.channel[i])
-        send_now = _is_due(rule, part, state.step, sync)
-        key = _exchange_key(jax.random.wrap_key_data(state.key), state.step, i)
-        exchange = functools.partial(_exchange, rule, key, mask)
-        held = _when(send_now, exchange, held, optax.apply_updates(values, change))
-        held = _keep_placed(rule, held, len(state.skipped))
-        sent = jnp.where(send_now, state.step, state.sent[i])
-        use_now = sent + rule.delay == state.step if rule.delay else send_now
-        use = functools.partial(_use, rule)
-        unsent = held.channel.workers if rule.keep_unsent else ()
-        change = _when(use_now, use, (change, unsent), values, held.anchor)
-        change, unsent = _on_workers(change)
-        if rule.keep_unsent:
-            held = held._replace(channel=held.channel._replace(workers=unsent))
-        done.append((change, *held, sent))
-    updates, anchor, outer, memory, sent = zip(*done, strict=True)
-    return _joined(updates), state._replace(
-        anchor=_joined(anchor), outer=outer, channel=memory, sent=jnp.stack(sent)
-    )
-
-
-def _exchange_key(key, step, fragment):
-    return jax.random.fold_in(jax.random.fold_in(key, step), fragment)
-
-
-def _is_due(rule, part, step, sync):
-    """Return whether a fragment is sent now; a Python bool if ``sync`` decides."""
-    if sync is None:
-        turn = (part.number + 1) * rule.every // part.of
-        return step % rule.every == turn % rule.every
-    whole = isinstance(sync, bool | np.bool_)
-    _check.that(
-        whole or (isinstance(sync, int | np.integer) and 0 <= sync < part.of),
-        f"`sync` must be True, False or a fragment below {part.of}, known when the "
-        f"program is traced: `jax.jit(step, static_argnames='sync')`; got {sync}.",
-    )
-    return bool(sync if whole else sync == part.number)
-
-
-def _when(due, f, value, *others):
-    """Return ``f(value, *others)`` if it is due, else ``value``."""
-    if isinstance(due, bool):
-        return f(value, *others) if due else value
-    return jax.lax.cond(due, f, lambda value, *others: value, value, *others)
-
-
-def _on_workers(tree):
-    """Keep the row of each worker on its device.
-
-    XLA does not know where the results of a condition lie, and would gather all rows.
-    """
-    return jax.tree.map(node_axis.on_blocks(lambda rows: rows), tree)
-
-
-def _keep_placed(rule, held, n):
-    """Apply `_on_workers` to what has rows: anchor, and states of outer and channel."""
-    if rule.channel.kind == "server" and not rule.corrects:
-        channel = map_workers(lambda own: _on_workers(own.rows), held.channel)
-        return held._replace(channel=channel)
-    placed = functools.partial(
-        jax.tree.map, lambda a: _on_workers(a) if a.shape[:1] == (n,) else a
-    )
-    return (
-        held._replace(channel=placed(held.channel)) if rule.corrects else placed(held)
-    )
-
-
-def _exchange(rule, key, mask, held, params):
-    """Exchange the changes of the parameters, and apply ``outer`` to the anchor."""
-    anchor, outer, memory = held
-    wide = optax.tree.cast_like(params, _trees.wide_shapes(params))
-    if rule.channel.kind == "server":
-        change = _trees.difference(_as_held(anchor, params), wide)
-        finite = node_axis.vmap(_trees.finite)(change)
-        mean_of = functools.partial(_server_mean, rule, key, finite, mask)
-        if rule.corrects:
-            present, _ = counted(finite, mask, shared=True)
-            gradient, memory = _corrections.exchange(mean_of, memory, change, present)
-        else:
-            gradient, memory = mean_of(change, memory)
-    else:
-        _check.that(mask is None, "Only channels with a server take a `mask`.")
-        # Neighbors get the anchor in place of parameters that are not finite.
-        present = node_axis.vmap(_trees.stays_finite)(anchor, wide)
-        wide = _trees.where(present, wide, anchor)
-        mixed, memory, _ = rule.channel.send(key, wide, memory)
-        gradient = _trees.difference(anchor, mixed)
-    updates, outer = rule.outer.update(gradient, outer, anchor)
-    return _Outer(optax.apply_updates(anchor, updates), outer, memory)
-
-
-def _server_mean(
-    rule: _Rule, key: jax.Array, finite: jax.Array, mask: Any, rows: Tree, memory: Any
-) -> tuple[Tree, Any]:
-    """Return the weighted mean of the workers that count, and the channel's state."""
-    if rule.samples is None:
-        rows, present = leave_out(rows, finite, mask, shared=True)
-    else:
-        both = rows, _own_samples(rule, rows)
-        (rows, own), present = leave_out(both, finite, mask, shared=True)
-        # If only workers without samples take part, their mean change is zero.
-        weights = jnp.where(own == 0, 0, own / dense_mean(own, present)[0])
-        rows = node_axis.scale(weights, rows)
-    mean, memory, _ = rule.channel.send(key, rows, memory, mask=present)
-    return _trees.first(mean), memory
-
-
-def _own_samples(rule, rows):
-    """Return the numbers of samples of the workers in ``rows``."""
-    n = node_axis.count(rows)
-    got = len(rule.samples)
-    _check.that(got == n, f"`samples` needs {n} numbers, one per worker; got {got}.")
-    return node_axis.own(rule.samples, rows)
-
-
-def _use(rule, change, params, anchor):
-    """Return the updates that move the workers to the anchor.
-
-    With ``keep_unsent`` they add what they did not send, and forget it in their buffer:
-    their next change contains it.
-    """
-    updates, unsent = change
-    if rule.keep_unsent:
-        anchor = _with_unsent(rule, jax.tree.map(lambda a: a[None], anchor), unsent)
-
-    def move(a, p, u):
-        target = a if rule.keep == 0 else rule.keep * (p + u) + (1 - rule.keep) * a
-        return _trees.difference(target, p)
-
-    updates = jax.tree.map(move, _as_held(anchor, params), params, updates)
-    return updates, jax.tree.map(jnp.zeros_like, unsent)
-
-
-def _with_unsent(rule, anchor, unsent):
-    return jax.tree.map(lambda a, m: a + rule.keep_unsent * m, anchor, unsent)
-
-
-def _as_held(anchor, params):
-    """Return the anchor for all workers, rounded to the dtypes of their parameters."""
-
-    def rounded(a, p):
-        a = a if a.ndim == p.ndim else a[None]
-        if a.dtype == p.dtype:
-            return a
-        # Without the barrier, XLA would remove the conversion there and back.
-        return jax.lax.optimization_barrier(a.astype(p.dtype)).astype(a.dtype)
-
-    return jax.tree.map(rounded, anchor, params)
 
 
 def _check_copies(tree, n=None):

@@ -60,6 +60,14 @@ def test_one_device_equals_eight_and_finds_the_bounded_solution(name, key):
     if "ring" in name:
         assert optax.tree.norm(end.memory.corrections) > 1
         assert optax.tree.norm(dbo.node_mean(end.memory.corrections)) < 1e-9
+    if name == "server":  # with absent workers, the mean correction is what is unsent
+        common, own = one.memory.rule, dbo.node_mean(one.memory.power.control)
+        for variable in "xyz":
+            control, link = common.control[variable], one.strategies[variable]
+            errors = optax.tree.add(dbo.node_mean(link.workers), link.down)
+            assert optax.tree.norm(errors) > 1e-6
+            expected = optax.tree.add_scale(control, -common.speed / 2, errors)
+            chex.assert_trees_all_close(own[variable], expected, atol=1e-9)
 
 
 @pytest.mark.parametrize(("scale", "age"), [(1.0, 7), (4.0, 3)])

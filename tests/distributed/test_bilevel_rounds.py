@@ -152,6 +152,13 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
     assert error < 1e-11
     assert exact >= 37
     assert max(moves) > 0.1
+    if "local steps" in name:  # restarted clients have control variates of zero
+        before = server._ledger.state
+        old, new = (s.replica.params for s in (before, protocol.reset(before)))
+        assert (
+            optax.tree.norm(old.rule.control) > 0 == optax.tree.norm(new.rule.control)
+        )
+        assert distance(old.variables, new.variables) == 0
 
 
 def test_an_answer_counts_in_all_channels_or_in_none():

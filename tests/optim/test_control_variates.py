@@ -64,7 +64,7 @@ def test_a_numpy_loop_with_momentum():
         a = a - omega * s.mean(0) / np.maximum(sigma, length)
     _, state = trained(built(optax.sgd(0.2, 0.5)), 4)
     np.testing.assert_allclose(flat(state.anchor), a, atol=1e-12)
-    assert state.traffic.message == 8 * (6 + 2 * 2)
+    assert state.traffic.message == 8 * (6 + 2 * 2 + 1)
 
 
 @pytest.mark.slow
@@ -73,8 +73,10 @@ def test_the_minimum_with_compression_absences_and_weights():
     assert abs(flat(plain.anchor) - solution()).max() > 0.02
     _, state = trained(built(channel=C.ef14(CODE, CODE)), 150, absent=3)
     np.testing.assert_allclose(flat(state.anchor), solution(), atol=1e-5)
-    _, state = trained(built(samples=range(1, N + 1)), 100)
-    np.testing.assert_allclose(flat(state.anchor), solution(range(1, N + 1)), atol=1e-5)
+    sizes = range(1, N + 1)
+    for absent in 0, 3:
+        _, state = trained(built(samples=sizes), 100, absent=absent)
+        np.testing.assert_allclose(flat(state.anchor), solution(sizes), atol=1e-5)
 
 
 @pytest.mark.slow
@@ -89,11 +91,13 @@ def test_one_device_equals_eight_and_the_state_follows_optax_and_resize():
     assert optax.tree.norm(one.channel) > 0 == optax.tree.norm(zeroed.channel)
     params, state = dbo.optim.resize(one, params, 3)
     chex.assert_trees_all_equal_shapes(state.channel, tx.init(params).channel)
+    assert optax.tree.norm(state.channel) == 0
 
 
 def test_refusals():
     mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(N)))
-    for channel in C.exact(mix), C.ef14(CODE, per_sender=True):
+    lossy = C.server(CODE), C.ef21(CODE), C.ef14(CODE, decay=0.9)
+    for channel in C.exact(mix), C.ef14(CODE, per_sender=True), *lossy:
         with pytest.raises(ValueError, match="`control_variates` needs a `channel`"):
             built(channel=channel)
     for options in {"delay": 1}, {"fragments": 2}, {"keep": 0.5}:

@@ -97,7 +97,7 @@ class Site:
 def setting(nodes, x, y, leaves, signs, delay=0):
     N, _, K, d = signs.shape
     t_x = max(3 / K, N / 100) + delay
-    c = SERVER._replace(theta=0.3, y=0.1, z=0.5, t_w=15 / K, t_x=t_x)
+    c = SERVER._replace(theta=0.3, y=0.1, t_w=15 / K, t_x=t_x)
     start = dict(zip(NAMES, (x, y, 0 * y, 0 * y), strict=True))
     return [Site(node, x, d, leaves, N, K) for node in nodes], Monitor(c, N), start
 
@@ -105,7 +105,7 @@ def setting(nodes, x, y, leaves, signs, delay=0):
 def with_server(nodes, x, y, leaves, signs, C=identity, delta=1):
     """Yield x, y and z of EF-SOBA+; ``signs`` is (exchanges, nodes, K, entries)."""
     (sites, common, a), phi = setting(nodes, x, y, leaves, signs), min(1, delta / 0.6)
-    links = collections.defaultdict(lambda: Link(C, phi / 4))
+    links = collections.defaultdict(lambda: Link(C, 0))
     m, M = (
         {n: np.zeros((len(nodes), len(v))) for n, v in a.items()},
         dict.fromkeys(a, 0),
@@ -119,10 +119,11 @@ def with_server(nodes, x, y, leaves, signs, C=identity, delta=1):
         ]
         for n in NAMES:
             Delta, *sizes = np.swapaxes([sums[n] for _, sums, _ in walks], 0, 1)
-            s, (sigma, omega) = c[n] + Delta, np.mean(sizes, 1)
-            sent = [links[n, i].send(row, G[n] / S[n]) for i, row in enumerate(s)]
+            sigma, omega = np.mean(sizes, 1)
+            sent = [links[n, i].send(row, G[n] / S[n]) for i, row in enumerate(Delta)]
             s_hat = links[n, "server"].send(np.mean(sent, 0), G[n] / S[n])
-            m[n], M[n] = m[n] + phi / 2 * (s - m[n]), M[n] + phi / 2 * (s_hat - M[n])
+            m[n] = m[n] + phi / 2 * (Delta - M[n])
+            M[n] = M[n] + phi / 2 * (s_hat - M[n])
             most = np.maximum(sigma, by_leaf(S[n] * s_hat, sites[0].leaves[n]))
             u = -omega * S[n] ** 2 * over(s_hat, most)
             if n in w:
