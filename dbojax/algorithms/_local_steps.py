@@ -31,7 +31,7 @@ from dbojax.channels import _drift
 Named = Mapping[str, Tree]  # x, y and z; without the penalty also "probe", which is ℓ
 _LONG = 10  # more local steps than this share the step sizes of y and z of so many
 _TRIALS = 4  # a step of x is tried in one of so many local steps
-_GROWTH = 4  # L is at least this times a negative curvature, for each local step
+_GROWTH = 16  # L is at least this times a negative curvature, for each local step
 
 
 class Node(NamedTuple):

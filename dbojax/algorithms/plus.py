@@ -102,7 +102,7 @@ def ef_soba_plus(
       prediction. So x may be a pretrained network.
 
     If y is a network, pass the optimizer that you train it with as ``lower_step``.
-    Without one, multiplying an objective by a positive constant changes no iterate.
+    Without it and ``upper_step``, a positive factor of an objective changes no iterate.
     ``history.problems()`` names some failures, and :func:`dbojax.minimize` checks
     whether the result is a solution. Matrix products have the highest precision, unless
     you set ``jax_default_matmul_precision`` or a product's own ``precision``.

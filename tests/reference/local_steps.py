@@ -85,7 +85,7 @@ class Site:
                 v[m] = v[m] + self.e[m]
             v["x"] = v["x"] + self.adam.move(v["x"], d["x"], own, n, n)
             total = {m: total[m] + d[m] / K for m in NAMES}
-            found.append((r, max(largest, -4 * min(K, 10) * least)))
+            found.append((r, max(largest, -16 * min(K, 10) * least)))
         v["ell"] = v["ell"] - total["ell"]
         sums = {
             m: summary(total[m], v[m] - start[m], S[m], self.leaves[m]) for m in NAMES

@@ -1,4 +1,4 @@
-"""The examples, RABO with a record of its messages, and CD-Adam with faults."""
+"""The examples, RABO with a record of its messages, CD-Adam with faults, EF-SOBA+."""
 
 import time
 
@@ -77,6 +77,49 @@ def cd_adam():
     )
     client = flower.client_app(protocol(64), load)
     return server, wrapped(client, faulty)
+
+
+def with_local_steps():
+    return timed("with_local_steps", 60, 128, local_steps=10)
+
+
+def without_local_steps():
+    return timed("without_local_steps", 150, 512)
+
+
+def timed(name, steps, batch_size, local_steps=None):
+    from examples.slow_link import train
+
+    begin = time.monotonic()
+    method = dbo.algorithms.ef_soba_plus(train.problem, steps, local_steps=local_steps)
+    protocol = dbo.federated.protocol(method, *train.initial(0), clients=3)
+
+    def read(site, part):
+        with np.load(HOME / f"site{site}.npz") as file:
+            return file[f"{part}_images"], file[f"{part}_labels"]
+
+    def load(client, t, directory):
+        (images, labels), rng = (
+            read(client, "train"),
+            np.random.default_rng([client, t]),
+        )
+
+        def draw(*shape):
+            even = 2 * rng.integers(len(labels) // 2, size=shape)
+            return dbo.Batch(*((images[r], labels[r]) for r in (even, even + 1)))
+
+        if local_steps:
+            return dbo.InnerBatches((), draw(local_steps, batch_size))
+        return draw(batch_size)
+
+    def callback(model, report):
+        loss = float(train.upper(model.x, model.y, read(0, "validation")))
+        record(
+            name, seconds=time.monotonic() - begin, loss=loss, counted=report.counted
+        )
+
+    server = flower.server_app(protocol, 5, f"~/{name}", callback=callback)
+    return server, flower.client_app(protocol, load)
 
 
 def wrapped(inner, train):
