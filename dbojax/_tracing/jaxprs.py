@@ -62,6 +62,19 @@ def bind(equation: JaxprEqn, inputs: list) -> list:
     return results if primitive.multiple_results else [results]
 
 
+def inlined(f: Callable, *args: Tree) -> Jaxpr:
+    """Trace a function with its ``jit(inline=True)`` inlined, which JAX 0.12 defers."""
+
+    def compute(equation: JaxprEqn, inputs: list) -> list:
+        if getattr(equation.params.get("inline"), "name", None) == "JAX_LATE":
+            return evaluate(compute, equation.params["jaxpr"], *inputs)
+        return bind(equation, inputs)
+
+    program = jax.make_jaxpr(f)(*args)
+    again = jax.make_jaxpr(lambda leaves: evaluate(compute, program, *leaves))
+    return again(jax.tree.leaves(args)).jaxpr
+
+
 def closed(f: Callable, *args: Tree) -> tuple[Callable, list[jax.Array]]:
     """Turn traced values that ``f`` closes over into arguments.
 

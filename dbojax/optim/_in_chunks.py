@@ -12,6 +12,7 @@ import optax
 from dbojax import _joined, nodes
 from dbojax._helpers import _trees
 from dbojax._tracing.entrywise import NORM, labels_of, read_by
+from dbojax._tracing.jaxprs import inlined
 from dbojax.base import State, Tree
 from dbojax.channels._codec import Received
 from dbojax.nodes import axis
@@ -107,9 +108,8 @@ def split_of(
     parts = jax.tree.leaves(state, is_leaf=_is_average)
     if any(map(_is_average, parts)) or any(read_by(start.jaxpr, slice(None))):
         return None
-    update = jax.make_jaxpr(lambda *a: optimizer.update(*a, **extra))
     try:
-        program = update(like, state, like).jaxpr
+        program = inlined(lambda *a: optimizer.update(*a, **extra), like, state, like)
     except Exception:  # it needs further arguments, or will say itself what is wrong
         return None
     leaves = jax.tree.leaves(like)
