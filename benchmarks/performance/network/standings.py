@@ -117,10 +117,13 @@ def draw(found: dict[str, dict[str, Entry]]) -> None:
                 found[race][name].runs if name in found[race] else ()
             ):
                 style = {"color": f"C{color}", "lw": 1, "label": None if seed else name}
+                style["zorder"] = 2 + (color == 0)
                 ax.plot(run["seconds"], 100 * np.array(run["accuracy"]), **style)
         target = 100 * TASKS[race].target
         ax.axhline(target, color="gray", lw=0.8, ls=":")
-        ax.set(title=title, xlim=(0, None), ylim=(target - 20, target + 3))
+        ax.set(title=title, xscale="log", ylim=(target - 20, target + 3))
+        ax.set_xlim(0.5, 500)
+        ax.xaxis.set_major_formatter("{x:g}")
         ax.legend(frameon=False, loc="lower right", fontsize=8)
         ax.grid(alpha=0.25)
     figure.supxlabel("seconds on 10 Mbit/s and 50 ms", fontsize=10)

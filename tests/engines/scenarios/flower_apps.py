@@ -94,15 +94,12 @@ def timed(name, steps, batch_size, local_steps=None):
     method = dbo.algorithms.ef_soba_plus(train.problem, steps, local_steps=local_steps)
     protocol = dbo.federated.protocol(method, *train.initial(0), clients=3)
 
-    def read(site, part):
+    def read(site):
         with np.load(HOME / f"site{site}.npz") as file:
-            return file[f"{part}_images"], file[f"{part}_labels"]
+            return file["train_images"], file["train_labels"]
 
     def load(client, t, directory):
-        (images, labels), rng = (
-            read(client, "train"),
-            np.random.default_rng([client, t]),
-        )
+        (images, labels), rng = read(client), np.random.default_rng([client, t])
 
         def draw(*shape):
             even = 2 * rng.integers(len(labels) // 2, size=shape)
@@ -113,7 +110,8 @@ def timed(name, steps, batch_size, local_steps=None):
         return draw(batch_size)
 
     def callback(model, report):
-        loss = float(train.upper(model.x, model.y, read(0, "validation")))
+        losses = [train.upper(model.x, model.y, read(site)) for site in range(3)]
+        loss = float(np.mean(losses))
         record(
             name, seconds=time.monotonic() - begin, loss=loss, counted=report.counted
         )
