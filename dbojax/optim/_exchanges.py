@@ -110,6 +110,7 @@ def outer_step(rule, parts, state, params, updates, mask, sync):
 
 
 def exchange_key(key, step, fragment):
+    """Return the key with which a fragment is sent after this step."""
     return jax.random.fold_in(jax.random.fold_in(key, step), fragment)
 
 
@@ -224,6 +225,7 @@ def _use(rule, change, params, anchor):
 
 
 def with_unsent(rule, anchor, unsent):
+    """Add the fraction ``keep_unsent`` of the unsent changes to the anchor."""
     return jax.tree.map(lambda a, m: a + rule.keep_unsent * m, anchor, unsent)
 
 
