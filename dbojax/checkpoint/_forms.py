@@ -18,8 +18,8 @@ import jax
 import numpy as np
 
 from dbojax._helpers import _check
-from dbojax._legacy import newton_states, plus_states
-from dbojax.base import Traffic, Tree
+from dbojax._legacy import newton_states, plus_states, tuples
+from dbojax.base import Calls, Traffic, Tree
 from dbojax.channels import ServerState
 
 _KEY = re.compile(r"\.([^.\[]+)|\['(.*?)'\]|\[<flat index (\d+)>\]|\[(.*?)\]")
@@ -68,8 +68,9 @@ class Forms:
             return set()
         retired, added = plus_states.changes(self.states, set(map(path_of, saved)))
         added += newton_states.added(self.states)
+        added += max(tuples.lacking(self.states), key=len)
         # flax writes these constants, which are no leaves.
-        retired += [p for p, node in self.nodes.items() if isinstance(node, Traffic)]
+        retired += [p for p, a in self.nodes.items() if isinstance(a, Traffic | Calls)]
         return {
             name
             for names, prefixes in ((gone, retired), (new, added))

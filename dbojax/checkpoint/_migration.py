@@ -5,7 +5,7 @@ from __future__ import annotations
 import jax
 
 from dbojax._helpers import _check
-from dbojax._legacy import plus_states
+from dbojax._legacy import plus_states, tuples
 from dbojax.base import Tree
 from dbojax.checkpoint import loading, trees
 from dbojax.checkpoint._forms import Forms, path_of
@@ -68,7 +68,10 @@ def migrate(saved: Tree, like: Tree) -> Tree:
 def _by_position(like: Tree, count: int) -> list[str]:
     """Return the paths of so many arrays that were saved without them."""
     today = [path_of(n) for n, a in trees.named(like) if isinstance(a, trees.NUMERIC)]
-    for paths in today, plus_states.with_restarts(Forms(like).states, today):
-        if len(paths) == count:
-            return paths
+    states = Forms(like).states
+    for lacking in tuples.lacking(states):
+        for paths in today, plus_states.with_restarts(states, today):
+            kept = [path for path in paths if not path.startswith(lacking)]
+            if len(kept) == count:
+                return kept
     raise ValueError(f"`saved` holds {count} arrays, but `like` has {len(today)}.")

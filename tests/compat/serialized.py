@@ -6,6 +6,7 @@ In a checkout of the release, this writes the files that `test_serialized.py` op
 """
 
 import functools
+import itertools
 import pickle
 import sys
 import tarfile
@@ -27,6 +28,13 @@ STEPS, LAST = 12, 6  # of a run, and of its last checkpoint before the interrupt
 SHIFTS = np.array([0.3, 1.1, 1.7, 2.9])  # the workers' data
 # With small blocks, chunks pay for a small variable.
 BLOCKS = functools.partial(dbo.compressors.blockwise, 4, 8)
+# The options that d83c95ec added, each alone and together.
+OPTIONS = {"lower_step": optax.adam(0.05), "local_steps": 2}
+BOTH = [f"{name}+lower_step+local_steps" for name in NAMES[1:]]
+VARIANTS = [
+    *((f"{name}+{option}", "one") for name in NAMES[1:] for option in OPTIONS),
+    *itertools.product([*BOTH, "control_variates"], ["one", "mesh"]),
+]
 
 
 def four():
@@ -57,8 +65,27 @@ def optimizer(inner=None, **place):
     return dbo.optim.cd_adam_plus(inner, *both, nodes=4, **place)
 
 
+def with_control_variates(mesh):
+    channel = dbo.channels.ef14(BLOCKS(), BLOCKS())
+    given = optax.adam(0.1), optax.sgd(1.0), channel, 2
+    place = {"mesh": mesh} if mesh else {"axis_name": None}
+    tx = dbo.optim.local_updates(*given, control_variates=True, **place)
+
+    def step(key, state, shifts):
+        gradients = jax.vmap(jax.grad(loss))(state[0], shifts)
+        updates, kept = tx.update(gradients, state[1], state[0])
+        return (optax.apply_updates(state[0], updates), kept), {}
+
+    params = dbo.replicate(variable(2), 4)
+    params = dbo.place(params, mesh) if mesh else params
+    return step, (params, tx.init(params))
+
+
 def start(name, mesh=None, **options):
     """Return a step and its first state, whose first field is x."""
+    name, *added = name.split("+")
+    if name == "control_variates":
+        return with_control_variates(mesh)
     if name == "cd_adam_plus":
         place = {"mesh": mesh} if mesh else {"axis_name": None}
         tx = optimizer(**place, **options)
@@ -75,6 +102,9 @@ def start(name, mesh=None, **options):
         options["compressor"] = dbo.compressors.blockwise()  # the releases' default
     else:
         x, options = variable(16), options | {"compressor": BLOCKS()}
+    options |= {option: OPTIONS[option] for option in added}
+    if "local_steps" in added:
+        options.pop("inner_steps", None)
     method = getattr(dbo.algorithms, name)(PROBLEM, STEPS, **options)
     if mesh:
         return method.step, dbo.start(method, x, x, mesh, 4)
@@ -117,9 +147,8 @@ def record(directory, name, mesh):
 
 def main(path):
     with tempfile.TemporaryDirectory() as top, tarfile.open(path, "w:xz") as archive:
-        for name in NAMES:
-            record(Path(top, name, "one"), name, None)
-            record(Path(top, name, "mesh"), name, four())
+        for name, place in [*VARIANTS, *itertools.product(NAMES, ["one", "mesh"])]:
+            record(Path(top, name, place), name, four() if place == "mesh" else None)
         for file in Path(top).rglob("commit_success.txt"):
             file.write_text(file.read_text().replace(top, ""))
         archive.add(top, ".")

@@ -1,6 +1,6 @@
-"""Output directories of 2be1587 (v0_3) to 4be2ff84 (v0_6, without its figures).
+"""Output directories of 2be1587 (v0_3) to d83c95ec (v0_7).
 
-Their runs are kept, but computed again.
+The last two lack their figures. Their runs are kept, but computed again.
 """
 
 import itertools
@@ -19,7 +19,7 @@ from tests.compat import bench_program, outputs
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
-RELEASES = "v0_3", "v0_4", "v0_5", "v0_6"
+RELEASES = "v0_3", "v0_4", "v0_5", "v0_6", "v0_7"
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 
@@ -90,7 +90,11 @@ def test_stored_models_predict_the_same(label, top):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("top", "name"),
-    [*itertools.product(RELEASES[:3], outputs.FILES), ("v0_6", "single")],
+    [
+        *itertools.product(RELEASES[:3], outputs.FILES),
+        ("v0_6", "single"),
+        ("v0_7", "single"),
+    ],
     indirect=["top"],
 )
 def test_an_experiment_file_runs_in_its_output_directory(name, top):

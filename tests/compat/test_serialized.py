@@ -1,4 +1,4 @@
-"""States of 6792300e (v0_5) and 4be2ff84 (v0_6) resume from all serializers."""
+"""States of 6792300e (v0_5) to d83c95ec (v0_7) resume from all serializers."""
 
 import doctest
 import functools
@@ -23,15 +23,20 @@ from tests.compat.test_stored_data import assert_agrees
 from tests.compat.test_systems import without_restarts
 
 pytestmark = pytest.mark.slow
-DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6")
+DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6", "v0_7")
+
+
+def unpack(release, name, directory):
+    with tarfile.open(DATA / release / f"{name}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(directory)
+    return directory
 
 
 @pytest.fixture
 def top(tmp_path):
     for release in RELEASES:
-        with tarfile.open(DATA / release / "serialized.tar.xz") as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)
-            archive.extractall(tmp_path / release)
+        unpack(release, "serialized", tmp_path / release)
     return tmp_path
 
 
@@ -53,11 +58,15 @@ def start(name, place):
     return jax.jit(step), state, mesh
 
 
-def migrated(directory, like):
+def read(directory):
+    """Yield the tree in each serializer's file, without a template."""
     for file in "flax", "orbax", "equinox.eqx":
-        read = recipes()[f"read_{Path(file).stem}"]
-        yield dbo.migrate(read(directory / file), like)
-    yield dbo.migrate(pickle.loads((directory / "pickle").read_bytes()), like)
+        yield recipes()[f"read_{Path(file).stem}"](directory / file)
+    yield pickle.loads((directory / "pickle").read_bytes())
+
+
+def migrated(directory, like):
+    yield from (dbo.migrate(saved, like) for saved in read(directory))
     _, plain = dbo.restore(directory / "dict", serialization.to_state_dict(like))
     yield serialization.from_state_dict(like, plain)
 
@@ -76,13 +85,16 @@ def assert_equal(*trees):
 @pytest.mark.parametrize(
     ("name", "place"),
     [(name, place) for name in serialized.NAMES for place in ("one", "mesh")]
-    + [(name, "chunks") for name in serialized.NAMES[:2]],
+    + [(name, "chunks") for name in serialized.NAMES[:2]]
+    + serialized.VARIANTS,
 )
 def test_all_files_give_one_state_and_it_resumes(name, place, top):
     _, like, _ = given = start(name, place)
     # Gossip keeps copies of the neighbors' values only on a mesh.
-    places = [place] if name == "c2dfb_plus" else ["one", "mesh"]
-    for release, written in itertools.product(RELEASES, places):
+    is_variant = name not in serialized.NAMES
+    places = [place] if name == "c2dfb_plus" or is_variant else ["one", "mesh"]
+    releases = RELEASES[2:] if is_variant else RELEASES
+    for release, written in itertools.product(releases, places):
         directory = top / release / name / written
         half, end = pickle.loads((directory / "arrays").read_bytes())
         done, state = dbo.restore(directory / "run", like)
@@ -130,7 +142,7 @@ def test_cd_adam_plus_resumes_in_a_users_shard_map(top):
         updates, kept = tx.update(gradient, state[1], state[0])
         return optax.apply_updates(state[0], updates), kept
 
-    for release, read in ("v0_5", unchanged), ("v0_6", migrated):
+    for release, read in ("v0_5", unchanged), ("v0_6", migrated), ("v0_7", unchanged):
         directory = top / release / "cd_adam_plus/mesh"
         _, end = pickle.loads((directory / "arrays").read_bytes())
         for state in dbo.restore(directory / "run", like)[1], *read(directory, like):

@@ -15,7 +15,17 @@ from etils import epath
 
 import dbojax as dbo
 from dbojax.checkpoint import listing, loading
-from tests.compat import ends, payloads, plus, resumed, runs, sampled, saves, states
+from tests.compat import (
+    ends,
+    frozen,
+    payloads,
+    plus,
+    resumed,
+    runs,
+    sampled,
+    saves,
+    states,
+)
 
 DATA = Path(__file__).parent
 FINISHED = ".* holds a run that another version of dbojax finished"
@@ -120,6 +130,15 @@ def test_a_folder_of_a_training_continues(folders):
     assert_agrees(runs.train(folder), folders[1]["training"])
     gc.collect()
     assert jax.__version__ != WRITTEN_WITH or not list(folder.iterdir())
+
+
+@pytest.mark.slow
+def test_a_training_with_frozen_arrays_finds_its_states(tmp_path):
+    shutil.unpack_archive(DATA / "v0_7/frozen.zip", tmp_path)
+    assert list(tmp_path.rglob("arrays.npz"))
+    assert_agrees(frozen.train(tmp_path), frozen.train())
+    gc.collect()
+    assert jax.__version__ != WRITTEN_WITH or not list(tmp_path.iterdir())
 
 
 @pytest.fixture(params=RELEASES[1:])
