@@ -50,6 +50,20 @@ def pytree_entry(cls: type) -> tuple[Callable, Callable, dict[str, Any]]:
     return entry.to_iter, entry.from_iter, dict(given)
 
 
+def coordinator() -> Any:
+    """Return the client of the coordinator's key-value store; None without one."""
+    from jax._src import distributed
+
+    return distributed.global_state.client
+
+
+def exit_handler() -> Callable:
+    """Return JAX's ``atexit`` handler, which waits for all other processes."""
+    from jax._src.api import clean_up
+
+    return clean_up
+
+
 def gloo() -> tuple[str, Callable[[str], Any] | None]:
     """Return the coordinator's address, and what makes a Gloo client at an address.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import os
@@ -12,24 +13,23 @@ import subprocess
 import sys
 import threading
 import time
-import traceback
 import warnings
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 import jax
 from jax.experimental import multihost_utils
 from jax.extend.backend import register_backend_factory
 
 from dbojax._helpers import _check, _private_jax
+from dbojax.nodes import _departures
 
 __all__ = ["launch", "start"]
 
 _VARIABLE = "DBOJAX_PROCESS"  # address of process 0, number of processes, rank
 _SILENT = 5.0  # seconds until `start` says that it waits
-_GRACE = 5.0  # seconds that a failing process has for its exit handlers
 _EXAMPLE = f'{_VARIABLE}="10.0.0.1:1234 4 0" python train.py'
 
 
@@ -72,9 +72,11 @@ def start(**options: Any) -> None:
     Under torchrun, JAX takes the port after ``MASTER_PORT``, or that port itself if
     torchrun leaves it free. ``JAX_COORDINATOR_PORT`` sets another one, also under MPI.
 
-    An uncaught exception or SIGTERM then ends the process at once. With JAX alone, it
-    would wait for the other processes, or continue. For the same reason, this function
-    wraps ``sys.exit``: with a reason or a nonzero status, it waits for at most 5 s.
+    An uncaught exception or SIGTERM then ends the process. With JAX alone, it would
+    wait for the other processes, or continue. After an exception, the earlier
+    ``sys.excepthook`` runs, and then the ``atexit`` handlers for at most 10 s. If a
+    process leaves its script, as by ``sys.exit``, those that wait for it in an exchange
+    of dbojax end with an error.
 
     With a loopback address, e.g. ``127.0.0.1:1234``, the processes listen on loopback
     alone. Otherwise they accept anyone who can reach them, and nothing is encrypted.
@@ -112,46 +114,28 @@ def start(**options: Any) -> None:
     if before is not None and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, before)  # JAX's preemption service ignores it
     _listen_on_the_network(local)
-    sys.excepthook, sys.exit = _uncaught, _exit
+    sys.excepthook = functools.partial(_uncaught, sys.excepthook)
     # New links between CPUs time out after 30 s, so open them now.
     multihost_utils.sync_global_devices("dbojax.processes.start")
+    _departures.watch()
 
 
-def _leave(status: int) -> NoReturn:
-    """End this process without JAX's exit handler, which waits for all others."""
-    try:
-        sys.stdout.flush()
-        sys.stderr.flush()
-    finally:
-        os._exit(status)
-
-
-def _uncaught(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+def _uncaught(
+    earlier: Callable, kind: type[BaseException], error: BaseException, trace: Any
+) -> None:
+    """Call the earlier hook and the exit handlers, but wait for no other process."""
     if "Gloo" in str(error):
         error.add_note(
             "dbojax: another process has ended or cannot be reached; see its output. "
             "Start all processes again to resume from the last checkpoint."
         )
-    traceback.print_exception(kind, error, trace)
-    _leave(1)
-
-
-class _Failure(SystemExit):
-    """An exit with a time limit. Python tells no handler of an exit's status."""
-
-    def __getattribute__(self, name: str) -> Any:
-        value = super().__getattribute__(name)
-        # Without a caller, the interpreter itself asks: nothing has caught the exit.
-        if name == "code" and value not in (None, 0) and not sys._getframe().f_back:
-            status = value if isinstance(value, int) else 1
-            limit = threading.Timer(_GRACE, _leave, [status])
-            limit.daemon = True
-            limit.start()
-        return value
-
-
-def _exit(status: Any = None, /) -> NoReturn:
-    raise SystemExit(status) if status in (None, 0) else _Failure(status)
+    earlier(kind, error, trace)
+    threading.Timer(_departures.GRACE, _departures.fail).start()
+    with contextlib.suppress(*_private_jax.MOVED):
+        atexit.unregister(_departures.announce)  # the coordinator may be gone
+        atexit.unregister(_private_jax.exit_handler())
+        atexit._run_exitfuncs()
+    _departures.fail()
 
 
 def _is_loopback(address: str | None) -> bool:

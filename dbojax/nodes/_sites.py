@@ -19,6 +19,7 @@ from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import declared
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import Tree
+from dbojax.nodes import _departures
 
 _RTOL = 1e-4  # of a leaf's norm; a smaller difference counts as rounding
 _HEAD = 256  # bytes; the packets of a second collective would cost more
@@ -41,6 +42,7 @@ def gather(value: Any) -> list[Any]:
         return [value]
     text = zlib.compress(json.dumps(value).encode())
 
+    @_departures.exchange()
     def of_all(data: bytes, size: int) -> list[bytes]:
         padded = np.frombuffer(data[:size].ljust(size, b"\0"), np.uint8)
         return [row.tobytes() for row in multihost_utils.process_allgather(padded)]

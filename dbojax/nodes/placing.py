@@ -17,7 +17,7 @@ from jax.experimental import multihost_utils
 
 from dbojax._helpers import _check, _trees
 from dbojax.base import Algorithm, InnerBatches, Participation, State, Tree
-from dbojax.nodes import _sites
+from dbojax.nodes import _departures, _sites
 from dbojax.nodes.axis import along, count, node_mean, one
 
 __all__ = [
@@ -245,7 +245,8 @@ def _put(leaf: Any, sharding: jax.NamedSharding) -> jax.Array:
         if rows.size <= 1:  # `device_put` keeps the weak type of a number
             return jax.device_put(leaf, sharding)
         message = "An array without a node axis must be the same in all processes."
-        multihost_utils.assert_equal(np.uint32(crc32(rows.tobytes())), message)
+        with _departures.exchange():
+            multihost_utils.assert_equal(np.uint32(crc32(rows.tobytes())), message)
     return jax.make_array_from_callback(rows.shape, sharding, rows.__getitem__)
 
 

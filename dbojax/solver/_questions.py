@@ -15,6 +15,7 @@ from dbojax._helpers import _precision, _trees
 from dbojax._tracing import cache as programs
 from dbojax._tracing import fingerprint
 from dbojax.base import Traffic, Tree
+from dbojax.nodes import _departures, _sites
 from dbojax.solver._node import Node, Vector  # pickles name Values
 from dbojax.solver._node import Values as Values
 
@@ -88,7 +89,8 @@ class Nodes:
 
         Nodes that have kept the ``last`` question get x and y only if they changed.
         """
-        answer, up, down = self.answered(question, last)
+        with _departures.exchange(_sites.spans_all(self.data)):
+            answer, up, down = self.answered(question, last)
         return answer, Traffic(up, self.count * (up + down), 1, down)
 
     def answered(self, question: Question, last: Question | None) -> tuple:

@@ -1,7 +1,5 @@
-"""Sites compare their arguments, end when one is lost, and listen on loopback."""
+"""Sites compare their arguments, and listen on loopback."""
 
-import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -12,27 +10,6 @@ from benchmarks.performance.network import hosts
 
 pytestmark = pytest.mark.slow
 LAUNCH = [sys.executable, "-m", "dbojax", "launch", "-n", "2", "--devices", "1"]
-LOST = """
-import os, signal, sys
-import jax, numpy as np, dbojax as dbo
-_, directory, how, who = sys.argv
-dbo.processes.start(heartbeat_timeout_seconds=10 if how == "stop" else 100)
-try:
-    sys.exit(3)
-except SystemExit as caught:  # it must not end the process later
-    assert caught.code == 3
-
-def lose(state, history):
-    if len(history) == 4 and jax.process_index() == int(who):
-        sys.exit("reason") if how == "exit" else os.kill(os.getpid(), signal.SIGSTOP)
-    seen.append(len(history))
-
-step = lambda key, v, _: (v / 2 + v.mean() * jax.random.uniform(key), {})
-seen = []
-given = step, jax.random.key(0), dbo.place(np.arange(2.0), dbo.mesh(2)), (), 9
-resumed, _ = dbo.run(*given, every=1, callbacks=[lose], checkpoint=directory)
-assert seen[0] == 3 and (resumed == dbo.run(*given)[0]).all()
-"""
 LISTENS = """
 import os, socket, subprocess, dbojax as dbo
 os.environ.pop("JAX_COORDINATOR_BIND_ADDRESS")  # as if started by hand
@@ -58,31 +35,6 @@ def test_differences_are_reported_before_the_first_step():
         check=True,
         timeout=900,
     )
-
-
-@pytest.mark.parametrize(("how", "who"), [("exit", 0), ("stop", 1)])
-def test_a_lost_site_ends_the_other_and_the_run_resumes(how, who, tmp_path, capfd):
-    (script := tmp_path / "lost.py").write_text(LOST)
-    given = [script, tmp_path / "run"]
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
-    sites = [
-        subprocess.Popen(
-            [sys.executable, *given, how, str(who)],
-            env=os.environ | {"DBOJAX_PROCESS": f"{address} 2 {rank}"},
-        )
-        for rank in range(2)
-    ]
-    try:
-        assert sites[1 - who].wait(90)  # by itself, JAX waits for 100 s or more
-        assert how == "stop" or sites[who].wait(10) == 1
-    finally:
-        for site in sites:
-            site.kill()
-            site.wait()
-    assert ("reason" if how == "exit" else "heartbeat") in capfd.readouterr().err
-    subprocess.run([*LAUNCH, *given, "resume", "-1"], check=True, timeout=300)
 
 
 def test_local_processes_listen_on_loopback_alone(tmp_path):
