@@ -1,14 +1,17 @@
 """Lower the convolutions of our own programs to the form that is fast on CPUs.
 
 Inside a loop, XLA calls its library only for the order NHWC, HWIO, which derivatives
-lack. It is also slow for groups, which `vmap` over nodes produces. So the operands are
-transposed, and groups take turns. Outside `own_program`, JAX's rule applies unchanged.
+lack. It is also slow for groups, which `vmap` over nodes produces, and for volumes. So
+the operands are transposed, groups take turns, and volumes become planes. JAX's rule
+applies unchanged outside `own_program`, and to an input that is mostly zeros.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import math
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -20,9 +23,13 @@ from jax.lax import ConvDimensionNumbers, conv_general_dilated_p
 
 from dbojax._helpers import _private_jax, _thread_pool
 
+_MOST_DILATION = 8  # entries of a dilated input for each one that is not zero
+
 
 def register() -> None:
-    """Wrap JAX's lowering rule for CPUs."""
+    """Wrap JAX's lowering rule for CPUs, unless the user has switched that off."""
+    if os.environ.get("DBOJAX_FAST_CONVOLUTIONS") == "0":
+        return
     with contextlib.suppress(KeyError, *_private_jax.MOVED):
         usual = _private_jax.cpu_lowerings()[conv_general_dilated_p]
         rule = functools.partial(_rule, usual)
@@ -40,16 +47,21 @@ def _rewrite(context: Any, params: dict[str, Any]) -> Callable | None:
     images, kernel = context.avals_in
     if any(any(a.sharding.spec) for a in (images, kernel, *context.avals_out)):
         return None
-    if params["dimension_numbers"] != _channels_last(images.ndim):
-        return _transposed
+    order, dilation = params["dimension_numbers"], math.prod(params["lhs_dilation"])
+    pixels = np.take(images.shape, order.lhs_spec)[2:]
+    window = np.take(kernel.shape, order.rhs_spec)[2:]
+    is_padded = np.any(params["padding"]) or dilation > 1
+    if dilation > _MOST_DILATION or (is_padded and any(window >= 2 * pixels)):
+        return None  # XLA's plain loops skip the zeros that its library would multiply
     groups = params["feature_group_count"] * params["batch_group_count"]
+    if order != _channels_last(images.ndim):
+        return _transposed
     # A loop over the groups of several devices would make each compute them all.
     if groups > 1 and _thread_pool.possible_shards(context) == 1:
         return _by_group
-    is_padded = np.any(params["padding"]) or set(params["lhs_dilation"]) - {1}
-    if is_padded and np.greater(kernel.shape[:-2], images.shape[1:-1]).any():
-        return _padded
-    return None
+    if groups == 1 and len(pixels) > 2:
+        return _flattened
+    return _padded if is_padded and any(window > pixels) else None
 
 
 def _channels_last(rank: int) -> ConvDimensionNumbers:
@@ -73,6 +85,24 @@ def _padded(images: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:
     params |= {"padding": ((0, 0),) * len(widths), "lhs_dilation": (1,) * len(widths)}
     images = jax.lax.optimization_barrier(images)
     return conv_general_dilated_p.bind(images, kernel, **params)
+
+
+def _flattened(images: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:
+    """Move the first spatial axis into the batch, and its window into the channels."""
+    names = "window_strides", "padding", "lhs_dilation", "rhs_dilation"
+    stride, ends, dilation, spacing = (params[name][0] for name in names)
+    params |= {name: params[name][1:] for name in names}
+    params["dimension_numbers"] = _channels_last(images.ndim - 1)
+    widths = [(0, 0, 0)] * images.ndim
+    widths[1] = (*ends, dilation - 1)
+    images = jax.lax.pad(images, np.zeros((), images.dtype), widths)
+    window = spacing * np.arange(len(kernel))
+    starts = np.arange(0, images.shape[1] - window[-1], stride)
+    planes = jax.lax.collapse(images[:, starts[:, None] + window], 0, 2)
+    planes = jax.lax.collapse(jnp.moveaxis(planes, 1, -2), -2)
+    kernel = jax.lax.collapse(jnp.moveaxis(kernel, 0, -3), -3, -1)
+    result = conv_general_dilated_p.bind(planes, kernel, **params)
+    return result.reshape(len(images), len(starts), *result.shape[1:])
 
 
 def _by_group(images: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:

@@ -56,6 +56,8 @@ IS_OWN_PROGRAM = contextvars.ContextVar("is_own_program", default=False)
 
 def protect() -> None:
     """Apply the remedy that this version of jaxlib needs, if any."""
+    if os.environ.get("DBOJAX_AVOID_DEADLOCK") == "0":
+        return
     with contextlib.suppress(*_private_jax.MOVED):
         if _VERSION < (0, 11, 1):
             _lower_to_loops()

@@ -35,7 +35,8 @@ def join(tree: Tree) -> jax.Array:
 @jax.jit
 def _join(leaves: list[jax.Array]) -> jax.Array:
     def in_turn(leaves):
-        flat = jax.lax.empty((_trees.size(leaves),), leaves[0].dtype)
+        # `vmap` would map `lax.empty`, even if it maps none of the leaves.
+        flat = jnp.zeros(_trees.size(leaves), leaves[0].dtype)
         for leaf, (start, _) in zip(leaves, _trees.spans(leaves), strict=True):
             flat, leaf = jax.lax.optimization_barrier((flat, leaf))
             flat = jax.lax.dynamic_update_slice(flat, leaf.ravel(), [np.uint32(start)])

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import weakref
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
@@ -20,18 +19,15 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from dbojax._helpers import _check, _thread_pool, _trees
-from dbojax._tracing import jaxprs
+from dbojax._tracing import callbacks, hoisting, jaxprs
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import Tree
 
-_LARGE = 2**16  # entries of an array that a program should not hold as a constant
 # Parameters with derivative rules. JAX rebuilds them in each trace, and programs that
 # are only executed do not need them. The same holds for the Python function of a
 # `lax.reduce`, "computation", whose equations are another parameter.
 _RULES = {"jvp_jaxpr_fun", "fwd_jaxpr_thunk", "bwd", "out_trees", "computation"}
 _PLAIN = type(None), int, str, np.dtype  # types of most parameters
-
-T = TypeVar("T")
 
 
 class Program:
@@ -71,6 +67,11 @@ class Program:
         """Return whether any result depends on the last argument."""
         return bool(dce_jaxpr(self.jaxpr, [True] * self.results.num_leaves)[1][-1])
 
+    def calling(self, targets: list[Callable]) -> Program:
+        """Return this program with callbacks that it looks up in a list as it runs."""
+        check_repeats(self)
+        return Program(callbacks.redirected(self.jaxpr, targets), self.results)
+
     def __call__(self, read: list, *args: Tree) -> Tree:
         """Compute the results with the arrays ``read``.
 
@@ -91,106 +92,14 @@ def trace(f: Callable, *args: Tree) -> tuple[Program, list]:
     program, results = _traced(f, *args)
     kinds = jax.tree.unflatten(*_kinds(args))
     check = functools.partial(_compare, f, kinds, program.consts)
-    return Program(_without_arrays(program), results, check), program.consts
+    return Program(jaxprs.without_arrays(program), results, check), program.consts
 
 
 def _traced(f: Callable, *args: Tree) -> tuple[ClosedJaxpr, Any]:
     """Return the equations of ``f``, and the structure of its results."""
     # JAX would not trace the same function again.
     program, shapes = jax.make_jaxpr(lambda *args: f(*args), return_shape=True)(*args)
-    if any(map(_holds_arrays, program.eqns)):
-        inlined = functools.partial(_evaluate, program)
-        program = jax.make_jaxpr(inlined)(*program.in_avals)
-    return program, jax.tree.structure(shapes)
-
-
-def _once(f: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Keep the result of ``f`` for a jaxpr as long as the jaxpr lives.
-
-    Each call of a jitted function has the same jaxpr, also in later traces.
-    """
-    known: weakref.WeakKeyDictionary[Any, T] = weakref.WeakKeyDictionary()
-
-    @functools.wraps(f)
-    def remembered(jaxpr: Any) -> T:
-        if jaxpr not in known:
-            known[jaxpr] = f(jaxpr)
-        return known[jaxpr]
-
-    return remembered
-
-
-def _without_arrays(program: ClosedJaxpr) -> Jaxpr:
-    """Return the equations alone; since JAX 0.12 they can hold the arrays."""
-    equations: Any = program.jaxpr
-    if equations is program:
-        equations = ClosedJaxpr(equations, ())
-    return equations
-
-
-def _holds_arrays(equation: Any) -> bool:
-    """Return whether an equation calls a function that holds arrays.
-
-    Compiled functions do if they close over them. Derivatives of loops do, too, but
-    only large arrays matter there: XLA would spend minutes on these constants.
-    """
-    inner = equation.params.get("jaxpr")
-    if equation.primitive.name not in ("jit", "pjit", "scan"):
-        return False
-    is_loop = equation.primitive.name == "scan"
-    held = any(np.size(value) > _LARGE * is_loop for value in inner.consts)
-    return held or any(map(_holds_arrays, inner.eqns))
-
-
-def _evaluate(program: ClosedJaxpr, *args: Any) -> list:
-    """Compute a program, and trace functions that hold arrays again.
-
-    So the program itself reads these arrays.
-    """
-
-    def compute(equation, inputs):
-        if not _holds_arrays(equation):
-            return jaxprs.bind(equation, inputs)
-        if equation.primitive.name == "scan":
-            return _evaluate_loop(equation, inputs)
-        call, arrays = _opened(equation.params["jaxpr"])
-        return call(arrays, *inputs)
-
-    return jaxprs.evaluate(compute, program, *args)
-
-
-@_once
-def _opened(program: ClosedJaxpr) -> tuple[Callable, list]:
-    """Return a program as a function ``(arrays, *args)``, and the arrays it holds."""
-    traced = jax.make_jaxpr(functools.partial(_evaluate, program))(*program.in_avals)
-    equations = _without_arrays(traced)
-
-    def call(arrays, *args):
-        return jaxpr_as_fun(ClosedJaxpr(equations, arrays))(*args)
-
-    return jax.jit(call), traced.consts
-
-
-def _evaluate_loop(equation: Any, inputs: list) -> list:
-    """Compute a scan again; then JAX passes the arrays to it as arguments."""
-    body = equation.params["jaxpr"]
-
-    def unstacked(outside, inside):
-        """Count the values that are no rows: those have one axis more outside."""
-        pairs = zip(outside, inside, strict=True)
-        return sum(variable.aval.shape == aval.shape for variable, aval in pairs)
-
-    rows = unstacked(equation.invars, body.in_avals)
-    carried = unstacked(equation.outvars, body.out_avals)
-    fixed, start = inputs[: rows - carried], inputs[rows - carried : rows]
-
-    def step(carry, row):
-        results = _evaluate(body, *fixed, *carry, *row)
-        return results[:carried], results[carried:]
-
-    options = {name: equation.params[name] for name in ("length", "reverse", "unroll")}
-    end, stacked = jax.lax.scan(step, start, inputs[rows:], **options)
-    return [*end, *stacked]
+    return hoisting.hoisted(program), jax.tree.structure(shapes)
 
 
 def _content(value: Any, python: list) -> Hashable:
@@ -225,13 +134,14 @@ def _content(value: Any, python: list) -> Hashable:
         return type(value), content(fields)
     named = isinstance(value, type | jax.sharding.Mesh)
     if not isinstance(value, Hashable) or (callable(value) and not named):
-        # JAX wraps the rules of `custom_vmap` again in each trace.
-        python.append(getattr(value, "__wrapped__", value))
+        # JAX wraps the rule of a `custom_vmap` again in each trace.
+        is_rule = type(value).__module__ == jax.custom_batching.custom_vmap.__module__
+        python.append(getattr(value, "rule", value) if is_rule else value)
         return None
     return value
 
 
-@_once
+@jaxprs.once
 def _equations(jaxpr: Jaxpr) -> tuple[Hashable, list]:
     """Return the equations with numbers for variables, and their Python functions."""
     python: list = []
@@ -246,6 +156,8 @@ def _equations(jaxpr: Jaxpr) -> tuple[Hashable, list]:
 
     equations = []
     for equation in jaxpr.eqns:
+        if callbacks.PARAMETER in equation.params:
+            python.append(callbacks.identity(equation.params[callbacks.PARAMETER]))
         names = sorted(equation.params.keys() - _RULES)
         parameters = tuple((name, content(equation.params[name])) for name in names)
         inputs = tuple(map(used, equation.invars))
@@ -273,7 +185,8 @@ def check_repeats(program: Program) -> None:
 def _compare(f: Callable, args: tuple, read: list, program: Program) -> None:
     again, results = _traced(f, *args)
     pairs = zip(read, again.consts, strict=False)
-    same = Program(_without_arrays(again), results).content == program.content and all(
+    second = Program(jaxprs.without_arrays(again), results)
+    same = second.content == program.content and all(
         one is other or digest(one) == digest(other) for one, other in pairs
     )
     advice = "Draw from the key, e.g. with `jax.random.normal`."
@@ -336,7 +249,8 @@ def differentiable(f: Callable) -> Callable:
     jitted = Jitted(f)
 
     def call(*args):
-        program, _ = jitted._trace(args)
+        with hoisting.shallow():  # the program around it hoists the other arrays
+            program, _ = jitted._trace(args)
         has_rules = program.python or jaxprs.contains(program.jaxpr, "custom_")
         return f(*args) if has_rules else jitted(*args)
 

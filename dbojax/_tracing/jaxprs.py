@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
+import weakref
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 from jax.core import Tracer
@@ -18,6 +20,32 @@ from jax.extend.core import (
 )
 
 from dbojax.base import Tree
+
+T = TypeVar("T")
+
+
+def once(f: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Keep the result of ``f`` for a jaxpr as long as the jaxpr lives.
+
+    Each call of a jitted function has the same jaxpr, also in later traces.
+    """
+    known: weakref.WeakKeyDictionary[Any, T] = weakref.WeakKeyDictionary()
+
+    @functools.wraps(f)
+    def remembered(jaxpr: Any) -> T:
+        if jaxpr not in known:
+            known[jaxpr] = f(jaxpr)
+        return known[jaxpr]
+
+    return remembered
+
+
+def without_arrays(program: ClosedJaxpr) -> Jaxpr:
+    """Return the equations alone; since JAX 0.12 they can hold the arrays."""
+    equations: Any = program.jaxpr
+    if equations is program:
+        equations = ClosedJaxpr(equations, ())
+    return equations
 
 
 def equations(program: Jaxpr) -> Iterator[JaxprEqn]:

@@ -17,11 +17,12 @@ from dbojax import _joined
 from dbojax._helpers import _check, _thread_pool, _trees
 from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
+from dbojax._tracing import callbacks as host_calls
 from dbojax._tracing import fingerprint
 from dbojax.base import Algorithm, State, Tree
 from dbojax.checkpoint.run_directory import opened
 from dbojax.checkpoint.run_identity import identity
-from dbojax.nodes import _sites
+from dbojax.nodes import _departures, _sites
 from dbojax.runner import _agreement
 from dbojax.runner import batches as batching
 from dbojax.runner.callbacks import Watcher, announce, call, ordered
@@ -188,7 +189,8 @@ def run(
                 steps.trace(key, state, data)
             if steps.chunk is None:
                 announce(callbacks, history)
-            state, metrics, finite, seconds = steps.take(length, state, key, data)
+            with _departures.exchange(remote):
+                state, metrics, finite, seconds = steps.take(length, state, key, data)
             rows = columns_of(metrics, history, length, measure, seconds)
             history.append(rows)
             if stop_on_nonfinite and (not finite or is_stuck(rows)):
@@ -271,6 +273,7 @@ class _Steps:
         self.donated: list[jax.Array] = []  # the user's state, until the first chunk
         self.changing = False  # whether any process may compile before any chunk
         self.read: list = []  # the originals of `arrays`
+        self.called: list[Callable] = []  # by the step, if they may be `changing`
 
     def trace(self, key: jax.Array, state: State, data: Tree) -> None:
         """Trace a step, which reads the present values of everything that it uses."""
@@ -280,6 +283,9 @@ class _Steps:
         if self.program is None or program.content != self.program.content:
             self.program, self.chunk = program, None
         self.read, self.arrays = arrays, self.reader(arrays)
+        if self.changing and program.python:
+            # A lambda is new in each trace, and must not compile the loop again.
+            self.called[:] = host_calls.of(program.jaxpr)
 
     def digest(self) -> str:
         """Return a digest of the traced step, and of the arrays that it reads."""
@@ -328,7 +334,8 @@ class _Steps:
 
     def _compiled(self, structure, leaves, *others):
         capacity = self._capacity(len(leaves))
-        settings = self.program, structure, self.history.measure, capacity
+        program = self.program.calling(self.called) if self.called else self.program
+        settings = program, structure, self.history.measure, capacity
         placement = self.replicated and tuple(leaf.sharding for leaf in leaves)
         chunk = _jitted(self.replicated, placement)
         on_host = self.source.on_host

@@ -50,6 +50,16 @@ gradients = dbo.nodes.vmap(jax.grad(loss, (0, 1)))
         (((2, 4, 2, 2), (6, 4, 3, 3)), {}),
         (((2, 3, 7), (4, 3, 2)), {"window_strides": (2,)}),
         (((2, 3, 4, 3, 5), (4, 3, 2, 2, 3)), {"window_strides": (1, 1, 2)}),
+        (
+            ((2, 4, 5, 3, 4), (4, 2, 2, 2, 3)),
+            {
+                "window_strides": (3, 1, 1),
+                "padding": ((2, -1), (0, 1), (1, 1)),
+                "lhs_dilation": (2, 1, 1),
+                "rhs_dilation": (2, 1, 1),
+                "feature_group_count": 2,
+            },
+        ),
     ],
 )
 def test_values_and_two_derivatives_are_those_of_jax(shapes, options):
@@ -58,6 +68,35 @@ def test_values_and_two_derivatives_are_those_of_jax(shapes, options):
     ours, usual = (jit(f).lower(*given).compile() for jit in (cache.jit, jax.jit))
     assert not slow_convolutions(ours)
     chex.assert_trees_all_close(ours([], *given), usual(*given), atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("images", "kernel", "stride"),
+    [
+        ((4, 3, 32, 32), (32, 3, 8, 8), 8),
+        ((4, 3, 16, 16), (8, 3, 7, 7), 4),
+        ((4, 3, 7, 7), (8, 3, 7, 7), 1),
+        ((4, 1, 512), (8, 1, 64), 32),
+        ((1, 3, 16, 16, 16), (8, 3, 4, 4, 4), 4),
+    ],
+    ids=["patches", "overlapping", "whole image", "audio", "video"],
+)
+def test_the_zeros_in_a_gradient_by_the_images_are_not_computed(images, kernel, stride):
+    def convolution(jit):
+        def gradient(x, w):
+            strides = [stride] * (x.ndim - 2)
+            return jax.grad(lambda x: jax.lax.conv(x, w, strides, "VALID").sum())(x)
+
+        lowered = jit(jax.vmap(gradient)).lower(*arrays(images, kernel))
+        return re.findall(r"stablehlo\.convolution\(.*?\)(.*)", lowered.as_text())
+
+    assert convolution(cache.jit) == convolution(jax.jit) != []
+
+
+def test_volumes_are_convolved_as_planes():
+    f = functools.partial(jax.grad(loss, (0, 1)), window_strides=(1, 1, 1))
+    text = cache.jit(f).lower(*arrays((3, 4, 4, 4), (3, 3, 3, 3))).as_text()
+    assert re.findall(r"dim_numbers = (\[.*?\])", text) == ["[b, 0, 1, f]"] * 3
 
 
 @pytest.mark.parametrize("devices", [1, 2])

@@ -111,3 +111,12 @@ def test_channels_find_the_mean_on_one_device_and_on_eight(name):
     if name == "ef14":  # what has not arrived is in the residuals
         found = (eight.sum(0)[0] - state.workers["a"].mean(0) - state.down["a"]) / 200
     assert np.abs(np.asarray(found) - v["a"].mean(0)).max() < 1e-4
+
+
+def test_vmap_does_not_map_a_message_that_depends_on_no_mapped_value(key):
+    channel, v = dbo.channels.server(dbo.compressors.blockwise()), jnp.ones((2, 1920))
+
+    def f(rate):
+        return rate * channel.send(key, v, channel.init(v))[0].mean()
+
+    assert jax.eval_shape(jax.jacfwd(f), 1.0).shape == ()

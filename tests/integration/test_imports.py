@@ -147,3 +147,20 @@ def test_the_import_does_without_them(monkeypatch, version):
     ):
         _thread_pool.protect()
     assert ({"fft"} if version == (0, 11, 1) else set()) == _thread_pool.KERNELS
+
+
+def test_each_lowering_has_a_switch():
+    script = """
+import os
+os.environ.pop("PJRT_NPROC", None)
+os.environ.update(DBOJAX_AVOID_DEADLOCK="0", DBOJAX_FAST_CONVOLUTIONS="0")
+from jax._src.interpreters.mlir import _platform_specific_lowerings as tables
+usual = dict(tables["cpu"])
+changed = lambda: {p.name for p in usual if tables["cpu"][p] is not usual[p]}
+import dbojax
+assert not changed() and "PJRT_NPROC" not in os.environ
+del os.environ["DBOJAX_FAST_CONVOLUTIONS"]
+dbojax._convolutions.register()
+assert changed() == {"conv_general_dilated"}
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)

@@ -15,7 +15,7 @@ from etils import epath
 
 from dbojax._applications.metagradients.replay_store import Origin, Progress, States
 from dbojax._helpers import _check, _derivatives, _progress, _trees
-from dbojax._tracing import rules
+from dbojax._tracing import hoisting, rules
 from dbojax._tracing.cache import Jitted, differentiable, jit, trace
 from dbojax._tracing.fingerprint import digest, of_program
 from dbojax.base import Problem, State, Tree
@@ -231,7 +231,8 @@ def _origin(run: Run, x: Tree, state: State) -> Origin | None:
     if run.directory is None:
         return None
     rows = run.rows(0, 1)
-    program, arrays = trace(run.advance.f, x, state, rows)
+    with hoisting.shallow():
+        program, arrays = trace(run.advance.f, x, state, rows)
     method = of_program(program.content, arrays)
     return Origin(run.directory, method, x, rows, run.definition)
 
