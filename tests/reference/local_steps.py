@@ -13,6 +13,7 @@ from tests.reference.plus import (
     avg,
     measure,
     normalized,
+    penalized,
     probe_weight,
     rms,
     unit,
@@ -94,17 +95,49 @@ class Site:
         return v, sums, np.array([*found[0][0], np.mean([a for _, a in found]), E])
 
 
-def setting(nodes, x, y, leaves, signs, delay=0):
+class PenalizedSite(Site):
+    """A node whose `lower_step` is descent with the momentum 1 / 2. Its ℓ stays 0."""
+
+    def __init__(self, *given, weight, eta):
+        super().__init__(*given)
+        self.weight, self.eta, self.adam.rate = weight, eta, 0.02
+
+    def walk(self, t, start, corrections, common, signs):
+        own, v, total = self.monitor, dict(start), {m: 0 * start[m] for m in NAMES}
+        for k in range(self.K):
+            n = t * self.K + k
+            if k % 4 == 0:
+                beta = self.adam.beta(self.node, v["x"], v["y"], own)
+            own.observe(n, 0, 0, np.zeros(3), 0, beta)
+            own.p = min(own.p, common.p)
+            directions = penalized(self.node, v["x"], v["y"], v["z"], self.weight)
+            for m, d in zip("xyz", directions, strict=True):
+                d = d - corrections[m]
+                total[m] = total[m] + d / self.K
+                if m == "x":
+                    v[m] = v[m] + self.adam.move(v[m], d, own, n, n)
+                else:
+                    self.e[m] = self.e[m] / 2 + d
+                    v[m] = v[m] - self.eta * self.e[m]
+        sums = {m: summary(total[m], v[m] - start[m], 1, self.leaves[m]) for m in NAMES}
+        E = self.adam.U(start["x"]) @ self.adam.rms(self.adam.D())
+        return v, sums, np.array([0, 0, 0, 0, E])
+
+
+def setting(nodes, x, y, leaves, signs, delay=0, **penalty):
     N, _, K, d = signs.shape
-    t_x = max(3 / K, N / 100) + delay
+    t_x = max(3 / K, 0 if penalty else N / 100) + delay
     c = SERVER._replace(theta=0.3, y=0.1, t_w=15 / K, t_x=t_x)
-    start = dict(zip(NAMES, (x, y, 0 * y, 0 * y), strict=True))
-    return [Site(node, x, d, leaves, N, K) for node in nodes], Monitor(c, N), start
+    start = dict(zip(NAMES, (x, y, y if penalty else 0 * y, 0 * y), strict=True))
+    site = PenalizedSite if penalty else Site
+    sites = [site(node, x, d, leaves, N, K, **penalty) for node in nodes]
+    return sites, Monitor(c, N), start
 
 
-def with_server(nodes, x, y, leaves, signs, C=identity, delta=1):
+def with_server(nodes, x, y, leaves, signs, C=identity, delta=1, **penalty):
     """Yield x, y and z of EF-SOBA+; ``signs`` is (exchanges, nodes, K, entries)."""
-    (sites, common, a), phi = setting(nodes, x, y, leaves, signs), min(1, delta / 0.6)
+    sites, common, a = setting(nodes, x, y, leaves, signs, **penalty)
+    phi = min(1, delta / 0.6)
     links = collections.defaultdict(lambda: Link(C, 0))
     m, M = (
         {n: np.zeros((len(nodes), len(v))) for n, v in a.items()},
@@ -126,7 +159,7 @@ def with_server(nodes, x, y, leaves, signs, C=identity, delta=1):
             M[n] = M[n] + phi / 2 * (s_hat - M[n])
             most = np.maximum(sigma, by_leaf(S[n] * s_hat, sites[0].leaves[n]))
             u = -omega * S[n] ** 2 * over(s_hat, most)
-            if n in w:
+            if n in w and not penalty:
                 age[n] = age[n] / 2 if sum(u * w[n] / S[n] ** 2) < 0 else age[n] + 1
                 mu = age[n] / (age[n] + 3)
                 w[n] = mu * w[n] + u
@@ -139,9 +172,9 @@ def with_server(nodes, x, y, leaves, signs, C=identity, delta=1):
         yield a["x"], a["y"], a["z"]
 
 
-def on_graph(nodes, x, y, leaves, signs, W):
+def on_graph(nodes, x, y, leaves, signs, W, **penalty):
     """Yield x, y and z of the last node of C²DFB+, without compression."""
-    sites, common, start = setting(nodes, x, y, leaves, signs, delay=len(W))
+    sites, common, start = setting(nodes, x, y, leaves, signs, len(W), **penalty)
     v, c = [start] * len(W), [{n: 0 * a for n, a in start.items()} for _ in W]
     known, reports, gamma = v, [], min(1, 2 / 3 / (1 - W.diagonal().min()))
     for t, own in enumerate(signs):

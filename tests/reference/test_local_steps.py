@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import dbojax as dbo
@@ -54,3 +55,13 @@ def test_c2dfb_plus(key):
     star = dbo.topology.star(N)  # its consensus step is below 1
     given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": None}
     assert_same(*given, local_steps.on_graph, key, W=dbo.topology.metropolis(star))
+
+
+@pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
+def test_with_a_lower_step(form, key):
+    options = {"compressor": None, "lower_step": optax.sgd(1e-4, 0.5), "penalty": 3.0}
+    loop, twin = local_steps.with_server, {"weight": 3, "eta": 1e-4}
+    if form == "c2dfb_plus":
+        options["graph"] = star = dbo.topology.star(N)
+        loop, twin["W"] = local_steps.on_graph, dbo.topology.metropolis(star)
+    assert_same(getattr(dbo.algorithms, form), options, loop, key, **twin)
