@@ -41,6 +41,7 @@ from jax._src.interpreters import mlir
 import dbojax
 from dbojax._helpers import _vectors
 from dbojax.compressors import _kernels, sparse
+from tests import tiers
 
 jax.config.update("jax_enable_x64", True)
 jax.config.update("jax_num_cpu_devices", 8)
@@ -70,6 +71,13 @@ def pytest_itemcollected(item):  # noqa: D103
         item.add_marker("slow")
         for example in item.dtest.examples:  # Markdown's closing fence is no output
             example.want = example.want.removesuffix("```\n")
+    for tier in tiers.of(item.nodeid, is_slow=bool(item.get_closest_marker("slow"))):
+        item.add_marker(tier)
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` deselects
+def pytest_collection_modifyitems(config, items):  # noqa: D103
+    config.collected = [item.nodeid for item in items]  # for tests/test_tiers.py
 
 
 @pytest.fixture(autouse=True)

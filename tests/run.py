@@ -1,7 +1,8 @@
-"""Run the fast tests from a bare checkout: `python3 tests/run.py [pytest's options]`.
+"""Run tests from a bare checkout: `python3 tests/run.py [pytest's options]`.
 
-It uses `.venv` if the interpreter lacks a dependency. `-m slow` runs the slow tests,
-and the examples of docstrings and pages.
+Without options, it runs the core tests of `tiers.py`. Options select as in pytest:
+`-m gate` runs the tests of the gate, and `-m ""` all. It uses `.venv` if the
+interpreter lacks a dependency.
 """
 
 import subprocess
@@ -13,14 +14,17 @@ ROOT = Path(__file__).resolve().parents[1]
 # Files go out in the order of pyproject.toml; otherwise those of few tests
 # come last, long as they may take, and one worker idles.
 TOGETHER = ["--dist", "loadfile", "--no-loadscope-reorder"]
+WORKERS = ["-n", "logical", "--maxprocesses", "4"]  # each takes gigabytes of memory
 
 
 def main(options):
     sys.path[0] = str(ROOT)
     from benchmarks.bootstrap import ensure
+    from tests import tiers
 
     ensure("test")
-    pytest = [sys.executable, "-m", "pytest", "-q", "-n", "2", *TOGETHER]
+    pytest = [sys.executable, "-m", "pytest", "-q", *WORKERS, *TOGETHER]
+    options = options or ["-m", "core", *tiers.files(tiers.CORE)]
     return subprocess.call([*pytest, *options], cwd=ROOT)
 
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.performance.accelerator_lowering [short] [default] [full]
 
-Without a size of the papers, only the default benchmark is lowered.
+Without a size of the papers, only the ten forms in the default benchmark are lowered.
 Lowering accepts operations that the compilers refuse, so their text is searched for
 those. Random data stand in for the papers' sets. Programs that differ only in sizes,
 partitions and numbers of steps are lowered once.
@@ -28,6 +28,8 @@ from dbojax.bench.registry.trainers import Trainers
 from dbojax.data import catalog
 from dbojax.data.formats import Labeled
 
+FORMS = {"c2dfb", "ef_soba", "rabo", "fg2u", "cd_adam"}
+FORMS |= {"c2dfb_plus", "ef_soba_plus", "rafbo_plus", "fg2u_plus", "cd_adam_plus"}
 _OF_CPUS = {"a routine of CPUs": r"custom_call @(lapack|ducc|cpu)_"}
 REFUSED = {
     "cuda": _OF_CPUS | {"a convolution of integers": r"convolution.*x[su]?i\d+>$"},
@@ -99,7 +101,8 @@ def main(sizes: Sequence[str]) -> int:
     for point in experiments(sizes):
         table = functools.cache(functools.partial(Trainers, point))
         for entry in entries_of(point):
-            if entry.control or kind(point, entry) in seen:
+            is_wanted = (sizes or entry.name in FORMS) and not entry.control
+            if not is_wanted or kind(point, entry) in seen:
                 continue
             seen.add(kind(point, entry))
             with comparing.precision(point):

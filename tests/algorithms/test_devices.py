@@ -181,6 +181,22 @@ def test_methods_equal_their_loops(name):
         assert np.abs(v).max() > 1e-3
 
 
+@pytest.mark.parametrize("name", ["cm_soba", "ef_soba"])
+def test_multi_step_variants_equal_their_loops(name, key):
+    # A deterministic stand-in takes the path of the unbiased compressors.
+    top, task = dbo.compressors.top_k(2), toys.task()
+    compressor = dbo.Compressor(top.compress, top.decompress, omega=lambda d: 1.5)
+    options = {"compressor": compressor, "rounds": 3, "average": 0.3}
+    method = getattr(dbo.algorithms, name)(task.problem, **options, **everywhere.SIZES)
+    start = method.init(np.zeros((N, DX)), np.zeros((N, DY)))
+    state, _ = dbo.run(method, key, start, task.batch, STEPS)
+    twin = {"use_new": False}
+    if name == "ef_soba":
+        twin = {"method": server.ef_soba, "delta": 1 / (1 + server.msc_omega(1.5, 3))}
+    loop = with_server(compress=server.msc(TOP, 1.5, 3), average=0.3, **twin)
+    np.testing.assert_allclose(np.hstack(state[:3]), np.hstack(loop), atol=1e-12)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_devices_make_no_difference(name):

@@ -158,6 +158,13 @@ def test_saves_of_which_none_is_usable_are_an_error(damage, tmp_path):
         restored(tmp_path)
 
 
+def test_the_intact_arrays_of_another_step_are_noticed(tmp_path):
+    save(tmp_path, 1000, 1010)
+    shutil.copy(*sorted(tmp_path.glob("*/arrays.npz")))
+    with pytest.warns(UserWarning, match="Restoring step 1000.*match its checksum"):
+        restored(tmp_path)
+
+
 def test_an_interrupted_training_run_is_restored(tmp_path):
     def train(x):
         def batch_at(step):

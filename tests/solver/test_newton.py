@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax.solver import _lower, _newton, _node
+from dbojax.solver import _lbfgs, _lower, _newton, _node
 from dbojax.solver._node import Node
 from dbojax.solver._questions import Nodes, Question
 
@@ -96,3 +96,13 @@ def test_long_vectors_seldom_make_the_server_wait_for_the_device(monkeypatch):
     data = np.random.default_rng(0).normal(size=(2, y0.size))
     dbo.minimize(problem, 3.0, y0, data, max_rounds=40, check_rounds=0)
     assert 40 < len(waits) <= 20 * 40
+
+
+def test_the_two_loop_recursion_is_the_dense_update_of_bfgs():
+    *steps, v = np.random.default_rng(0).normal(size=(4, 2))
+    dense = np.diag(diagonal := np.array([0.5, 0.1]))
+    for s in steps:
+        left = np.eye(2) - np.outer(s, H @ s) / (s @ H @ s)
+        dense = left @ dense @ left.T + np.outer(s, s) / (s @ H @ s)
+    pairs = [_lbfgs.normalized(s, H @ s) for s in steps]
+    np.testing.assert_allclose(_lbfgs.inverse(pairs, diagonal, v), dense @ v)

@@ -1,0 +1,26 @@
+# Every check, also with the newest JAX, which can break us without a commit of ours.
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 5 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  checks:
+    runs-on: ubuntu-latest
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          # The last one is `python3`; the script finds the other for the newest JAX.
+          python-version: |
+            3.x
+            3.11
+      # The tests of Flower and Ray run in user namespaces, which Ubuntu restricts.
+      - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+      - run: .ci/run --all

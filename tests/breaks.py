@@ -1,0 +1,179 @@
+"""Break one line at a time in a copy of the package, and see that a test fails.
+
+    python -m tests.breaks [part of a file name ...]
+
+The test of a break in `SYSTEMS` belongs to `make test`, and any other to the gate.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[1]
+
+
+class Break(NamedTuple):
+    file: str  # under dbojax/
+    right: str
+    wrong: str
+    test: str  # under tests/
+
+
+SYSTEMS = [
+    Break(
+        "algorithms/_local_graph.py",
+        "name: optax.tree.add(",
+        "name: optax.tree.sub(",
+        "reference/test_local_steps.py::test_with_a_lower_step[c2dfb_plus]",
+    ),
+    Break(
+        "algorithms/_local_server.py",
+        '"" if local.plan.lower else "yz"',
+        '"yz"',
+        "reference/test_local_steps.py::test_with_a_lower_step[ef_soba_plus]",
+    ),
+    Break(
+        "algorithms/_plus_graph.py",
+        "optax.tree.sub(rule.dual,",
+        "optax.tree.add(rule.dual,",
+        "reference/test_plus.py::test_c2dfb_plus[0.38]",
+    ),
+    Break(
+        "algorithms/_plus_update.py",
+        "size * rule.speed**0.5",
+        "size * rule.speed",
+        "reference/test_plus.py::test_compressed_ef_soba_plus",
+    ),
+    Break(
+        "oracles/first_order.py",
+        "optax.tree.sub(g_x, g_x_at_z)",
+        "optax.tree.sub(g_x_at_z, g_x)",
+        "reference/test_pages.py::test_c2dfb",
+    ),
+    Break(
+        "channels/_codec.py",
+        "(m + rate * c)",
+        "(m + c)",
+        "algorithms/test_devices.py::test_multi_step_variants_equal_their_loops",
+    ),
+    Break(
+        "federated/_exchange.py",
+        "total / jnp.asarray(by, total.dtype)",
+        "total / jnp.max(by)",
+        "reference/test_pages.py::test_sub_models[rabo]",
+    ),
+    Break(
+        "federated/_stages.py",
+        "optax.tree.add(move, before)",
+        "optax.tree.sub(move, before)",
+        "federated/test_rabo.py::test_error_feedback_delays_moves_and_loses_none",
+    ),
+    Break(
+        "hypergradients/forward_gradient.py",
+        "_vectors.split(total / directions, x)",
+        "_vectors.split(total / (directions + 1), x)",
+        "reference/test_pages.py::test_fg2u",
+    ),
+    Break(
+        "hypergradients/subspace.py",
+        "window = t * windows // steps",
+        "window = 0",
+        "hypergradients/test_constant_memory.py",
+    ),
+    Break(
+        "optim/cd_adam.py",
+        "jax.tree.map(jnp.maximum, state.nu_max, nu)",
+        "nu",
+        "reference/test_pages.py::test_cd_adam",
+    ),
+    Break(
+        "optim/_plus.py",
+        "Link(down, residual=True)",
+        "Link(down)",
+        "optim/test_cd_adam_plus.py::test_against_a_loop",
+    ),
+]
+OTHERS = [
+    Break(
+        "topology.py",
+        "np.maximum(degree[rows], degree[columns])",
+        "degree[rows]",
+        "test_topology.py",
+    ),
+    Break(
+        "compressors/sparse.py",
+        "math.ceil(float(k) * d - 1e-9)",
+        "math.floor(float(k) * d)",
+        "compressors/test_compressors.py::test_bytes",
+    ),
+    Break(
+        "runner/loop.py",
+        "jax.random.fold_in(step_key, t)",
+        "step_key",
+        "runner/test_loop.py",
+    ),
+    Break(
+        "solver/_lbfgs.py",
+        "(factor - inner(t, v)) * s",
+        "factor * s",
+        "solver/test_newton.py",
+    ),
+    Break(
+        "checkpoint/store.py",
+        "if checksum(data) != piece.checksum:",
+        "if False:",
+        "checkpoint/test_directories.py",
+    ),
+    Break(
+        "data/samplers.py",
+        "step * rounds + jnp.arange(rounds)",
+        "step + jnp.arange(rounds)",
+        "algorithms/test_local_steps.py",
+    ),
+    Break(
+        "bench/statistics.py",
+        "arrived & ~broken[None]",
+        "arrived",
+        "bench/test_statistics.py",
+    ),
+    Break(
+        "distributed/_guards.py",
+        "np.isfinite(square)",
+        "np.isfinite(new)",
+        "distributed/test_guards.py",
+    ),
+]
+
+
+def is_caught(copy: Path, case: Break) -> bool:
+    """Return whether the test fails, and does not just end with an error."""
+    file, tier = copy / "dbojax" / case.file, "core" if case in SYSTEMS else "gate"
+    text = file.read_text("utf-8")
+    file.write_text(text.replace(case.right, case.wrong), "utf-8")
+    command = [sys.executable, "-B", "-m", "pytest", "-qx", "-m", tier]
+    done = subprocess.run(
+        [*command, f"tests/{case.test}"], cwd=copy, capture_output=True, text=True
+    )
+    file.write_text(text, "utf-8")
+    failed = [line for line in done.stdout.splitlines() if line.startswith("FAILED")]
+    print(f"{case.file}:", *failed or ["NOT CAUGHT", done.stdout[-300:]], flush=True)
+    return bool(failed)
+
+
+def main(names: list[str]) -> int:
+    os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(ROOT / ".pytest_cache/xla"))
+    cases = [b for b in SYSTEMS + OTHERS if any(n in b.file for n in names or [""])]
+    with tempfile.TemporaryDirectory() as copy:
+        hidden = shutil.ignore_patterns(".*", "results")
+        shutil.copytree(ROOT, copy, ignore=hidden, dirs_exist_ok=True)
+        caught = sum(is_caught(Path(copy), case) for case in cases)
+    print(f"{caught} of {len(cases)} breaks were caught.")
+    return caught < max(len(cases), 1)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
