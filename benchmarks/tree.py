@@ -12,7 +12,7 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
-from dbojax.algorithms import _plus_graph, _plus_server, plus
+from benchmarks.problems import plus
 
 STEPS = 100  # of gossip
 GRAPHS = {
@@ -53,15 +53,8 @@ def trainer(task, error, graph, on_tree):
 
     @jax.jit  # the public factories would compile each number of steps
     def train(key, steps):
-        plan = plus.Plan(plus.SERVER if on_tree else plus.GRAPH, steps, 1.0, None)
-        of_x, of_y = plus._compressors("blockwise", plan)
-        if on_tree:
-            sides = _plus_server.server_step(task.problem, plan, of_x, of_y, None)
-            tree = plus.SpanningTree(plus.flooding(graph))
-            method = _plus_server.simulated(task.problem, plan, sides, tree)
-        else:
-            mix = plus.mix_of(graph, "gossip")
-            method = _plus_graph.on_graph(task.problem, plan, of_x, of_y, mix, 10)
+        form = "EF-SOBA+" if on_tree else "C²DFB+"
+        method = plus.build(form, task.problem, steps, plus.FORMS[form][0], graph)
         sent = []
 
         def step(t, state):

@@ -25,27 +25,27 @@ class Break(NamedTuple):
 
 SYSTEMS = [
     Break(
-        "algorithms/_local_graph.py",
+        "algorithms/_plus/local_gossip.py",
         "name: optax.tree.add(",
         "name: optax.tree.sub(",
         "reference/test_local_steps.py::test_with_a_lower_step[c2dfb_plus]",
     ),
     Break(
-        "algorithms/_local_server.py",
-        '"" if local.plan.lower else "yz"',
-        '"yz"',
+        "algorithms/_plus/penalized.py",
+        "return 0",
+        "return exchanges / 100",
         "reference/test_local_steps.py::test_with_a_lower_step[ef_soba_plus]",
     ),
     Break(
-        "algorithms/_plus_graph.py",
-        "optax.tree.sub(rule.dual,",
-        "optax.tree.add(rule.dual,",
+        "algorithms/_plus/gossip.py",
+        "optax.tree.sub(memory.dual,",
+        "optax.tree.add(memory.dual,",
         "reference/test_plus.py::test_c2dfb_plus[0.38]",
     ),
     Break(
-        "algorithms/_plus_update.py",
-        "size * rule.speed**0.5",
-        "size * rule.speed",
+        "algorithms/_plus/update.py",
+        "state.speed**0.5",
+        "state.speed",
         "reference/test_plus.py::test_compressed_ef_soba_plus",
     ),
     Break(

@@ -17,11 +17,17 @@ import numpy as np
 import dbojax as dbo
 from benchmarks import problems
 from benchmarks.common.report import ROOT, header, insert, table
-from dbojax.algorithms import _plus_graph, _plus_server, _rule, plus
+from dbojax.algorithms import plus
+from dbojax.algorithms._plus import automatic, gossip, server, upper
+from dbojax.algorithms._plus.update import Update
 from dbojax.runner.loop import take_step
 
 PAGE = ROOT / "benchmarks" / "results" / "problems.md"
-FORMS = {"EF-SOBA+": (plus.SERVER, 1000), "C²DFB+": (plus.GRAPH, 300)}
+LINKS = {"shift": server.SHIFT, "dual": gossip.DUAL}
+FORMS = {
+    "EF-SOBA+": (upper.SERVER._asdict() | automatic.SERVER._asdict() | LINKS, 1000),
+    "C²DFB+": (upper.GRAPH._asdict() | automatic.GRAPH._asdict() | LINKS, 300),
+}
 GROUPS = {
     "development": problems.DEVELOPMENT,
     "held out": problems.HELD_OUT,
@@ -43,16 +49,29 @@ REMOVED = {
 }
 
 
+def build(form, problem, steps, constants, graph=None, bounds=None):
+    """Return a form with its default messages; steps and constants may be traced."""
+    of_x, of_y = (
+        part.Constants(*(constants[name] for name in part.Constants._fields))
+        for part in (upper, automatic)
+    )
+    plan = upper.Plan(of_x, steps, 1.0, bounds)
+    oracle = dbo.oracles.soba if form == "EF-SOBA+" else automatic.differences
+    rule = automatic.Automatic(problem, oracle(problem), of_y)
+    messages = plus._compressors("blockwise", rule)
+    if form == "C²DFB+":
+        mix = plus.mix_of(graph, form)
+        return gossip.on_graph(plan, rule, *messages, mix, 10, constants["dual"])
+    update = Update(plan, rule)
+    sides = server.server_step(update, *messages, None, shift=constants["shift"])
+    tree = None if graph is None else plus.SpanningTree(plus.flooding(graph))
+    return server.simulated(update, sides, tree)
+
+
 def train(form, case, constants, key, start, data):
     problem, steps = dbo.Problem(case.upper, case.lower), FORMS[form][1]
-    plan = _rule.Plan(constants, steps, 1.0, case.bounds)
-    of_x, of_y = plus._compressors("blockwise", plan)
-    if form == "EF-SOBA+":
-        sides = _plus_server.server_step(problem, plan, of_x, of_y, None)
-        method = _plus_server.simulated(problem, plan, sides)
-    else:
-        mix = plus.mix_of(dbo.topology.ring(case.nodes), form)
-        method = _plus_graph.on_graph(problem, plan, of_x, of_y, mix, 10)
+    graph = dbo.topology.ring(case.nodes) if form == "C²DFB+" else None
+    method = build(form, problem, steps, constants, graph, case.bounds)
     with jax.ensure_compile_time_eval():
         sampler = case.batch_size and dbo.data.samplers.minibatches(
             dbo.Batch(*case.data), case.batch_size
@@ -79,16 +98,16 @@ def runs_of(parts, name):
     case, referee = problems.load(name), problems.Referee(problems.load(name))
     start = dbo.replicate(jax.tree.map(np.float32, (case.x0, case.y0)), case.nodes)
 
-    def judged(point, progress, upper):
+    def judged(point, progress, losses):
         columns = {f"progress_{n}": a for n, a in progress._asdict().items()}
-        history = dbo.History(columns | {"upper": upper})
+        history = dbo.History(columns | {"upper": losses})
         return closed(referee, point), history.problems()
 
     found = {}
     for form, (constants, _) in FORMS.items():
         run = jax.jit(functools.partial(train, form, case))
         for part in WHOLE, *parts:
-            changed = jax.tree.map(np.float32, constants._replace(**REMOVED[part]))
+            changed = jax.tree.map(np.float32, constants | REMOVED[part])
             given = [(changed, jax.random.key(k), start) for k in range(3)]
             ends = jax.device_get([run(*a, dbo.Batch(*case.data)) for a in given])
             found[form, part] = [judged(*end) for end in ends]

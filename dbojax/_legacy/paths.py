@@ -13,7 +13,16 @@ from typing import Any
 from dbojax._helpers import _lazy
 
 _MODULES = {
-    "_derivatives": "_helpers._derivatives",  # in pickled states
+    # Pickled states name the paths with an underscore.
+    "_derivatives": "_helpers._derivatives",
+    "algorithms._local_graph": "algorithms._plus.local_gossip",
+    "algorithms._local_server": "algorithms._plus.local_server",
+    "algorithms._local_steps": "algorithms._plus.local",
+    "algorithms._measurements": "algorithms._plus.measurements",
+    "algorithms._plus_graph": "algorithms._plus.gossip",
+    "algorithms._plus_server": "algorithms._plus.server",
+    "algorithms._plus_update": "algorithms._plus.update",
+    "algorithms._rule": "algorithms._plus.upper",
     "algorithms.sources": "_applications.sources.method",
     "bench.clients": "bench.report.clients",
     "bench.components": "bench.registry.components",
@@ -133,10 +142,11 @@ _NAMES = (
     (".solver", "_legacy.solve.report", "Result"),
     (".solver", "_legacy.solve.step_search", "Found search"),
     (".algorithms._moves", "_legacy.plus_pickles", "Upper Lower"),
-    (".algorithms._rule", "_legacy.plus_pickles", "Monitor"),
-    (".algorithms._plus_server", "_legacy.plus_pickles", "_Rule"),
-    (".algorithms._plus_server", "algorithms._plus_update", "_RuleState"),
-    (".algorithms._plus_graph", "_legacy.plus_pickles", "_Memory"),
+    (".algorithms._plus.upper", "_legacy.plus_pickles", "Monitor"),
+    (".algorithms._plus.upper", "algorithms._plus.automatic", "Lower"),
+    (".algorithms._plus.server", "_legacy.plus_pickles", "_Rule"),
+    (".algorithms._plus.server", "algorithms._plus.update", "_RuleState"),
+    (".algorithms._plus.gossip", "_legacy.plus_pickles", "_Memory"),
 )
 
 

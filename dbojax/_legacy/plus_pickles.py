@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from dbojax.algorithms import _plus_graph, _plus_update, _rule
+from dbojax.algorithms._plus import gossip, update, upper
 from dbojax.base import State
 
 
@@ -47,8 +47,8 @@ def _without_fields(new: type, *gone: int) -> type:
 
 
 # The states of 0.5 lose the fields of restarts while they are unpickled.
-Monitor = _without_fields(_rule.MonitorState, 1, 5)
-_Rule = _without_fields(_plus_update._RuleState, 4)
+Monitor = _without_fields(upper.MonitorState, 1, 5)
+_Rule = _without_fields(update._RuleState, 4)
 _Memory = _read_as(
-    lambda old: _plus_graph._RuleState._make([*old[:-1], optax.tree.zeros_like(old[3])])
+    lambda old: gossip._RuleState._make([*old[:-1], optax.tree.zeros_like(old[3])])
 )

@@ -8,13 +8,21 @@ from typing import Literal
 import numpy as np
 import optax
 
-from dbojax import compressors
+from dbojax import compressors, oracles
 from dbojax._helpers import _check
-from dbojax.algorithms import _local_graph, _local_server
-from dbojax.algorithms._local_steps import LocalSteps
-from dbojax.algorithms._plus_graph import first_order_oracle, on_graph
-from dbojax.algorithms._plus_server import oracle_of, server_step, simulated
-from dbojax.algorithms._rule import Constants, Plan
+from dbojax.algorithms._plus import (
+    automatic,
+    gossip,
+    local_gossip,
+    local_server,
+    penalized,
+    server,
+    upper,
+)
+from dbojax.algorithms._plus.local import LocalSteps
+from dbojax.algorithms._plus.rule import Rule
+from dbojax.algorithms._plus.update import Update
+from dbojax.algorithms._plus.upper import Constants, Plan
 from dbojax.algorithms.c2dfb import mix_of
 from dbojax.algorithms.compose import as_optimizer, as_optimizers
 from dbojax.algorithms.settings import Step
@@ -28,41 +36,6 @@ from dbojax.nodes._spanning import SpanningTree
 __all__ = ["c2dfb_plus", "ef_soba_plus"]
 
 Messages = Compressor | Literal["blockwise"] | None
-
-SERVER = Constants(
-    step=0.7,
-    warm_up=15,
-    momentum=1.0,
-    memory=20,
-    boost=25,
-    trust=25,
-    equilibration=0.3,
-    average=0.17,
-    lag_y=0.05,
-    wait=15,
-    forget=1.0,
-    penalty=2.0,
-)
-# A step has ten updates of y and z, whose momentum must not amplify disagreement.
-GRAPH = Constants(
-    step=0.3,
-    warm_up=3,
-    momentum=0.4,
-    memory=130,
-    boost=6,
-    trust=80,
-    equilibration=0.15,
-    average=0.3,
-    lag_y=0.06,
-    wait=4,
-    forget=3.0,
-    penalty=1.0,  # the copies must differ by more than the noise of gossip
-    # A node tries its own step, of which gossip averages much away.
-    of_gain=0.02,
-    of_loss=0.2,
-)
-# With the penalty, no residual slows x. On a graph, the noise of the trackers does.
-PENALIZED = SERVER._replace(rate=0.04)
 
 
 class _Omitted(int):
@@ -161,25 +134,27 @@ def ef_soba_plus(
         >>> bool(loss < 1.01), history.problems()
         (True, [])
     """
-    constants = SERVER if lower_step is None else PENALIZED
+    constants = upper.SERVER if lower_step is None else upper.PENALIZED
     plan = _plan(constants, problem, steps, reach, bounds, upper_step, local_steps)
-    plan = _with_lower(plan, lower_step, penalty, local_steps or 1)
+    ours = automatic.Automatic(problem, oracles.soba(problem), automatic.SERVER)
+    rule = _rule(ours, lower_step, local_steps or 1, penalty, penalized.SERVER)
     if participants is not None:
         _check.count(participants, "participants", "workers")
-    messages = _compressors(compressor, plan)
+    messages = _compressors(compressor, rule)
     if chunks:
         _check.that(
             graph is None, "A `graph` has no server to cut. Omit `chunks=True`."
         )
         check_compressors(*filter(None, messages))
     tree = None if graph is None else SpanningTree(flooding(graph))
+    update = Update(plan, rule)
     if local_steps is None:
-        sides = server_step(problem, plan, *messages, participants, chunks)
-        return simulated(problem, plan, sides, tree)
-    local = LocalSteps(problem, plan, oracle_of(problem, plan))
-    sides = _local_server.server_step(local, *messages, participants, chunks)
-    metrics = functools.partial(_local_server.metrics, local)
-    return simulated(problem, plan, sides, tree, metrics)
+        sides = server.server_step(update, *messages, participants, chunks)
+        return server.simulated(update, sides, tree)
+    local = LocalSteps(plan, rule)
+    sides = local_server.server_step(local, *messages, participants, chunks)
+    metrics = functools.partial(local_server.metrics, local)
+    return server.simulated(update, sides, tree, metrics)
 
 
 def c2dfb_plus(
@@ -260,22 +235,25 @@ def c2dfb_plus(
             isinstance(inner_steps, _Omitted),
             "With `local_steps`, a step is one exchange. Omit `inner_steps`.",
         )
-        constants = SERVER if lower_step is None else PENALIZED
+        constants = upper.SERVER if lower_step is None else upper.PENALIZED
         plan = _plan(constants, problem, steps, reach, bounds, upper_step, local_steps)
-        plan = _with_lower(plan, lower_step, penalty, local_steps)
+        oracle = automatic.differences(problem)
+        ours = automatic.Automatic(problem, oracle, automatic.SERVER)
+        rule = _rule(ours, lower_step, local_steps, penalty, penalized.SERVER)
         mix = mix_of(graph, "c2dfb_plus")
         _check.that(
             mix.is_symmetric(),
             "`local_steps` needs an undirected `graph`, or the control variates would "
             "not add up to zero. Write `graph | graph.T`.",
         )
-        local = LocalSteps(problem, plan, first_order_oracle(problem, plan))
-        return _local_graph.on_graph(local, *_compressors(compressor, plan), mix)
-    plan = _plan(GRAPH, problem, steps, reach, bounds, upper_step)
+        local = LocalSteps(plan, rule)
+        return local_gossip.on_graph(local, *_compressors(compressor, rule), mix)
+    plan = _plan(upper.GRAPH, problem, steps, reach, bounds, upper_step)
     _check.count(inner_steps, "inner_steps", "rounds")
     if isinstance(inner_steps, _Omitted):
         inner_steps = int(inner_steps) if lower_step is None else 1
-    plan = _with_lower(plan, lower_step, penalty, inner_steps)
+    ours = automatic.Automatic(problem, automatic.differences(problem), automatic.GRAPH)
+    rule = _rule(ours, lower_step, inner_steps, penalty, penalized.GRAPH)
     mix = mix_of(graph, "c2dfb_plus")
     _check.that(
         compressor is None or mix.is_fixed() or mix.is_symmetric(),
@@ -284,7 +262,8 @@ def c2dfb_plus(
     if compressor == "blockwise" and not mix.is_symmetric():
         # Without a rotation, some entries wait so long that directed gossip diverges.
         compressor = compressors.blockwise()
-    return on_graph(problem, plan, *_compressors(compressor, plan), mix, inner_steps)
+    messages = _compressors(compressor, rule)
+    return gossip.on_graph(plan, rule, *messages, mix, inner_steps)
 
 
 def _plan(
@@ -317,20 +296,20 @@ def _transform(step: Step, times: int) -> optax.GradientTransformation:
     return as_optimizers(step, step, None, times, times)[1]
 
 
-def _with_lower(
-    plan: Plan, step: Step | None, penalty: float | None, rounds: int
-) -> Plan:
-    """Add the user's transform of y and z, which take ``rounds`` updates per step."""
+def _rule(
+    ours: Rule, step: Step | None, rounds: int, penalty: float | None, default: float
+) -> Rule:
+    """Return our rule, or that of a user's step with ``rounds`` updates per step."""
     if step is None:
         _check.that(penalty is None, "`penalty` needs a `lower_step`.")
-        return plan
-    penalty = plan.constants.penalty if penalty is None else penalty
+        return ours
+    penalty = default if penalty is None else penalty
     _check.positive(penalty, "penalty")
-    return plan._replace(lower=_transform(step, rounds), penalty=penalty)
+    return penalized.Penalized(ours.problem, _transform(step, rounds), penalty)
 
 
 def _compressors(
-    given: Messages, plan: Plan
+    given: Messages, rule: Rule
 ) -> tuple[Compressor | None, Compressor | None]:
     """Return the compressors of x, and of y and z."""
     if given is None:
@@ -344,4 +323,4 @@ def _compressors(
     )
     # Adam would turn the noise of a rotation into full steps of unused entries.
     plain = compressors.blockwise(rotate=False)
-    return plain, plain if plan.lower else compressors.blockwise()
+    return plain, compressors.blockwise() if rule.rotates else plain

@@ -11,7 +11,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax._helpers._traits import declare, declared
-from dbojax.algorithms import _local_server
+from dbojax.algorithms._plus import local_server
 
 A, N, K = dbo.algorithms, 8, 3
 RING = dbo.topology.ring(N)
@@ -74,8 +74,8 @@ def test_one_device_equals_eight_and_finds_the_bounded_solution(name, key):
 def test_a_move_against_the_velocity_halves_the_age_of_the_momentum(scale, age):
     """The angle is that of the preconditioned coordinates."""
     move, velocity = np.array([2.0, -1.0]), np.ones(2)
-    old = _local_server._Momentum(velocity, jnp.array(6.0))
-    step, new = _local_server._accelerated(move, old, np.array([scale, 1.0]))
+    old = local_server._Momentum(velocity, jnp.array(6.0))
+    step, new = local_server._accelerated(move, old, np.array([scale, 1.0]))
     keep = age / (age + 3)
     assert new.age == age
     np.testing.assert_allclose(step, (1 + keep) * move + keep**2 * velocity)

@@ -14,8 +14,8 @@ import dbojax as dbo
 from benchmarks import problems
 from benchmarks.performance.accelerator_rounding import rounding_of
 from benchmarks.problems import plus as collection
-from dbojax.algorithms import _measurements, plus
 from dbojax.algorithms._moves import floored_adam
+from dbojax.algorithms._plus import automatic, measurements
 from dbojax.bench.papers.plus.settings import conditioned
 
 A, N, STEPS, KEY = dbo.algorithms, 8, 1000, jax.random.key(0)
@@ -155,7 +155,7 @@ def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatc
     if damped:  # z remembers several batches, so signs must be uncorrelated at all lags
         signs = 2.0 * max_len_seq(6)[0] - 1
     else:
-        monkeypatch.setattr(plus, "GRAPH", plus.GRAPH._replace(trust=1e6))
+        monkeypatch.setattr(automatic, "GRAPH", automatic.GRAPH._replace(trust=1e6))
         signs = np.array([1.0, 1.0, -1.0, -1.0])  # successive ones are uncorrelated
     signs = jnp.resize(signs, 100)
     options = {"graph": dbo.topology.ring(2), "compressor": None, "upper_step": 0.01}
@@ -238,10 +238,10 @@ def test_probes_equilibrate_a_hessian():
     def probe(carry, step):
         key, ones = jax.random.fold_in(KEY, step), jnp.ones(3)
         at = problem, key, 0.0, ones, None, *carry, (ones, ones)
-        found, change, power = _measurements.curvatures(
+        found, change, power = measurements.curvatures(
             *at, 3 / (10 + step) ** 0.7, step
         )
-        return (_measurements.equilibrated(carry[0], change), power), found
+        return (measurements.equilibrated(carry[0], change), power), found
 
     (log_norms, _), found = jax.lax.scan(probe, (jnp.zeros(3),) * 2, jnp.arange(4000))
     scaled = np.exp(-log_norms / 2)[:, None] * root
@@ -252,7 +252,7 @@ def test_probes_equilibrate_a_hessian():
 
 def test_the_measured_contraction_is_the_typical_one():
     C, like = dbo.compressors, jnp.zeros(1000)
-    measure = jax.jit(_measurements.contraction, static_argnums=0)
+    measure = jax.jit(measurements.contraction, static_argnums=0)
     assert measure(C.top_k(0.1), like) == pytest.approx(0.1)
     assert measure(C.blockwise(), like) == pytest.approx(0.81, abs=0.03)
 

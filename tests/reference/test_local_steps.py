@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax.algorithms import _measurements
+from dbojax.algorithms._plus import measurements
 from tests.reference import local_steps
 from tests.reference.test_plus import PROBLEM, N, Reading, lossy
 
@@ -18,17 +18,17 @@ def upper(x, y, b):
     return PROBLEM.upper(x, y, b) + 50 * jnp.sum(jnp.hstack(x) ** 2)
 
 
-def assert_same(build, options, loop, key, **twin):
-    rng, keys = np.random.default_rng(0), jax.random.split(key, STEPS)
+def assert_same(build, options, loop, key, steps=STEPS, **twin):
+    rng, keys = np.random.default_rng(0), jax.random.split(key, steps)
     roots = rng.normal(size=(N, D, D)) * np.geomspace(1, 9, D)
     hessians = roots.mT @ roots
     hessians[0] = -hessians[0] / 8  # one node's own problem is concave
     data = hessians, 30 * rng.normal(size=(N, D, 5)), rng.normal(size=(N, D))
     x, y = (rng.normal(size=3), np.zeros(2)), rng.normal(size=D)
-    method = build(PROBLEM._replace(upper=upper), STEPS, local_steps=K, **options)
+    method = build(PROBLEM._replace(upper=upper), steps, local_steps=K, **options)
 
     def signs(key):
-        return jax.vmap(_measurements._signs, (0, None))(jax.random.split(key, K), y)
+        return jax.vmap(measurements._signs, (0, None))(jax.random.split(key, K), y)
 
     def step(state, key):
         own = dbo.nodes.keys(jax.random.fold_in(key, 0), state.y)
@@ -61,7 +61,9 @@ def test_c2dfb_plus(key):
 def test_with_a_lower_step(form, key):
     options = {"compressor": None, "lower_step": optax.sgd(1e-4, 0.5), "penalty": 3.0}
     loop, twin = local_steps.with_server, {"weight": 3, "eta": 1e-4}
-    if form == "c2dfb_plus":
+    if form == "ef_soba_plus":
+        twin["steps"] = 70  # without a `lower_step`, x would wait for longer
+    else:
         options["graph"] = star = dbo.topology.star(N)
         loop, twin["W"] = local_steps.on_graph, dbo.topology.metropolis(star)
     assert_same(getattr(dbo.algorithms, form), options, loop, key, **twin)

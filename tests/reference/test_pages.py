@@ -10,7 +10,7 @@ import pytest
 
 import dbojax as dbo
 from benchmarks.common import tasks
-from dbojax.algorithms import _measurements
+from dbojax.algorithms._plus import measurements
 from dbojax.hypergradients import directions
 from tests.reference import federated, pages, plus
 
@@ -101,7 +101,7 @@ def test_ef_soba_plus():
     def signs(key):
         y = dbo.replicate(Y, N)
         own = dbo.nodes.keys(jax.random.fold_in(key, 0), y)
-        return jax.vmap(_measurements._signs)(own, y)
+        return jax.vmap(measurements._signs)(own, y)
 
     draws = np.asarray(jax.vmap(signs)(keys(30)))
     theirs = (row[:2] for row in plus.ef_soba_plus(NODES, X, Y, [slice(None)], draws))

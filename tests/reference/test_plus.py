@@ -9,7 +9,7 @@ from jax.flatten_util import ravel_pytree
 from scipy.linalg import expm
 
 import dbojax as dbo
-from dbojax.algorithms import _measurements
+from dbojax.algorithms._plus import measurements
 from tests.reference import plus
 
 N, STEPS, RING = 4, 60, dbo.topology.ring(4)
@@ -63,7 +63,7 @@ def assert_same(method, loop, key, stream, d=6, atol=1e-5, worker=Worker, **opti
 
     def step(state, key):
         own = dbo.nodes.keys(jax.random.fold_in(key, stream), state.y)
-        probes = jax.vmap(_measurements._signs)(own, state.y)
+        probes = jax.vmap(measurements._signs)(own, state.y)
         state, metrics = method.step(key, state, data)
         last = jnp.hstack(state.x)[-1], state.y[-1], state.z[-1], metrics.progress.pace
         return state, (jnp.hstack(last), probes)

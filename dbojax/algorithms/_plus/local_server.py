@@ -10,15 +10,15 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _precision, _trees
-from dbojax.algorithms import _local_steps, _measurements, _plus_server, _rule
-from dbojax.algorithms._local_steps import (
+from dbojax.algorithms._plus import local, measurements, server, upper
+from dbojax.algorithms._plus.local import (
     LocalSteps,
     Named,
     Report,
     packed,
     unpacked,
 )
-from dbojax.algorithms._plus_update import Replica
+from dbojax.algorithms._plus.update import Replica
 from dbojax.algorithms._server_step import ServerStep, Signals
 from dbojax.base import Channel, Compressor, Metrics, Tree, Variables
 from dbojax.channels import _drift
@@ -38,7 +38,7 @@ def _accelerated(move: Tree, old: _Momentum, scales: Tree) -> tuple[Tree, _Momen
     restart of O'Donoghue and Candès (arXiv:1204.3982), and needs no curvature.
     """
     both = (optax.tree.div(a, scales) for a in (move, old.velocity))
-    turned = _measurements.inner(*map(_measurements.direction_of, both)) < 0
+    turned = measurements.inner(*map(measurements.direction_of, both)) < 0
     age = jnp.where(turned, old.age / 2, old.age + 1)
     keep = age / (age + 3)
     velocity = optax.tree.add(move, _trees.scaled(keep, old.velocity))
@@ -48,7 +48,7 @@ def _accelerated(move: Tree, old: _Momentum, scales: Tree) -> tuple[Tree, _Momen
 class _Common(NamedTuple):
     """What all workers know, beyond x, y and z."""
 
-    monitor: _rule.MonitorState
+    monitor: upper.MonitorState
     log_norms: Tree  # ℓ; () with the penalty
     control: Named  # the moving average of the mean directions
     slopes: Named  # of the last exchange, for the units of the messages
@@ -58,7 +58,7 @@ class _Common(NamedTuple):
 
 
 class _Own(NamedTuple):
-    node: _local_steps.Node
+    node: local.Node
     control: Named  # an estimate of the worker's own directions
 
 
@@ -78,19 +78,18 @@ def _numbers(sizes: Mapping[str, _drift.Sizes], report: Report) -> dict[str, Tre
 
 
 def _report(means: Signals) -> Report:
-    return unpacked(means["values"], _local_steps.zero_report())
+    return unpacked(means["values"], local.zero_report())
 
 
 def server_step(
-    local: LocalSteps,
+    walker: LocalSteps,
     of_x: Compressor | None,
     of_y: Compressor | None,
     participants: int | None,
     chunks: bool = False,
 ) -> ServerStep:
     """Return the two sides, given the compressors of x, and of y and z."""
-    compressors = {"x": of_x, "y": of_y, "z": of_y}
-    compressors |= {} if local.plan.lower else {"probe": of_x}
+    compressors = walker.update.named((of_x, of_y, of_y), of_x)
     rows, rides = chunks or "between processes", of_x is not None
 
     def channel(name: str, units: Tree) -> Channel:
@@ -103,41 +102,41 @@ def server_step(
         units = dict.fromkeys(compressors)
         if replica is not None:
             anchor = _anchor(replica)
-            for name, scales in _local_steps.scales_of(anchor).items():
+            for name, scales in local.scales_of(anchor).items():
                 slopes = replica.rule.slopes[name]
                 units[name] = _drift.units(slopes, _trees.wide(anchor[name]), scales)
         return {name: channel(name, own) for name, own in units.items()} | {
             "curvatures": _drift.channel(rides=rides),
-            "values": _plus_server.plain(DENSE, bool(participants), rides=rides),
+            "values": server.plain(DENSE, bool(participants), rides=rides),
         }
 
     def init(x: Tree, y: Tree) -> tuple[Replica, _Own]:
-        start, node = local.init(x, y)
+        start, node = walker.init(x, y)
         zeros = optax.tree.zeros_like(_trees.wide(start))
-        ours = "" if local.plan.lower else "yz"
+        ours = walker.rule.accelerated
         common = _Common(
-            _rule.MonitorState.first(),
+            upper.MonitorState.first(),
             start.get("probe", ()),
             zeros,
-            {n: own.slope for n, own in _local_steps.zero_sizes(start).items()},
+            {n: own.slope for n, own in local.zero_sizes(start).items()},
             _trees.wide(start["x"]),
-            _plus_server.speed_of(of_y, y),
+            server.speed_of(of_y, y),
             {name: _Momentum(zeros[name], jnp.zeros(())) for name in ours},
         )
         variables = Variables(*(start[name] for name in "xyz"))
         return Replica(variables, jnp.zeros((), jnp.int32), common), _Own(node, zeros)
 
     def like(replica: Replica) -> Signals:
-        sizes = _local_steps.zero_sizes(_anchor(replica))
-        numbers = _numbers(sizes, _local_steps.zero_report())
+        sizes = local.zero_sizes(_anchor(replica))
+        numbers = _numbers(sizes, local.zero_report())
         return optax.tree.zeros_like(replica.rule.control | numbers)
 
     @_precision.highest_unless_set
     def work(key, worker, replica: Replica, own: _Own, batch: Tree) -> tuple[Any, _Own]:
-        common, key = replica.rule, _plus_server.key_of(key, worker)
+        common, key = replica.rule, server.key_of(key, worker)
         corrections = optax.tree.sub(own.control, common.control)
         given = _anchor(replica), own.node, corrections, common.monitor, replica.step
-        walk, node = local.walk(key, *given, batch)
+        walk, node = walker.walk(key, *given, batch)
         signals = dict(walk.directions)
         control = _drift.tracked(own.control, signals, common.control, common.speed)
         return signals | _numbers(walk.sizes, walk.report), _Own(node, control)
@@ -147,34 +146,34 @@ def server_step(
         common, anchor = replica.rule, _anchor(replica)
         sums = {name: received[name] for name in anchor}
         means, sizes, share = _drift.of_present(sums, received["curvatures"])
-        sizes = unpacked(sizes, _local_steps.zero_sizes(anchor))
-        scales, momenta = _local_steps.scales_of(anchor), {}
+        sizes = unpacked(sizes, local.zero_sizes(anchor))
+        scales, momenta = local.scales_of(anchor), {}
         moves = {n: _drift.common_move(means[n], sizes[n], scales[n]) for n in anchor}
         for n, old in common.momenta.items():
             moves[n], momenta[n] = _accelerated(moves[n], old, scales[n])
         new: Any = optax.apply_updates(anchor, moves)
         weight = share * common.speed
         common = common._replace(
-            monitor=local.observe(common.monitor, _report(received)),
+            monitor=walker.observe(common.monitor, _report(received)),
             control=_drift.tracked(common.control, means, common.control, weight),
             slopes={name: own.slope for name, own in sizes.items()},
             momenta=momenta,
         )
         if "probe" in new:
-            common = common._replace(log_norms=_measurements.normalized(new["probe"]))
-        variables = Variables(local.plan.projected(new["x"]), new["y"], new["z"])
+            common = common._replace(log_norms=measurements.normalized(new["probe"]))
+        variables = Variables(walker.plan.projected(new["x"]), new["y"], new["z"])
         return Replica(variables, replica.step + 1, common)
 
-    given = channels_at(None), participants, init, _plus_server.keys_of, work, move
+    given = channels_at(None), participants, init, server.keys_of, work, move
     return ServerStep(
         *given, lambda replica: replica.variables, channels_at, like, reset=_reset
     )
 
 
-def metrics(local: LocalSteps, ended: _plus_server.Ended) -> Metrics:
+def metrics(walker: LocalSteps, ended: server.Ended) -> Metrics:
     """Return the metrics of a step from its messages, without another exchange."""
     (variables, done, common), mean = ended.replica, _report(ended.means)
     at = common.origin, variables.x, 0.0, done
     direction, *_ = _drift.of_present(ended.means["x"], ended.means["curvatures"])
     given = direction, Variables(*[jnp.zeros(())] * 3), ended.traffic
-    return local.metrics(common.monitor, mean, *given, at)
+    return walker.metrics(common.monitor, mean, *given, at)

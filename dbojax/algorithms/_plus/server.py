@@ -10,27 +10,24 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from dbojax import _joined, channels, nodes, oracles
-from dbojax._helpers import _check, _precision, _trees, _vectors
+from dbojax import _joined, channels, nodes
+from dbojax._helpers import _check, _precision, _trees
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import finish, stages, together
 from dbojax._helpers._traits import declare
-from dbojax.algorithms import _measurements, _rule, _states
-from dbojax.algorithms._measurements import Curvatures, Values
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import by_node, check_batch
-from dbojax.algorithms._plus_update import Replica, Update
+from dbojax.algorithms._plus import measurements, states, upper
+from dbojax.algorithms._plus.measurements import Curvatures, Numbers, Values
+from dbojax.algorithms._plus.update import Replica, Update
 from dbojax.algorithms._server_step import ServerStep, Signals, with_server_step
 from dbojax.algorithms.compose import BilevelState, solution_of
 from dbojax.base import (
     Algorithm,
-    Calls,
     Channel,
     Compressor,
     InnerBatches,
     Metrics,
-    Oracle,
-    Problem,
     Traffic,
     Tree,
     Variables,
@@ -42,7 +39,7 @@ from dbojax.compressors.direct import in_units
 from dbojax.nodes import axis
 from dbojax.nodes._spanning import SpanningTree
 
-_TURNS = 4  # each step sends the probe's result for one in so many entries of y
+SHIFT = 0.1  # rate of the control variates of the links
 _NAMES = "x", "y", "z", "probe", "curvatures", "values", "participants"
 
 
@@ -51,56 +48,22 @@ class _Memory(NamedTuple):
     power: Tree  # (n, ...), the workers' own states: vectors of power iterations
 
 
-def _turns(tree: Tree) -> jax.Array:
-    """Return the entries of a tree as columns, one for each turn."""
-    flat = _vectors.join(tree)
-    return jnp.pad(flat, (0, -flat.size % _TURNS)).reshape(-1, _TURNS)
-
-
-def _probed(log_norms: Tree, change: jax.Array, step: jax.Array) -> Tree:
-    """Add a change to the entries whose turn it is."""
-    turn = jnp.arange(_TURNS)[None] == step % _TURNS
-    whole = _vectors.split(jnp.where(turn, change[:, None], 0).ravel(), log_norms)
-    return _measurements.equilibrated(log_norms, whole)
-
-
-def _typical(log_squares: Tree, d_y: Tree, d_z: Tree, step: jax.Array) -> Tree:
-    """Update the logarithms of the directions' mean squares, which scale the messages.
-
-    Without them, error feedback delays small entries so long that Adam is unstable.
-    """
-    squares = jax.tree.map(lambda a, b: a * a + b * b, d_y, d_z)
-    least = 1e-8 * optax.tree.sum(squares) / float(_trees.size(squares) or 1) + 1e-30
-    squares = _joined.map_leaves(lambda a: a + a.sum() / (100.0 * a.size), squares)
-    weight = jnp.maximum(0.05, 1 / (step + 1.0))
-
-    def averaged(old: jax.Array, new: jax.Array) -> jax.Array:
-        mean = (1 - weight) * jnp.exp(old) + weight * (new + least)
-        return jnp.log(mean).astype(old.dtype)
-
-    return jax.tree.map(averaged, log_squares, squares)
-
-
-def _zero_signals(plan: _rule.Plan, variables: Variables) -> Signals:
-    zeros = optax.tree.zeros_like(_trees.wide(variables))
+def _zero_signals(update: Update, replica: Replica) -> Signals:
+    zeros = optax.tree.zeros_like(_trees.wide(replica.variables))
     return {
-        **zeros._asdict(),
-        **({} if plan.lower else {"probe": _turns(zeros.y)[:, 0]}),
+        **update.rule.thinned(update.named(zeros, zeros.y), 0),
         "curvatures": jnp.zeros(len(Curvatures._fields)),
         "values": jnp.zeros(len(Values._fields)),
     }
 
 
-def oracle_of(problem: Problem, plan: _rule.Plan) -> Oracle:
-    """Return the directions of EF-SOBA+."""
-    if plan.lower:
-        return oracles.penalty(problem, plan.penalty)
-    return oracles.soba(problem)
+def _numbers(means: Signals, step: jax.Array) -> Numbers:
+    return Numbers.unpacked(means["curvatures"], means["values"], step)
 
 
 def speed_of(compressor: Compressor | None, y: Tree) -> jax.Array:
     """Return the factor of all rates that error feedback delays."""
-    return jnp.minimum(1, _measurements.contraction(compressor, y) / 0.6)
+    return jnp.minimum(1, measurements.contraction(compressor, y) / 0.6)
 
 
 def feedback(
@@ -140,29 +103,29 @@ def key_of(key: jax.Array, worker: Any) -> jax.Array:
 
 
 def server_step(
-    problem: Problem,
-    plan: _rule.Plan,
+    update: Update,
     of_x: Compressor | None,
     of_y: Compressor | None,
     participants: int | None,
     chunks: bool = False,
+    shift: Any = SHIFT,
 ) -> ServerStep:
     """Return the two sides of EF-SOBA+, given the compressors of x, and of y and z."""
-    update = Update(problem, plan, oracle_of(problem, plan))
     channel = functools.partial(feedback, participants=participants, chunks=chunks)
     few = functools.partial(plain, chunks=of_x is not None)
 
     def channels_at(replica: Replica | None) -> Mapping[str, Channel]:
-        x, y, rate = None, None, plan.constants.shift
+        x, y, rate = None, None, shift
         if replica is not None:
             x = replica.rule.upper.denominator(update.floored(replica.rule).constants)
             rate = rate * replica.rule.speed
             y = jax.tree.map(lambda a: jnp.exp(a / 2), replica.rule.log_norms)
-        return {
-            "x": channel(of_x, x, rate),
-            "y": channel(of_y, y, rate),
-            "z": channel(of_y, y, rate, backward=True),
-            **({} if plan.lower else {"probe": few(of_x or DENSE)}),
+        directions = (
+            channel(of_x, x, rate),
+            channel(of_y, y, rate),
+            channel(of_y, y, rate, backward=True),
+        )
+        return update.named(directions, few(of_x or DENSE)) | {
             "curvatures": few(DENSE),
             "values": few(DENSE, remembers=bool(participants)),
         }
@@ -173,27 +136,25 @@ def server_step(
     @_precision.highest_unless_set
     def work(key, worker, replica: Replica, power: Tree, batch: Tree):
         given = replica, power, batch, update.trial(replica, batch)
-        signals, power = update.measure(key_of(key, worker), *given)
-        if not plan.lower:
-            signals["probe"] = _turns(signals["probe"])[:, replica.step % _TURNS]
-        return signals, power
+        signals, numbers, power = update.measure(key_of(key, worker), *given)
+        curvatures, values = map(jnp.stack, numbers.packed(replica.step))
+        signals = update.rule.thinned(signals, replica.step)
+        return {**signals, "curvatures": curvatures, "values": values}, power
 
     @_precision.highest_unless_set
     def move(replica: Replica, means: Signals) -> Replica:
-        (changes, rule), step = update.moves(replica, means), replica.step
-        if plan.lower:
-            log_norms = _typical(rule.log_norms, means["y"], means["z"], step)
-        else:
-            log_norms = _probed(rule.log_norms, means["probe"], step)
+        step = replica.step
+        changes, state = update.moves(replica, means, _numbers(means, step))
+        log_norms = update.rule.rescaled(state.log_norms, means, step)
         variables = update.moved(replica.variables, changes)
-        return Replica(variables, step + 1, rule._replace(log_norms=log_norms))
+        return Replica(variables, step + 1, state._replace(log_norms=log_norms))
 
     given = channels_at(None), participants, init, keys_of, work, move
     return ServerStep(
         *given,
         lambda replica: replica.variables,
         channels_at,
-        lambda replica: _zero_signals(plan, replica.variables),
+        functools.partial(_zero_signals, update),
     )
 
 
@@ -208,19 +169,19 @@ class Ended(NamedTuple):
     traffic: Traffic
 
 
-def _metrics(problem: Problem, plan: _rule.Plan, ended: Ended) -> Metrics:
-    (variables, done, rule), oracle = ended.replica, oracle_of(problem, plan)
-    calls = sum(oracle.calls, Calls() if plan.lower else _measurements.CALLS)
-    given = problem, ended.point, ended.batch, ended.signals["x"], ended.traffic, calls
-    metrics = measured(*given, common="xyz", solution=oracle.solution)
-    _, bend = _measurements.unpacked(Curvatures(*ended.means["curvatures"]), done - 1)
-    at = rule.monitor, rule.upper.origin, variables.x, 0.0, done, bend
-    return metrics._replace(progress=_rule.progress(plan, *at))
+def _metrics(update: Update, ended: Ended) -> Metrics:
+    (variables, done, state), (plan, rule) = ended.replica, update
+    given = ended.point, ended.batch, ended.signals["x"], ended.traffic, update.calls()
+    metrics = measured(
+        rule.problem, *given, common="xyz", solution=rule.oracle.solution
+    )
+    bend = _numbers(ended.means, done - 1).bend
+    at = state.monitor, state.upper.origin, variables.x, 0.0, done, bend
+    return metrics._replace(progress=upper.progress(plan, *at))
 
 
 def simulated(
-    problem: Problem,
-    plan: _rule.Plan,
+    update: Update,
     sides: Any,
     tree: SpanningTree | None = None,
     metrics: Callable[[Ended], Metrics] | None = None,
@@ -229,7 +190,8 @@ def simulated(
 
     With a ``tree``, its root takes the place of the server.
     """
-    metrics = metrics or functools.partial(_metrics, problem, plan)
+    plan, problem = update.plan, update.rule.problem
+    metrics = metrics or functools.partial(_metrics, update)
 
     def routed(channel: Channel) -> Channel:
         return over_tree(tree, channel) if tree else channel
@@ -257,7 +219,7 @@ def simulated(
     @_precision.highest_unless_set
     def step(key: jax.Array, state: BilevelState, batch: Tree, mask: Any = None):
         _check.key(key)
-        state = _states.checked(init, state, _Memory)
+        state = states.checked(init, state, _Memory)
         check_batch(problem, state, batch, plan.local_steps or 1)
         samples = batch
         if isinstance(batch, InnerBatches):
@@ -294,7 +256,7 @@ def simulated(
         state = BilevelState(*point, _Memory(rule, power), links, done)
         return state, metrics(Ended(replica, point, batch, signals, given[1], traffic))
 
-    method = _states.checking(*_joined.algorithm(init, step, large=True), _Memory)
-    method = method.with_solution(solution_of(oracle_of(problem, plan)))
+    method = states.checking(*_joined.algorithm(init, step, large=True), _Memory)
+    method = method.with_solution(solution_of(update.rule.oracle))
     declare(*method, replicas=Variables._fields, local_steps=plan.local_steps)
     return method if tree else with_server_step(method, sides)

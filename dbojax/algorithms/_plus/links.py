@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from dbojax import channels, nodes
 from dbojax._helpers._memory import is_large
 from dbojax._helpers._staging import staged, stages
-from dbojax.algorithms import _measurements
+from dbojax.algorithms._plus import measurements
 from dbojax.base import (
     Channel,
     Compressor,
@@ -62,7 +62,7 @@ def consensus_step(
     2δ Re μ / |μ|², over the eigenvalues μ of I - W, which Gershgorin's discs bound.
     """
     outflow = 1 - mix.weights[:, :, 0].min()
-    delta = _measurements.contraction(compressor, like)
+    delta = measurements.contraction(compressor, like)
     delta = delta if most is None else jnp.minimum(delta, most)
     return delta / jnp.maximum(delta, outflow)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -12,15 +11,13 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _trees
-from dbojax.algorithms import _measurements, _rule
-from dbojax.algorithms._measurements import Curvatures, Values
-from dbojax.algorithms._plus_update import Replica, Update
+from dbojax.algorithms._plus import measurements, upper
+from dbojax.algorithms._plus.measurements import Curvatures, Numbers, Values
+from dbojax.algorithms._plus.rule import Rule
+from dbojax.algorithms._plus.update import Replica, Update
 from dbojax.base import (
-    Calls,
     InnerBatches,
     Metrics,
-    Oracle,
-    Problem,
     Traffic,
     Tree,
     Variables,
@@ -29,7 +26,7 @@ from dbojax.base import (
 from dbojax.channels import _drift
 
 Named = Mapping[str, Tree]  # x, y and z; without the penalty also "probe", which is ℓ
-_LONG = 10  # more local steps than this share the step sizes of y and z of so many
+LONG = 10  # more local steps than this share the step sizes of y and z of so many
 _TRIALS = 4  # a step of x is tried in one of so many local steps
 _GROWTH = 16  # L is at least this times a negative curvature, for each local step
 
@@ -47,7 +44,7 @@ class Report(NamedTuple):
     values: Values  # before the first local step
     hyperobjective: jax.Array  # likewise
     curvatures: Curvatures
-    effect: jax.Array  # see `_rule.unit_effect`
+    effect: jax.Array  # see `upper.unit_effect`
     pace: jax.Array
     overshoot: jax.Array
 
@@ -74,16 +71,15 @@ def scales_of(values: Named) -> dict[str, Tree | None]:
     """Return the preconditioner of each variable, if it has one."""
     scales = None
     if "probe" in values:
-        scales = _measurements.preconditioner(values["probe"])
+        scales = measurements.preconditioner(values["probe"])
     return {name: scales if name in ("y", "z") else None for name in values}
 
 
 class LocalSteps(NamedTuple):
-    """A node's steps by the update of EF-SOBA+, and the monitor of all nodes."""
+    """A node's steps by any rule, and the monitor of all nodes."""
 
-    problem: Problem
-    plan: _rule.Plan  # whose steps are exchanges
-    oracle: Oracle
+    plan: upper.Plan  # whose steps are exchanges
+    rule: Rule
 
     @property
     def length(self) -> int:
@@ -94,24 +90,18 @@ class LocalSteps(NamedTuple):
     def update(self) -> Update:
         """The update of one local step."""
         c, count = self.plan.constants, self.length
-        constants = c._replace(
-            step=c.step * min(1, _LONG / count),
-            friction=1.0,  # with momentum, a move would not stand for its directions
-            rate=c.rate / 2,
-            equilibration=c.equilibration * count**0.5,  # ℓ moves once in K steps
-            # A node's own residuals say little, so x waits for those of all nodes.
-            lag_y=math.inf,
-            lag_z=math.inf,
-            wait=0,
+        # A node's own residuals say little, so x waits for those of all nodes.
+        constants = c._replace(rate=c.rate / 2, wait=0)
+        plan = self.plan._replace(
+            constants=constants, times=count, reads_residuals=False
         )
-        plan = self.plan._replace(constants=constants, times=count)
-        return Update(self.problem, plan, self.oracle)
+        return Update(plan, self.rule.for_local_steps(count))
 
     def init(self, x: Tree, y: Tree) -> tuple[dict[str, Tree], Node]:
         """Return the first values of the variables, and the state of a node."""
         (variables, _, rule), power = self.update.init(x, y, jnp.ones(()))
-        probe = {} if self.plan.lower else {"probe": rule.log_norms}
-        return variables._asdict() | probe, Node(rule._replace(log_norms=()), power)
+        start = self.update.named(variables, rule.log_norms)
+        return start, Node(rule._replace(log_norms=()), power)
 
     def walk(
         self,
@@ -119,7 +109,7 @@ class LocalSteps(NamedTuple):
         start: Named,
         node: Node,
         corrections: Named,
-        monitor: _rule.MonitorState,
+        monitor: upper.MonitorState,
         done: jax.Array,
         batch: Tree,
     ) -> tuple[Walk, Node]:
@@ -179,26 +169,26 @@ class LocalSteps(NamedTuple):
         key: jax.Array,
         batch: Tree,
         corrections: Named,
-        monitor: _rule.MonitorState,
+        monitor: upper.MonitorState,
     ) -> tuple[_Carry, tuple[Values, jax.Array, jax.Array]]:
         """Take one local step; also return its values, its L and its bend of f."""
         update, (replica, power, before, *sums) = self.update, carry
         trial = jax.lax.cond(
             tries, lambda: update.trial(replica, batch), lambda: before
         )
-        signals, power = update.measure(key, replica, power, batch, trial)
+        signals, numbers, power = update.measure(key, replica, power, batch, trial)
         # Along a negative curvature, each step multiplies a node's drift.
         least = jnp.minimum(*replica.rule.monitor.curvatures[1:])
-        bound = -_GROWTH * min(self.length, _LONG) * least
-        largest = jnp.maximum(signals["curvatures"][0], bound)
-        measured = Values(*signals["values"]), largest, trial[1]
+        bound = -_GROWTH * min(self.length, LONG) * least
+        found = numbers.curvatures
+        measured = numbers.values, jnp.maximum(found.largest, bound), numbers.bend
         if "probe" in signals:  # the change of ℓ is its negative direction
             signals["probe"] = _trees.scaled(-1, signals["probe"])
         directions = {n: optax.tree.sub(signals[n], c) for n, c in corrections.items()}
         # A node with little curvature also takes steps along the others' gradients.
-        curvatures = signals["curvatures"].at[0].max(monitor.curvatures.largest)
-        given = signals | directions | {"curvatures": curvatures}
-        changes, rule = update.moves(replica, given, monitor.pace)
+        largest = jnp.maximum(found.largest, monitor.curvatures.largest)
+        numbers = numbers._replace(curvatures=found._replace(largest=largest))
+        changes, rule = update.moves(replica, directions, numbers, monitor.pace)
         variables = update.moved(replica.variables, changes)
         sums = optax.tree.add(sums, [directions, _trees.widened(changes)])
         replica = Replica(variables, replica.step + 1, rule)
@@ -215,58 +205,57 @@ class LocalSteps(NamedTuple):
     ) -> Report:
         values, c = _trees.first(values), self.plan.constants
         at_solution = values.upper
-        if self.oracle.solution == "z":
+        if self.rule.oracle.solution == "z":
             point = _joined.split((start.x, start.z))
-            at_solution = self.problem.upper(point[0], point[1], by_level(batch)[0])
+            at_solution = self.rule.problem.upper(
+                point[0], point[1], by_level(batch)[0]
+            )
         sizes = rule.upper.units(self.plan, start.x), rule.upper.slopes(c)
         report = Report(
             values,
             at_solution,
             rule.monitor.curvatures._replace(largest=largest.mean()),
-            _rule.unit_effect(start.x, *sizes),
+            upper.unit_effect(start.x, *sizes),
             rule.monitor.pace,
             bends.mean() * rule.monitor.pace,
         )
         return jax.tree.map(lambda a: jnp.asarray(a, float), report)
 
     def observe(
-        self, monitor: _rule.MonitorState, mean: Report, delay: int = 0
-    ) -> _rule.MonitorState:
+        self, monitor: upper.MonitorState, mean: Report, delay: int = 0
+    ) -> upper.MonitorState:
         """Return the monitor of all nodes, whose ``pace`` limits their steps of x.
 
         ``delay`` is the number of exchanges that a report takes to arrive.
         """
         c, count = self.plan.constants, self.length
-        share = 0 if self.plan.lower else self.plan.steps / 100
+        share = self.rule.settling(self.plan.steps)
         constants = c._replace(
             average=0.3,
             warm_up=c.warm_up / count,
             wait=jnp.maximum(3 / count, share) + delay,
             lag_y=2 * c.lag_y,
         )
-        given = mean.curvatures, mean.values, mean.effect, jnp.zeros(())
-        return _rule.observe(self.plan._replace(constants=constants), monitor, *given)
+        given = Numbers(mean.curvatures, mean.values, jnp.zeros(())), mean.effect
+        return upper.observe(self.plan._replace(constants=constants), monitor, *given)
 
     def metrics(
         self,
-        monitor: _rule.MonitorState,
+        monitor: upper.MonitorState,
         mean: Report,
         direction: Tree,
         consensus: Variables,
         traffic: Traffic,
         at: tuple[Tree, Tree, Any, jax.Array],
     ) -> Metrics:
-        """Return the metrics; ``at`` has the arguments of `_rule.progress` about x."""
-        progress = _rule.progress(self.plan, monitor, *at, jnp.zeros(()))
-        calls = sum(
-            self.oracle.calls, Calls() if self.plan.lower else _measurements.CALLS
-        )
+        """Return the metrics; ``at`` has the arguments of `upper.progress` about x."""
+        progress = upper.progress(self.plan, monitor, *at, jnp.zeros(()))
         return Metrics(
             mean.values.upper,
             _trees.norm(direction),
             consensus,
             traffic,
-            calls * self.length,
+            self.update.calls() * self.length,
             hyperobjective=mean.hyperobjective,
             progress=progress._replace(pace=mean.pace, overshoot=mean.overshoot),
         )
@@ -284,7 +273,7 @@ def unpacked(vector: jax.Array, like: Tree) -> Tree:
 
 def zero_report() -> Report:
     """Return a report of zeros."""
-    zeros = _rule.MonitorState.first()
+    zeros = upper.MonitorState.first()
     return Report(zeros.means, zeros.age, zeros.curvatures, *[zeros.age] * 3)
 
 

@@ -15,20 +15,20 @@ from dbojax import _joined, compressors, nodes
 from dbojax._helpers import _check, _precision, _trees
 from dbojax._helpers._staging import in_one_round
 from dbojax._helpers._traits import declare
-from dbojax.algorithms import _local_steps, _measurements, _rule, _states
-from dbojax.algorithms._local_steps import (
+from dbojax.algorithms._phases import by_node, check_batch, delayed, numbered_keys
+from dbojax.algorithms._plus import local, measurements, states, upper
+from dbojax.algorithms._plus.links import (
+    consensus_step,
+    equalized,
+    gossip,
+    preconditioned,
+)
+from dbojax.algorithms._plus.local import (
     LocalSteps,
     Named,
     Walk,
     packed,
     unpacked,
-)
-from dbojax.algorithms._phases import by_node, check_batch, delayed, numbered_keys
-from dbojax.algorithms._plus_gossip import (
-    consensus_step,
-    equalized,
-    gossip,
-    preconditioned,
 )
 from dbojax.algorithms.compose import BilevelState, one_number, solution_of
 from dbojax.base import (
@@ -49,12 +49,12 @@ from dbojax.nodes._summaries import pooled, sketch
 
 
 class _Memory(NamedTuple):
-    monitor: _rule.MonitorState
+    monitor: upper.MonitorState
     reports: jax.Array  # (1 + delay, entries), their means; the oldest is in use
     gammas: tuple[jax.Array, jax.Array]  # the consensus steps of x, and of y and z
     log_norms: Tree  # (n, ...), ℓ; () with the penalty
     corrections: Named  # (n, ...), with a sum of zero
-    nodes: _local_steps.Node  # (n, ...)
+    nodes: local.Node  # (n, ...)
 
 
 def _without_drift(walk: Walk, z: Tree, corrections: Named) -> Walk:
@@ -63,31 +63,33 @@ def _without_drift(walk: Walk, z: Tree, corrections: Named) -> Walk:
     Otherwise the nodes' disagreement about z would count, times their heterogeneity.
     """
     values = walk.report.values
-    y, z = (getattr(values, n) - _measurements.inner(z, corrections[n]) for n in "yz")
+    y, z = (getattr(values, n) - measurements.inner(z, corrections[n]) for n in "yz")
     return walk._replace(report=walk.report._replace(values=values._replace(y=y, z=z)))
 
 
 def on_graph(
-    local: LocalSteps, of_x: Compressor | None, of_y: Compressor | None, mix: Mix
+    walker: LocalSteps, of_x: Compressor | None, of_y: Compressor | None, mix: Mix
 ) -> Algorithm:
     """Return C²DFB+ with local steps, given the compressors of x, and of y and z."""
     dense = compressors.identity()
-    of_x, of_y = equalized(of_x) if of_x else dense, of_y or dense
-    method = _Method(local, of_x, of_x if local.plan.lower else of_y, mix)
+    of_x = equalized(of_x) if of_x else dense
+    of_y = walker.rule.for_gossip(of_y) if of_y else dense
+    method = _Method(walker, of_x, of_y, mix)
     begin = jax.jit(method.init)
 
     def init(x: Tree, y: Tree) -> BilevelState:
         return begin(*_trees.start(x, y))
 
     on_trees = _joined.algorithm(init, method.step, large=True)
-    made = _states.checking(*on_trees, _Memory).with_solution(solution_of(local.oracle))
-    declare(*made, local_steps=local.length)
+    solution = solution_of(walker.rule.oracle)
+    made = states.checking(*on_trees, _Memory).with_solution(solution)
+    declare(*made, local_steps=walker.length)
     return made
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _Method:
-    local: LocalSteps
+    walker: LocalSteps
     of_x: Compressor  # also of ℓ
     of_y: Compressor
     mix: Mix
@@ -98,16 +100,16 @@ class _Method:
         return gossip(self.mix, self.of_x, gammas[0])
 
     def init(self, x: Tree, y: Tree) -> BilevelState:
-        start, node = nodes.vmap(self.local.init)(x, y)
+        start, node = nodes.vmap(self.walker.init)(x, y)
         pairs = (self.of_x, x), (self.of_y, y)
         first, second = (
             consensus_step(self.mix, c, nodes.one(v), _drift.CONTRACTION)
             for c, v in pairs
         )
         # The reports go up and down a spanning tree, in at most n rounds.
-        shape = 1 + len(self.mix.neighbours), packed(_local_steps.zero_report()).size
+        shape = 1 + len(self.mix.neighbours), packed(local.zero_report()).size
         memory = _Memory(
-            _rule.MonitorState.first(),
+            upper.MonitorState.first(),
             jnp.zeros(shape),
             (first, second),
             start.get("probe", ()),
@@ -123,8 +125,8 @@ class _Method:
         self, key: jax.Array, state: BilevelState, batch: Tree
     ) -> tuple[BilevelState, Metrics]:
         _check.key(key)
-        state = _states.checked(self.init, state, _Memory)
-        check_batch(self.local.problem, state, batch, self.local.length)
+        state = states.checked(self.init, state, _Memory)
+        check_batch(self.walker.rule.problem, state, batch, self.walker.length)
         key_steps, key_links = numbered_keys(key, 2)
         walk, node = self.walk(key_steps, state, batch)
         state, traffic = self.exchange(key_links, state, walk)
@@ -140,14 +142,13 @@ class _Method:
         def at_nodes(*stacked: Tree, monitor: Any, done: jax.Array) -> Any:
             def at_node(key, start, node, corrections, batch):
                 given = key, start, node, corrections, monitor, done, batch
-                walk, node = self.local.walk(*given)
+                walk, node = self.walker.walk(*given)
                 return _without_drift(walk, start["z"], corrections), node
 
             return _trees.by_row(at_node, *stacked)
 
         memory = state.memory
-        named = Variables(*state[:3])._asdict() | {"probe": memory.log_norms}
-        start = {name: named[name] for name in memory.corrections}
+        start = self.walker.update.named(state[:3], memory.log_norms)
         batch = by_node(batch) if isinstance(batch, InnerBatches) else batch
         given = nodes.keys(key, state.y), start, memory.nodes, memory.corrections, batch
         return at_nodes(*given, monitor=memory.monitor, done=state.step)
@@ -179,9 +180,9 @@ class _Method:
         new: Any = optax.apply_updates(dict(walk.end), changes)
         memory = memory._replace(corrections=corrections)
         if "probe" in new:
-            log_norms = nodes.vmap(_measurements.normalized)(new["probe"])
+            log_norms = nodes.vmap(measurements.normalized)(new["probe"])
             memory = memory._replace(log_norms=log_norms)
-        x = nodes.vmap(self.local.plan.projected)(new["x"])
+        x = nodes.vmap(self.walker.plan.projected)(new["x"])
         traffic = functools.reduce(Traffic.__or__, sent.values(), mix.traffic(sizes))
         return BilevelState(x, new["y"], new["z"], memory, links, state.step), traffic
 
@@ -198,7 +199,7 @@ class _Method:
 
         def on_link(own, theirs, weight, ends, log_norms):
             theirs, found = unpacked(theirs, own), {}
-            scales = [_measurements.preconditioner(a) for a in log_norms]
+            scales = [measurements.preconditioner(a) for a in log_norms]
             for name, (here, there) in ends.items():
                 given = (own[name], theirs[name]), scales if name in ("y", "z") else []
                 along = _drift.on_link(_trees.difference(there, here), *given)
@@ -234,10 +235,8 @@ class _Method:
         )
         newest = nodes.node_mean(reports)
         queue = delayed(memory.reports, newest, state.step)
-        arrived, mean = (
-            unpacked(a, _local_steps.zero_report()) for a in (queue[0], newest)
-        )
-        monitor = self.local.observe(memory.monitor, arrived, delay=n)
+        arrived, mean = (unpacked(a, local.zero_report()) for a in (queue[0], newest))
+        monitor = self.walker.observe(memory.monitor, arrived, delay=n)
         memory = memory._replace(monitor=monitor, reports=queue)
         state = state._replace(memory=memory, step=state.step + 1)
         traffic |= one_number(traffic, n) * newest.size
@@ -248,4 +247,4 @@ class _Method:
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
         at = origin, x, consensus.x / math.sqrt(n * size), state.step
         given = nodes.node_mean(direction), consensus, traffic
-        return state, self.local.metrics(monitor, mean, *given, at)
+        return state, self.walker.metrics(monitor, mean, *given, at)

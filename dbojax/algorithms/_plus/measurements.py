@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -19,11 +19,10 @@ from dbojax import _joined
 from dbojax._helpers import _trees, _vectors
 from dbojax._helpers._derivatives import hessian_in_y
 from dbojax._helpers._hashing import hashed
-from dbojax.base import Calls, Compressor, Problem, Tree, by_level
+from dbojax.base import Compressor, Problem, Tree, by_level
 from dbojax.compressors import direct
 from dbojax.compressors._kernels import seed, uniform
 
-CALLS = Calls(products=3)
 _WIDEST = 48.0  # logarithm of the largest ratio between entries of S²
 
 
@@ -42,6 +41,33 @@ class Values(NamedTuple):
     y: jax.Array  # z·∇g, which is f(x, y) - F(x) to first order
     z: jax.Array  # z·(Hz - ∇f)
     slope: jax.Array  # z·∇f
+
+
+class Numbers(NamedTuple):
+    """The numbers of a step, which the monitor observes."""
+
+    curvatures: Curvatures
+    values: Values
+    bend: jax.Array  # see `upper.bend`
+
+    def packed(self, step: jax.Array) -> tuple[Curvatures, Values]:
+        """Return the released form, with the bend for the unmeasured curvature."""
+        found, bend = self.curvatures, self.bend
+        both = found._replace(z=bend), found._replace(y=bend)
+        return optax.tree.where(step % 2 == 0, *both), self.values
+
+    @staticmethod
+    def unpacked(curvatures: Iterable, values: Iterable, step: jax.Array) -> Numbers:
+        """Undo `packed`."""
+        sent = Curvatures(*curvatures)
+        bend = jnp.where(step % 2 == 0, sent.z, sent.y)
+        cleared = Numbers(sent, Values(*values), jnp.zeros_like(bend))
+        return Numbers(*cleared.packed(step), bend)
+
+
+def average(old: Tree, new: Tree, weight: Any, count: jax.Array) -> Tree:
+    """Return a moving average, which is the plain mean of its first values."""
+    return _trees.averaged(jnp.maximum(weight, 1 / (count + 1)), old, new)
 
 
 def inner(a: Tree, b: Tree) -> jax.Array:
@@ -70,6 +96,8 @@ def equilibrated(log_norms: Tree, change: Tree) -> Tree:
 
 def normalized(log_norms: Tree) -> Tree:
     """Shift the logarithms of 1 / S², so that its mean is 1."""
+    if not jax.tree.leaves(log_norms):
+        return log_norms
     total = optax.tree.sum(jax.tree.map(jnp.exp, log_norms))
     shift = jnp.log(total / float(_trees.size(log_norms)))
     new = jax.tree.map(lambda a: jnp.maximum(a - shift, -_WIDEST), log_norms)
@@ -84,12 +112,6 @@ def values(problem: Problem, x: Tree, y: Tree, z: Tree, d: Any, batch: Tree) -> 
     return Values(jnp.asarray(f, float), inner(z, d[0]), inner(z, d[1]), inner(z, f_y))
 
 
-def first_order(f: jax.Array) -> tuple[Curvatures, Values]:
-    """Return the numbers of a node that measures neither curvatures nor residuals."""
-    zeros = [jnp.zeros_like(f)] * 3
-    return Curvatures(*zeros), Values(f, *zeros)
-
-
 def prediction_error(
     problem: Problem, x: Tree, moved: Tree, y: Tree, batch: Tree
 ) -> tuple[jax.Array, jax.Array]:
@@ -102,19 +124,6 @@ def prediction_error(
     change = inner(_joined.like(x, f_x), _trees.difference(moved, x))
     error = abs(problem.upper(there, y, rows) - f - change) + 1e-6 * abs(change)
     return jnp.asarray(f, float), jnp.where(change == 0, 0, error).astype(float)
-
-
-def packed(found: Curvatures, number: jax.Array, step: jax.Array) -> Curvatures:
-    """Put a number in the place of the curvature that this step does not measure."""
-    return optax.tree.where(
-        step % 2 == 0, found._replace(z=number), found._replace(y=number)
-    )
-
-
-def unpacked(sent: Curvatures, step: jax.Array) -> tuple[Curvatures, jax.Array]:
-    """Undo :func:`packed`."""
-    number = jnp.where(step % 2 == 0, sent.z, sent.y)
-    return packed(sent, jnp.zeros_like(number), step), number
 
 
 def curvatures(

@@ -1,7 +1,4 @@
-"""The step sizes of EF-SOBA+ and C²DFB+: two optax transforms, and their monitor.
-
-The transforms get their measurements as extra arguments. No constant has a unit.
-"""
+"""The step of x, and the monitor that limits it. No constant has a unit."""
 
 from __future__ import annotations
 
@@ -15,10 +12,11 @@ import optax
 from dbojax import _joined
 from dbojax._helpers import _trees
 from dbojax._tracing.constants import as_input
-from dbojax.algorithms._measurements import (
+from dbojax.algorithms._plus.measurements import (
     Curvatures,
+    Numbers,
     Values,
-    direction_of,
+    average,
     inner,
     prediction_error,
 )
@@ -27,28 +25,18 @@ from dbojax.hypergradients._bounds import Bounds, clip
 
 
 class Constants(NamedTuple):
-    """The constants of the rule. They may be traced."""
+    """The constants of the step of x. They may be traced."""
 
-    step: Any  # of y and z, in units of 1 / L
-    warm_up: Any  # number of steps in which it grows twentyfold
-    momentum: Any  # weight of a step in the velocity
-    memory: Any  # number of updates over which the directions' agreement is measured
-    boost: Any  # the velocity gets full steps from an agreement of 1 / this
-    trust: Any  # the same for the step; pure noise has an agreement of 1 / (2 memory)
-    equilibration: Any  # weight of a probe in the preconditioner after 100 steps
+    warm_up: Any  # number of steps in which all step sizes grow twentyfold
     average: Any  # weight of the newest value in the moving averages of a step
     lag_y: Any  # x has half its speed if y lags behind by this many units of x
     wait: Any  # x starts when its step-size multipliers add up to this
     forget: Any  # Adam's squares remember the last 1 / this of the run so far
-    penalty: Any  # the default of `Plan.penalty`
     rate: Any = 0.08  # learning rate of x in a run of 300 steps, in units
     short: Any = 100  # runs of fewer steps than this get no larger rate
     lag_z: Any = 2.0  # the relative residual of z that halves the speed of x
-    friction: Any = 0.01  # the least one of the velocity
     growth: Any = 0.7  # weight of the distance from the start in the units of x
     floor: Any = 0.2  # of Adam's denominator, relative to that of the leaf
-    shift: Any = 0.1  # rate of the control variates of a server's links
-    dual: Any = 0.1  # gain of the dual variable that keeps nodes' preconditioners equal
     # A step of x may miss f's linear prediction by these shares of its gain and of |f|.
     of_gain: Any = 0.03
     of_loss: Any = 0.01
@@ -57,19 +45,26 @@ class Constants(NamedTuple):
     rise: Any = 1.5  # the largest factor by which it then grows in a step
 
 
+SERVER = Constants(warm_up=15, average=0.17, lag_y=0.05, wait=15, forget=1.0)
+# A node tries its own step, of which gossip averages much away.
+GRAPH = Constants(
+    warm_up=3, average=0.3, lag_y=0.06, wait=4, forget=3.0, of_gain=0.02, of_loss=0.2
+)
+# With the penalty, no residual slows x. On a graph, the noise of the trackers does.
+PENALIZED = SERVER._replace(rate=0.04)
+
+
 class Plan(NamedTuple):
-    """The arguments of a run that the rule reads."""
+    """The arguments of a run that the step of x reads."""
 
     constants: Constants
     given_steps: Any
     given_reach: Any
     bounds: Bounds | None
     optimizer: optax.GradientTransformation | None = None  # replaces the rule of x
-    # Replaces the rule of y and z, which are then the two copies of the penalty.
-    lower: optax.GradientTransformation | None = None
-    penalty: Any = None
     local_steps: int | None = None  # between two exchanges
     times: int = 1  # steps of the rule in each of the given steps
+    reads_residuals: bool = True  # whether those of y and z slow x down
 
     @property
     def steps(self) -> jax.Array:
@@ -91,11 +86,6 @@ class Plan(NamedTuple):
     def projected(self, x: Tree) -> Tree:
         """Clip x to the bounds."""
         return clip(self.bounds, x)
-
-
-def _average(old: Tree, new: Tree, weight: Any, count: jax.Array) -> Tree:
-    """Return a moving average, which is the plain mean of its first values."""
-    return _trees.averaged(jnp.maximum(weight, 1 / (count + 1)), old, new)
 
 
 def _rms(tree: Tree) -> jax.Array:
@@ -128,14 +118,6 @@ class MonitorState(NamedTuple):
         """Return a factor of all steps that grows to 1 while L is still uncertain."""
         return 20 ** jnp.minimum(0, self.age / c.warm_up - 1)
 
-    def step_size(self, c: Constants, smoothness: jax.Array) -> jax.Array:
-        """Return the step size of y and z for the preconditioned Hessian."""
-        return c.step * self.warm_up(c) / jnp.where(smoothness == 0, 1, smoothness)
-
-    def probe_weight(self, c: Constants) -> jax.Array:
-        """Return the weight of a probe in the preconditioner."""
-        return jnp.minimum(0.6, c.equilibration * 10 / jnp.sqrt(self.age + 1))
-
     def trial_pace(self, plan: Plan) -> jax.Array:
         """Return the multiplier with which :func:`bend` tries a step of x."""
         first = plan.constants.first_pace / jnp.maximum(plan.reach, 1)
@@ -153,30 +135,28 @@ class MonitorState(NamedTuple):
 
 
 def observe(
-    plan: Plan,
-    old: MonitorState,
-    curvatures: Curvatures,
-    values: Values,
-    effect: jax.Array,
-    bend: jax.Array,
+    plan: Plan, old: MonitorState, numbers: Numbers, effect: jax.Array
 ) -> MonitorState:
     """Return the monitor after a step's measurements.
 
     x waits until y and z have small residuals, for at most a fifth of the run.
-    ``effect`` is that of :func:`unit_effect`, and ``bend`` the mean of :func:`bend`.
+    ``effect`` is that of :func:`unit_effect`.
     """
+    curvatures, values, bend = numbers
     c, absolute = plan.constants, Values(*map(jnp.abs, values))
     (largest, *along), (before, *known) = curvatures, old.curvatures
     along = [jnp.where(a == 0, b, a) for a, b in zip(along, known, strict=True)]
     new = old._replace(
         age=old.age + 1,
         curvatures=Curvatures(jnp.maximum(largest, 0.9 * before), *along),
-        means=_average(old.means, values, c.average, old.age),
-        magnitudes=_average(old.magnitudes, absolute, c.average, old.age),
+        means=average(old.means, values, c.average, old.age),
+        magnitudes=average(old.magnitudes, absolute, c.average, old.age),
     )
-    y, z = new.residuals()
-    lags = (_ratio(y, effect) / c.lag_y) ** 2 + (z / c.lag_z) ** 2
-    pace = old.warm_up(c) / (1 + lags)
+    pace = old.warm_up(c)
+    if plan.reads_residuals:
+        y, z = new.residuals()
+        lags = (_ratio(y, effect) / c.lag_y) ** 2 + (z / c.lag_z) ** 2
+        pace /= 1 + lags
     waiting = (old.clock < c.wait) & (5 * old.age < plan.steps)
     bound = values.upper + absolute.y
     bound = jnp.where(2 * old.clock > c.wait, jnp.maximum(old.ceiling, bound), bound)
@@ -199,65 +179,8 @@ def _rise(monitor: MonitorState) -> jax.Array:
     return least - monitor.ceiling - 1e-5 * jnp.abs(monitor.ceiling)
 
 
-class Lower(NamedTuple):
-    """State of :func:`lower_rule`."""
-
-    velocity: Tree
-    heading: Tree  # moving average of the normalized directions
-    age: jax.Array  # number of updates
-
-
-def lower_transform(plan: Plan) -> Any:
-    """Return the user's transform of y and z in at least float32, or else our rule."""
-    if plan.lower is None:
-        return lower_rule(plan.constants)
-    given = _joined.transform(plan.lower)
-
-    def init(params: Tree) -> Any:
-        return given.init(_trees.wide(params))
-
-    def update(updates, state, params=None) -> Any:
-        return given.update(_trees.widened(updates), state, _trees.widened(params))
-
-    return _joined.marked(optax.GradientTransformation(init, update))
-
-
-def lower_rule(c: Constants) -> optax.GradientTransformationExtraArgs:
-    """Return Nesterov's method with a diagonal preconditioner, for y or z.
-
-    The friction follows the square root of the curvature along the velocity. Steps
-    shrink as far as successive directions disagree. The extra arguments are the
-    preconditioner S, the step size for S H S, and that curvature.
-    """
-
-    def init(params: Tree) -> Any:
-        zeros = optax.tree.zeros_like(_trees.wide(params))
-        return Lower(zeros, zeros, jnp.zeros((), jnp.int32))
-
-    def update(updates, state, params=None, **extra) -> Any:
-        del params
-        scales, size, curvature = extra["scales"], extra["size"], extra["curvature"]
-        scaled = optax.tree.mul(scales, updates)
-        heading = _average(state.heading, direction_of(scaled), 1 / c.memory, state.age)
-        agreement = _trees.norm(heading) ** 2  # 0 for noise, 1 for a steady direction
-        root = jnp.sqrt(c.momentum * size * jnp.abs(curvature)) / 2  # half critical
-        keep = 1 - jnp.clip(2 * root / (1 + root), c.friction, 1)
-        direction = optax.tree.mul(scales, scaled)
-
-        def pushed(velocity: Tree, factor: jax.Array) -> Tree:
-            push = _trees.scaled(size * factor, direction)
-            return optax.tree.sub(_trees.scaled(keep, velocity), push)
-
-        boost = c.momentum * jnp.minimum(1, c.boost * agreement)
-        velocity = pushed(state.velocity, boost)
-        move = pushed(velocity, jnp.minimum(1, c.trust * agreement))
-        return move, Lower(velocity, heading, state.age + 1)
-
-    return _joined.marked(optax.GradientTransformationExtraArgs(init, update))
-
-
 class Upper(NamedTuple):
-    """State of :func:`upper_rule`."""
+    """State of :func:`transform`."""
 
     mean: Tree  # moving average of the directions
     square: Tree  # that of the squares of `mean`
@@ -342,7 +265,7 @@ def unit_effect(x: Tree, units: Tree, slopes: Tree) -> jax.Array:
     return sum(map(jnp.sum, jax.tree.leaves(each)), jnp.zeros(()))
 
 
-def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
+def transform(plan: Plan) -> optax.GradientTransformationExtraArgs:
     """Return Adam, whose learning rate is scaled by the units of each leaf.
 
     The extra arguments are the monitor, and the number of steps so far. If the plan has
@@ -358,7 +281,7 @@ def upper_rule(plan: Plan) -> optax.GradientTransformationExtraArgs:
     def update(updates, state, params=None, **extra) -> Any:
         monitor, done = extra["monitor"], extra["done"]
         x, count = _trees.widened(params), jnp.maximum(monitor.age - 1, 0)
-        mean = _average(state.mean, updates, c.average, count)
+        mean = average(state.mean, updates, c.average, count)
         # Early directions are soon forgotten, since z was still wrong.
         weight = jnp.maximum(0.01, c.forget / (monitor.clock + c.forget))
         square = _trees.averaged(weight, state.square, jax.tree.map(jnp.square, mean))

@@ -1,0 +1,170 @@
+"""The rule without step sizes: probes of the Hessian, and Nesterov's method."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _joined, oracles
+from dbojax._helpers import _trees, _vectors
+from dbojax.algorithms._plus import measurements
+from dbojax.algorithms._plus.local import LONG
+from dbojax.algorithms._plus.measurements import (
+    Curvatures,
+    average,
+    direction_of,
+)
+from dbojax.algorithms._plus.rule import Measured, Rule, Site
+from dbojax.algorithms._server_step import Signals
+from dbojax.base import Calls, Compressor, Oracle, Problem, Tree
+
+_TURNS = 4  # each step sends the probe's result for one in so many entries of y
+
+
+class Constants(NamedTuple):
+    """The constants of the rule. They may be traced, and none has a unit."""
+
+    step: Any  # of y and z, in units of 1 / L
+    momentum: Any  # weight of a step in the velocity
+    memory: Any  # number of updates over which the directions' agreement is measured
+    boost: Any  # the velocity gets full steps from an agreement of 1 / this
+    trust: Any  # the same for the step; pure noise has an agreement of 1 / (2 memory)
+    equilibration: Any  # weight of a probe in the preconditioner after 100 steps
+    friction: Any = 0.01  # the least one of the velocity
+
+
+SERVER = Constants(
+    step=0.7, momentum=1.0, memory=20, boost=25, trust=25, equilibration=0.3
+)
+# A step has ten updates of y and z, whose momentum must not amplify disagreement.
+GRAPH = Constants(
+    step=0.3, momentum=0.4, memory=130, boost=6, trust=80, equilibration=0.15
+)
+
+
+def differences(problem: Problem) -> Oracle:
+    """Return finite differences that shift y by a hundredth of its length."""
+
+    def at(radius: Any) -> Oracle:
+        return oracles.finite_difference(problem, radius, reuse=True)
+
+    def directions(key, x, y, z, memory, batch):
+        radius = jnp.maximum(0.01 * _trees.norm(y), 1e-3)
+        return at(radius).directions(key, x, y, z, memory, batch)
+
+    return at(1.0)._replace(directions=_joined.marked(directions))
+
+
+class Lower(NamedTuple):
+    """State of :func:`nesterov`."""
+
+    velocity: Tree
+    heading: Tree  # moving average of the normalized directions
+    age: jax.Array  # number of updates
+
+
+def nesterov(c: Constants) -> optax.GradientTransformationExtraArgs:
+    """Return Nesterov's method with a diagonal preconditioner, for y or z.
+
+    The friction follows the square root of the curvature along the velocity. Steps
+    shrink as far as successive directions disagree. The extra arguments are the
+    preconditioner S, the step size for S H S, and that curvature.
+    """
+
+    def init(params: Tree) -> Any:
+        zeros = optax.tree.zeros_like(_trees.wide(params))
+        return Lower(zeros, zeros, jnp.zeros((), jnp.int32))
+
+    def update(updates, state, params=None, **extra) -> Any:
+        del params
+        scales, size, curvature = extra["scales"], extra["size"], extra["curvature"]
+        scaled = optax.tree.mul(scales, updates)
+        heading = average(state.heading, direction_of(scaled), 1 / c.memory, state.age)
+        agreement = _trees.norm(heading) ** 2  # 0 for noise, 1 for a steady direction
+        root = jnp.sqrt(c.momentum * size * jnp.abs(curvature)) / 2  # half critical
+        keep = 1 - jnp.clip(2 * root / (1 + root), c.friction, 1)
+        direction = optax.tree.mul(scales, scaled)
+
+        def pushed(velocity: Tree, factor: jax.Array) -> Tree:
+            push = _trees.scaled(size * factor, direction)
+            return optax.tree.sub(_trees.scaled(keep, velocity), push)
+
+        boost = c.momentum * jnp.minimum(1, c.boost * agreement)
+        velocity = pushed(state.velocity, boost)
+        move = pushed(velocity, jnp.minimum(1, c.trust * agreement))
+        return move, Lower(velocity, heading, state.age + 1)
+
+    return _joined.marked(optax.GradientTransformationExtraArgs(init, update))
+
+
+def _turns(tree: Tree) -> jax.Array:
+    """Return the entries of a tree as columns, one for each turn."""
+    flat = _vectors.join(tree)
+    return jnp.pad(flat, (0, -flat.size % _TURNS)).reshape(-1, _TURNS)
+
+
+@dataclasses.dataclass(eq=False)
+class Automatic(Rule):
+    """z solves the linear system of an oracle, with the preconditioner of y."""
+
+    problem: Problem
+    oracle: Oracle
+    constants: Constants
+
+    signals = "x", "y", "z", "probe"
+    accelerated = "y", "z"
+    rotates = True
+
+    def calls(self, beside_oracle: bool = True) -> Calls:
+        return Calls(gradients=0 if beside_oracle else 1, products=3)
+
+    def vectors(self, zeros: Tree) -> Tree:
+        return zeros
+
+    def measure(self, key: jax.Array, site: Site, batch: Tree) -> Measured:
+        (x, y, z), c = site.point, self.constants
+        vectors = site.log_norms, site.power, [own.velocity for own in site.states]
+        weight = jnp.minimum(0.6, c.equilibration * 10 / jnp.sqrt(site.age + 1))
+        curvatures, probe, power = measurements.curvatures(
+            self.problem, key, x, y, batch, *vectors, weight, site.step
+        )
+        values = measurements.values(self.problem, x, y, z, site.directions, batch)
+        return Measured(curvatures, values, probe, power)
+
+    def transform(self) -> Any:
+        return nesterov(self.constants)
+
+    def arguments(
+        self, curvatures: Curvatures, log_norms: Tree, warm_up: Any, speed: Any
+    ) -> list[dict[str, Tree]]:
+        largest, *along = curvatures
+        size = self.constants.step * warm_up / jnp.where(largest == 0, 1, largest)
+        both = {"scales": measurements.preconditioner(log_norms), "size": size * speed}
+        return [both | {"curvature": own} for own in along]
+
+    def thinned(self, signals: Signals, step: Any) -> Signals:
+        return {**signals, "probe": _turns(signals["probe"])[:, step % _TURNS]}
+
+    def rescaled(self, log_norms: Tree, means: Signals, step: jax.Array) -> Tree:
+        turn = jnp.arange(_TURNS)[None] == step % _TURNS
+        change = jnp.where(turn, means["probe"][:, None], 0).ravel()
+        return measurements.equilibrated(log_norms, _vectors.split(change, log_norms))
+
+    def for_gossip(self, compressor: Compressor) -> Compressor:
+        return compressor  # the preconditioner gives the units
+
+    def for_local_steps(self, count: int) -> Rule:
+        c = self.constants
+        constants = c._replace(
+            step=c.step * min(1, LONG / count),
+            friction=1.0,  # with momentum, a move would not stand for its directions
+            equilibration=c.equilibration * count**0.5,  # ℓ moves once in K steps
+        )
+        return dataclasses.replace(self, constants=constants)
+
+    def settling(self, exchanges: jax.Array) -> Any:
+        return exchanges / 100

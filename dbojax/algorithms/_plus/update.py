@@ -1,0 +1,118 @@
+"""One step of x, y and z at one node: what it measures, and how that moves it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax._helpers import _trees
+from dbojax.algorithms._plus import upper
+from dbojax.algorithms._plus.measurements import Numbers
+from dbojax.algorithms._plus.rule import Rule, Site
+from dbojax.algorithms._plus.upper import Upper
+from dbojax.algorithms._server_step import Signals
+from dbojax.base import Calls, Tree, Variables
+
+
+class _RuleState(NamedTuple):
+    """State of the step sizes."""
+
+    monitor: upper.MonitorState
+    log_norms: Tree  # of the preconditioner; with the penalty, of the messages' scales
+    upper: Upper
+    lower: tuple[Any, ...]  # of y and z
+    speed: jax.Array  # factor of all rates that error feedback delays
+
+
+class Replica(NamedTuple):
+    """The variables, the number of steps so far, and the state of their updates."""
+
+    variables: Variables
+    step: jax.Array
+    rule: Any
+
+
+class Update(NamedTuple):
+    """Parts 1 to 4 of the manual, without a node axis and without messages."""
+
+    plan: upper.Plan
+    rule: Rule
+
+    def init(self, x: Tree, y: Tree, speed: jax.Array) -> tuple[Replica, Tree]:
+        """Return the first replica, and the vector of a worker's power iteration."""
+        x, (z, _) = self.plan.projected(x), self.rule.oracle.init(x, y)
+        zeros = optax.tree.zeros_like(_trees.wide(y))
+        of_x: Any = upper.transform(self.plan)
+        of_y = self.rule.transform()
+        moves = of_x.init(x), (of_y.init(y), of_y.init(z))
+        state = _RuleState(upper.MonitorState.first(), zeros, *moves, speed)
+        replica = Replica(Variables(x, y, z), jnp.zeros((), jnp.int32), state)
+        return replica, self.rule.vectors(zeros)
+
+    def calls(self) -> Calls:
+        """Return the cost of `measure`."""
+        return sum(self.rule.oracle.calls, self.rule.calls())
+
+    def named(self, variables: Iterable[Tree], probe: Tree) -> dict[str, Tree]:
+        """Return those of x, y, z and the probe that are signals of the rule."""
+        return dict(zip(self.rule.signals, (*variables, probe), strict=False))
+
+    def floored(self, state: _RuleState) -> upper.Plan:
+        """Return the plan with the floor of Adam's denominator for these messages."""
+        # Sparse messages fill small entries with noise, which Adam must not amplify.
+        c = self.plan.constants
+        return self.plan._replace(constants=c._replace(floor=c.floor / state.speed))
+
+    def trial(self, replica: Replica, batch: Tree) -> tuple[jax.Array, jax.Array]:
+        """Try a step of x; return the two numbers of `upper.bend`."""
+        (x, y, _), _, state = replica
+        given = self.floored(state), state.monitor, state.upper, x, y, batch
+        return upper.bend(self.rule.problem, *given)
+
+    def measure(
+        self, key: jax.Array, replica: Replica, power: Tree, batch: Tree, trial: Any
+    ) -> tuple[dict[str, Tree], Numbers, Tree]:
+        """Return a worker's signals, its numbers, and its next ``power``."""
+        (point, step, state), (f, bend) = replica, trial
+        d, _ = self.rule.oracle.directions(key, *point, (), batch)
+        kept = state.lower, state.log_norms, power, state.monitor.age
+        found = self.rule.measure(key, Site(point, f, d[1:], *kept, step), batch)
+        numbers = Numbers(found.curvatures, found.values, bend)
+        return self.named(_trees.widened(d), found.probe), numbers, found.power
+
+    def moves(
+        self, replica: Replica, signals: Signals, numbers: Numbers, most: Any = None
+    ) -> tuple[Variables, _RuleState]:
+        """Return the changes of the variables before any bounds, and the new state.
+
+        ``most`` limits the step-size multiplier of x.
+        """
+        (x, *ws), step, state = replica
+        plan, own = self.plan, self.floored(state)
+        sizes = state.upper.units(plan, x), state.upper.slopes(own.constants)
+        effect = upper.unit_effect(x, *sizes)
+        monitor = upper.observe(plan, state.monitor, numbers, effect)
+        if most is not None:
+            monitor = monitor._replace(pace=jnp.minimum(monitor.pace, most))
+        state = state._replace(monitor=monitor)
+        of_lower, states = zip(*self._lower(state, ws, signals), strict=True)
+        of_x, adam = upper.transform(own).update(
+            signals["x"], state.upper, x, monitor=monitor, done=step
+        )
+        return Variables(of_x, *of_lower), state._replace(upper=adam, lower=states)
+
+    def _lower(self, state: _RuleState, ws: list, signals: Signals) -> Any:
+        transform, monitor = self.rule.transform(), state.monitor
+        factors = monitor.warm_up(self.plan.constants), state.speed**0.5
+        extras = self.rule.arguments(monitor.curvatures, state.log_norms, *factors)
+        for name, w, own, extra in zip("yz", ws, state.lower, extras, strict=True):
+            yield transform.update(signals[name], own, w, **extra)
+
+    def moved(self, variables: Variables, changes: Variables) -> Variables:
+        """Apply changes, and clip x to its bounds."""
+        x, y, z = map(optax.apply_updates, variables, changes)
+        return Variables(self.plan.projected(x), y, z)
