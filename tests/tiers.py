@@ -89,7 +89,74 @@ CORE = (
         "every_public_name_is_still_there_and_takes_the_same_arguments",
     ),
 )
-GATE = ("tests/compat",)
+GATE = (
+    "tests/compat",
+    "tests/reference",
+    "tests/runner",
+    "tests/_tracing/test_cache.py",
+    # The methods: their contract, their options, and one device against eight.
+    "tests/algorithms/test_contract.py",
+    "tests/algorithms/test_signatures.py",
+    *_in(
+        "algorithms/test_devices.py",
+        "devices_make_no_difference",
+        "a_step_on_eight_devices_sends_what_the_meter_counts",
+    ),
+    *_in(
+        "algorithms/test_local_steps.py",
+        "one_device_equals_eight_and_finds_the_bounded_solution[server]",
+        "one_device_equals_eight_and_finds_the_bounded_solution[ring]",
+    ),
+    *_in(
+        "algorithms/test_plus.py",
+        "residuals_are_reported_and_more_steps_help",
+        "a_rise_of_the_loss_is_reported_and_x_goes_on",
+    ),
+    *_in("algorithms/test_upper_step.py", "three_steps_are_those_of_gradient_descent"),
+    "tests/compressors/test_blockwise.py",
+    "tests/hypergradients/test_contract.py",
+    "tests/hypergradients/test_implicit.py",
+    "tests/models/test_model.py",
+    "tests/optim/test_cd_adam_plus.py",
+    "tests/optim/test_control_variates.py",
+    "tests/solver/test_minimize.py",
+    "tests/solver/test_status.py",
+    # Several processes, real clients, and their checkpoints.
+    *_in(
+        "distributed/test_processes.py",
+        "two_processes_give_the_same_as_one",
+        "a_process_that_ends_does_not_wait",
+    ),
+    *_in("distributed/test_sites.py", "local_processes_listen_on_loopback_alone"),
+    *_in(
+        "distributed/test_bilevel_rounds.py",
+        "fifty_rounds_equal_the_simulation[ef_soba]",
+        "fifty_rounds_equal_the_simulation[ef_soba_plus with a penalty, replicas]",
+    ),
+    *_in(
+        "distributed/test_round_faults.py",
+        "a_client_waits_for_its_state_then_takes_the_last_intact_one",
+        "an_answer_that_would_break_the_model_is_left_out_with_the_reason",
+    ),
+    "tests/distributed/test_identity.py",
+    "tests/distributed/test_minimize_on_clients.py",
+    *_in("checkpoint/test_per_host.py", "two_hosts_save_alone_and_restore_together"),
+    *_in(
+        "checkpoint/test_run_directory.py",
+        "a_damaged_checkpoint_is_told_and_the_older_one_used",
+    ),
+    # The benchmark, and the first examples that a user meets.
+    "tests/bench/test_report.py",
+    "tests/bench/test_store.py",
+    *_in(
+        "integration/test_docs.py",
+        "the_first_example_of_the_readme_succeeds",
+        "the_second_example_of_the_readme_needs_its_upper_level",
+    ),
+    "docs/howto/extending.rst",
+    "docs/howto/resume.rst",
+    "docs/howto/run.rst",
+)
 
 
 def names(test: str) -> set[str]:
