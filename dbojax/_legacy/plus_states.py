@@ -59,6 +59,8 @@ def with_restarts(states: States, paths: list[str]) -> list[str]:
         return [i for i, path in enumerate(paths) if path.startswith(prefixes)]
 
     for rule in states(*_RULE):
+        if not under(f"{rule}speed/", f"{rule}dual/"):
+            continue  # C²DFB+ with an option that 0.5 lacks
         for field, before in ("restarts", "age"), ("above", "ceiling"):
             [i] = under(f"{rule}monitor/{before}/")
             paths.insert(i + 1, f"{rule}monitor/{field}/")
