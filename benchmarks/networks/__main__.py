@@ -122,6 +122,8 @@ def sources(task: Callable[[int], tasks.Task], out: Path) -> list[str]:
     for label, method in ("EF-SOBA+", methods.server), ("C²DFB+", methods.ring):
         part.add(label, method, rate)
         part.add(f"{label}, uncompressed", method, rate, compressor=None)
+    part.add("composed of public parts", methods.composed, rate)
+    part.add("EF-SOBA+, `penalty=2`", methods.server, rate, penalty=2)
     part.tuned("the true weights", methods.weighted, rate)
     noisy = methods.plain, part.tuned(low, methods.plain, 0.01)
     clean = methods.trusted, part.tuned("the trusted data alone", methods.trusted, 0.01)

@@ -43,6 +43,10 @@ REMOVED = {
     "growth": {"growth": 0},  # of the units of x
     "waiting_for_y": {"lag_y": np.inf},
     "waiting_for_z": {"lag_z": np.inf},
+    "brake": {"brake": 1},
+    "trust": {"trust": 1e9},  # which shortens noisy steps of y and z
+    "least_friction": {"friction": 0},
+    "forgetting": {"forget": 1e-6},  # of Adam's first squares
     "floor": {"floor": 1e-6},  # of Adam's denominator
     "control_variates": {"shift": 0},
     "dual": {"dual": 0},  # of the preconditioner on a graph

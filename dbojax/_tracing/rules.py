@@ -53,7 +53,12 @@ def moves(f: Callable, v: Tree, *others: Tree) -> bool:
     def slope(dv, v, *others):
         return jax.jvp(lambda v: f(v, *others), (v,), (dv,))[1]
 
-    program = jax.make_jaxpr(slope)(v, v, *others).jaxpr
+    return reads(slope, v, v, *others)
+
+
+def reads(f: Callable, v: Tree, *others: Tree) -> bool:
+    """Return whether ``f(v, *others)`` uses the values of v."""
+    program = jax.make_jaxpr(f)(v, *others).jaxpr
     _, used = dce_jaxpr(program, [True] * len(program.outvars))
     return any(used[: len(jax.tree.leaves(v))])
 

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import Stages, finish, staged, stages, together
+from dbojax.algorithms import _tie
 from dbojax.base import (
     InnerBatches,
     Problem,
@@ -55,6 +56,7 @@ def run_phase(
     state: State,
     batch: Tree,
     mask: dict,
+    tie: Any = None,
 ) -> Stages[tuple[State, Traffic, Tree]]:
     """Run all rounds of a phase.
 
@@ -69,16 +71,16 @@ def run_phase(
         # An estimator of hypergradients gives the inner batches to its own solver.
         if phase.times == 1 and Estimated.within(state.memory):
             batch = by_node(batch)
-            return (yield from _round(directions, phase, key, state, batch, mask))
+            return (yield from _round(directions, phase, key, state, batch, mask, tie))
         inner = jax.tree.map(lambda leaf: leaf[: phase.times], batch.inner)
         batch = batch.outer
     if phase.times == 1:
-        return (yield from _round(directions, phase, key, state, batch, mask))
+        return (yield from _round(directions, phase, key, state, batch, mask, tie))
 
     def one_round(state, per_round):
         key, samples = per_round
         samples = batch if samples is None else samples
-        one = _round(directions, phase, key, state, samples, mask)
+        one = _round(directions, phase, key, state, samples, mask, tie)
         state, traffic, along = finish(one)
         norm = None if along is None else _trees.norm(nodes.node_mean(sketch(along)))
         return state, (traffic, norm)
@@ -96,7 +98,7 @@ def by_node(batch: InnerBatches) -> InnerBatches:
     return batch._replace(inner=inner)
 
 
-def _round(directions, phase, key, state, batch, mask):
+def _round(directions, phase, key, state, batch, mask, tie):
     """Compute directions at the current point and move all variables of the phase."""
     key_oracle, *key_moves = numbered_keys(key, 1 + len(phase.moves))
     keys = nodes.keys(key_oracle, state.x)
@@ -119,6 +121,8 @@ def _round(directions, phase, key, state, batch, mask):
     for name, result in zip(phase.moves, results, strict=True):
         moved[name], strategies[name], sent = result
         traffic |= sent  # all variables of a phase share their packets
+    if "y" in moved:
+        moved["y"] = _tie.moved(tie, moved["y"], state.y, state.z)
     state = state._replace(memory=memory, strategies=strategies, **moved)
     return state, traffic, along["x"] if "x" in phase.moves else None
 

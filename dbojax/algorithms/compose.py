@@ -18,6 +18,7 @@ from dbojax import _joined, channels, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare
+from dbojax.algorithms import _tie
 from dbojax.algorithms._lower_level import moved_by, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import (
@@ -182,6 +183,7 @@ def compose(
     *phases: Phase,
     participants: int | None = None,
     shared: Shared | None = None,
+    tie: float = 0.0,
 ) -> Algorithm:
     """Build an algorithm that runs the phases one after the other in each step.
 
@@ -193,6 +195,10 @@ def compose(
             default all. It needs strategies over channels with a server.
         shared: a number on which the nodes agree. ``oracle.directions`` gets it as the
             keyword ``shared``.
+        tie: keeps the two copies of :func:`~dbojax.oracles.penalty` together; pass 0.05
+            if y is a network. In each round, y then takes 0.6 of its strategy's move,
+            and this share of the way to z. That sends nothing, but damps the
+            hypergradient along the directions in which y learns slowly.
 
     Returns:
         An algorithm on stacked trees. A batch of type ``dbo.InnerBatches`` has separate
@@ -223,7 +229,16 @@ def compose(
     _check.kind(oracle, Oracle, "oracle", "dbo.oracles.soba(problem)")
     _check_phases(phases, participants, shared)
     common = [n for phase in phases for n, s in phase.moves.items() if is_common(s)]
-    oracle = _joined.oracle(oracle)
+    oracle, tied = _joined.oracle(oracle), _tie.checked(tie)
+    if tied is not None:
+        _check.that(
+            oracle.solution == "z",
+            "`tie` needs an oracle whose z is a copy of y, e.g. `dbo.oracles.penalty`.",
+        )
+        _check.that(
+            "z" in common or "y" not in common,
+            "With `tie`, z needs `dbo.strategies.allreduce` if y has it.",
+        )
 
     def init(x, y):
         x, y = _trees.start(x, y)
@@ -269,7 +284,7 @@ def compose(
             directions = jax.jit(directions, inline=True)  # one trace for all phases
         for phase, key_phase in zip(phases, keys, strict=True):
             state, sent, along = yield from stages(
-                run_phase, directions, phase, key_phase, state, batch, mask
+                run_phase, directions, phase, key_phase, state, batch, mask, tied
             )
             traffic += sent * phase.times
             for name in phase.moves:
@@ -294,7 +309,7 @@ def compose(
     }
     if sum(p.times for p in phases) > 1 or shared or not all(sides.values()):
         return method
-    return with_server_step(method, _server_step(oracle, sides, participants))
+    return with_server_step(method, _server_step(oracle, sides, participants, tied))
 
 
 class _Replica(NamedTuple):
@@ -306,7 +321,9 @@ class _Replica(NamedTuple):
     strategies: dict[str, State]
 
 
-def _server_step(oracle: Oracle, sides: dict, participants: int | None) -> ServerStep:
+def _server_step(
+    oracle: Oracle, sides: dict, participants: int | None, tie: Any
+) -> ServerStep:
     """Return a step that is one exchange with a server, for real clients."""
 
     def variables(replica):
@@ -344,6 +361,7 @@ def _server_step(oracle: Oracle, sides: dict, participants: int | None) -> Serve
 
     def move(replica, means):
         moved, common = each("move", means, replica.strategies, replica._asdict())
+        moved["y"] = _tie.moved(tie, moved["y"], replica.y, replica.z)
         return _Replica(**moved, strategies=common)
 
     return ServerStep(

@@ -10,6 +10,7 @@ import optax
 
 from dbojax import compressors, oracles
 from dbojax._helpers import _check
+from dbojax.algorithms import _tie
 from dbojax.algorithms._plus import (
     automatic,
     gossip,
@@ -59,6 +60,7 @@ def ef_soba_plus(
     lower_step: Step | None = None,
     penalty: float | None = None,
     local_steps: int | None = None,
+    tie: float | None = None,
 ) -> Algorithm:
     r"""EF-SOBA+: SOBA with a server, without step sizes, compressed in both directions.
 
@@ -70,7 +72,8 @@ def ef_soba_plus(
       probes of the lower Hessian equilibrate. A power iteration gives the step size.
     - x moves by Adam. The learning rate of each leaf is scaled by its first size plus
       the distance that it has gone, and decays to zero in the second half of the run.
-    - x slows down while y or z has a large residual.
+    - x slows down while y or z has a large residual, and if its steps promise more
+      than all of f. A large constant in f weakens that brake.
     - If f reads x, its steps start small, and grow only while f follows its linear
       prediction. So x may be a pretrained network.
 
@@ -108,8 +111,10 @@ def ef_soba_plus(
             :func:`~dbojax.oracles.penalty`, which take no second derivatives. y and z
             are then two copies of the model, and no message is rotated. Read the
             result with ``method.solution(state)``: ``state.y`` also trains on f.
-        penalty: lambda of these directions, 2 by default. It suits an f and a g of one
-            scale, such as two mean losses. A larger one has less bias and more noise.
+            These directions ignore a ``stop_gradient`` of y in g, and are then wrong.
+        penalty: lambda of these directions. By default it is half of the ratio of f's
+            and g's smoothness in y, for which the first step takes six more gradients.
+            A larger one has less bias and more noise.
         local_steps: K, the number of steps that each worker takes alone before an
             exchange; try 10 on a slow link. A step of the method is then one exchange,
             and ``steps`` counts these. Control variates remove the drift of the
@@ -118,6 +123,11 @@ def ef_soba_plus(
             or uses one batch K times. A schedule gets the number of exchanges; one
             inside an optax transform gets the number of the worker's local steps. The
             losses in the metrics are those before the local steps.
+        tie: with ``lower_step``, y takes 0.6 of each step, and this share of the way to
+            z. So the copies of a network stay together, and x does not outrun them. It
+            is 0.05 by default, and 0, which is off, with a given ``penalty``. It damps
+            the hypergradient along the directions in which y learns slowly: for an
+            accurate solution of a convex problem, pass a large ``penalty``.
 
     Returns:
         An algorithm whose metrics have ``progress``. A step takes three Hessian-vector
@@ -137,7 +147,7 @@ def ef_soba_plus(
     constants = upper.SERVER if lower_step is None else upper.PENALIZED
     plan = _plan(constants, problem, steps, reach, bounds, upper_step, local_steps)
     ours = automatic.Automatic(problem, oracles.soba(problem), automatic.SERVER)
-    rule = _rule(ours, lower_step, local_steps or 1, penalty, penalized.SERVER)
+    rule = _rule(ours, lower_step, local_steps or 1, penalty, tie)
     if participants is not None:
         _check.count(participants, "participants", "workers")
     messages = _compressors(compressor, rule)
@@ -170,6 +180,7 @@ def c2dfb_plus(
     lower_step: Step | None = None,
     penalty: float | None = None,
     local_steps: int | None = None,
+    tie: float | None = None,
 ) -> Algorithm:
     """C²DFB+: C²DFB without step sizes, and with all messages compressed.
 
@@ -207,10 +218,11 @@ def c2dfb_plus(
             :func:`c2dfb`, as in :func:`ef_soba_plus`. Pass it if y is a network. A
             schedule gets the number of steps; one inside an optax transform gets the
             number of inner rounds.
-        penalty: lambda of these directions, 1 by default, or 2 with ``local_steps``.
+        penalty: lambda of these directions, as in :func:`ef_soba_plus`.
         local_steps: K, the number of steps that each node takes alone, as in
             :func:`ef_soba_plus`. A step of the method is then one round of gossip, in
             which control variates replace gradient tracking.
+        tie: keeps the two copies together, as in :func:`ef_soba_plus`.
 
     Returns:
         An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes
@@ -239,7 +251,7 @@ def c2dfb_plus(
         plan = _plan(constants, problem, steps, reach, bounds, upper_step, local_steps)
         oracle = automatic.differences(problem)
         ours = automatic.Automatic(problem, oracle, automatic.SERVER)
-        rule = _rule(ours, lower_step, local_steps, penalty, penalized.SERVER)
+        rule = _rule(ours, lower_step, local_steps, penalty, tie)
         mix = mix_of(graph, "c2dfb_plus")
         _check.that(
             mix.is_symmetric(),
@@ -253,7 +265,7 @@ def c2dfb_plus(
     if isinstance(inner_steps, _Omitted):
         inner_steps = int(inner_steps) if lower_step is None else 1
     ours = automatic.Automatic(problem, automatic.differences(problem), automatic.GRAPH)
-    rule = _rule(ours, lower_step, inner_steps, penalty, penalized.GRAPH)
+    rule = _rule(ours, lower_step, inner_steps, penalty, tie)
     mix = mix_of(graph, "c2dfb_plus")
     _check.that(
         compressor is None or mix.is_fixed() or mix.is_symmetric(),
@@ -297,15 +309,19 @@ def _transform(step: Step, times: int) -> optax.GradientTransformation:
 
 
 def _rule(
-    ours: Rule, step: Step | None, rounds: int, penalty: float | None, default: float
+    ours: Rule, step: Step | None, rounds: int, penalty: float | None, tie: float | None
 ) -> Rule:
     """Return our rule, or that of a user's step with ``rounds`` updates per step."""
     if step is None:
         _check.that(penalty is None, "`penalty` needs a `lower_step`.")
+        _check.that(tie is None, "`tie` needs a `lower_step`.")
         return ours
-    penalty = default if penalty is None else penalty
-    _check.positive(penalty, "penalty")
-    return penalized.Penalized(ours.problem, _transform(step, rounds), penalty)
+    if penalty is not None:
+        _check.positive(penalty, "penalty")
+    if tie is None:
+        tie = penalized.TIE if penalty is None else 0.0
+    given = _transform(step, rounds), penalty, _tie.checked(tie)
+    return penalized.Penalized(ours.problem, *given)
 
 
 def _compressors(

@@ -15,7 +15,8 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _trees
-from dbojax.base import Channel, Compressor, Tree
+from dbojax._tracing import rules
+from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.channels._codec import DENSE, Link, SummedLink
 from dbojax.channels._links import Server
 
@@ -23,6 +24,7 @@ GAIN = 0.5  # weight of an exchange in the control variates
 # The same on a graph. It is stable for the eigenvalues of I - W up to 4 / (2 + gain),
 # so the consensus steps assume at most this contraction, which keeps them below 4 / 3.
 GRAPH_GAIN, CONTRACTION = 0.75, 2 / 3
+_IDLE = 10  # steps without a gradient, in which a momentum takes up a weight decay
 
 
 class Sizes(NamedTuple):
@@ -48,21 +50,57 @@ def _times(scales: Tree | None, tree: Tree, power: int = 1) -> Tree:
     return jax.tree.map(lambda s, a: a * s**power, scales, tree)
 
 
-def summary(direction: Tree, move: Tree, scales: Tree | None) -> tuple[Tree, Sizes]:
+def unforced(tx: Any, state: State, params: Tree) -> Tree | None:
+    """Return the step that a transform takes without any gradient, e.g. its decay.
+
+    It starts afresh, but with the counts of ``state``, which schedules read. The result
+    is None for a transform that does not read the parameters.
+    """
+    zeros = optax.tree.zeros_like(params)
+    if not rules.reads(lambda v, *given: tx.update(*given, v), params, zeros, state):
+        return None
+
+    def restarted(fresh: Any, old: jax.Array) -> jax.Array:
+        if not jnp.issubdtype(old.dtype, jnp.inexact):
+            return old
+        return jnp.broadcast_to(jnp.asarray(fresh, old.dtype), old.shape)
+
+    def idle(_: Any, carry: tuple) -> tuple:
+        step, state = tx.update(zeros, carry[1], params)
+        return optax.tree.add(wide, optax.tree.cast_like(step, wide)), state
+
+    wide = _trees.widened(zeros)
+    start = wide, jax.tree.map(restarted, tx.init(params), state)
+    step, _ = jax.lax.fori_loop(0, _IDLE, idle, start)
+    return jax.tree.map(lambda a: jnp.where(jnp.isfinite(a), a, 0), step)
+
+
+def summary(
+    direction: Tree, move: Tree, scales: Tree | None, unforced: Tree | None = None
+) -> tuple[Tree, Sizes]:
     """Return the direction for which a node's move stands, and the sizes of both.
 
     ``direction`` is the mean of the corrected ones. It is also the result for gradient
     descent with the preconditioner ``scales**2``, and for a leaf that has not moved.
+
+    An optimizer may rest where the direction is not zero, and its vanishing move must
+    not stand for all of that. So frozen entries do not count, and the move counts as at
+    least as long as the ``unforced`` one that the direction holds back.
     """
 
-    def of_leaf(direction: jax.Array, move: jax.Array) -> tuple[jax.Array, ...]:
-        slope, length = _rms(direction), _rms(move)
+    def of_leaf(direction: jax.Array, move: jax.Array, *drift: jax.Array) -> tuple:
+        free = jnp.where(abs(move) < 1e-6 * _rms(move), 0, direction)
+        slope, length = _rms(free), _rms(move)
+        for own in drift:
+            held = jnp.sum(own * _over(free, slope)) / max(own.size, 1)
+            length = jnp.maximum(length, held.astype(length.dtype))
         along = jnp.where(length > 0, -slope * _over(move, length), direction)
         return along, slope, length
 
-    given = _times(scales, direction), _times(scales, move, -1)
+    given = [_times(scales, direction), _times(scales, move, -1)]
     if not jax.tree.leaves(given):
         return direction, Sizes(direction, direction)
+    given += [] if unforced is None else [_times(scales, unforced, -1)]
     along, *sizes = _joined.map_leaves(of_leaf, *given)
     return _times(scales, along, -1), Sizes(*sizes)
 

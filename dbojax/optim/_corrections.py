@@ -19,6 +19,7 @@ from dbojax.channels import _drift
 from dbojax.channels._codec import DENSE, Link
 from dbojax.nodes import axis
 from dbojax.optim._states import memory_like, state_like
+from dbojax.optim.per_node import split_extra
 
 
 class _Worker(NamedTuple):
@@ -91,15 +92,31 @@ def after_step(state: Corrections, gradients: Tree, taken: jax.Array) -> Correct
     return state._replace(workers=_Worker(control, total, steps + taken))
 
 
-def message(state: Corrections, changes: Tree) -> tuple[Tree, jax.Array]:
+def unforced(
+    inner: Any, extra: dict, n: int | None, states: State, params: Tree
+) -> Tree:
+    """Return `_drift.unforced` of each worker's optimizer."""
+    update, rows = split_extra(inner.update, extra, n)
+
+    def of_worker(rows: list, state: State, params: Tree) -> Tree:
+        own = optax.GradientTransformation(inner.init, functools.partial(update, rows))
+        return _drift.unforced(own, state, params)
+
+    return nodes.vmap(of_worker)(rows, states, params)
+
+
+def message(
+    state: Corrections, changes: Tree, idle: Tree = None
+) -> tuple[Tree, jax.Array]:
     """Return the workers' signals and sizes, given anchor minus parameters."""
 
-    def of_worker(worker: _Worker, change: Tree) -> tuple[Tree, jax.Array]:
+    def of_worker(worker: _Worker, change: Tree, idle: Tree) -> tuple[Tree, jax.Array]:
         direction = _trees.scaled(1 / jnp.maximum(worker.steps, 1), worker.total)
-        along, sizes = _drift.summary(direction, _trees.scaled(-1, change), None)
+        move, idle = _trees.scaled(-1, change), _trees.scaled(worker.steps, idle)
+        along, sizes = _drift.summary(direction, move, None, idle)
         return along, _drift.with_count(_trees.ravel(sizes))
 
-    return nodes.vmap(of_worker)(state.workers, changes)
+    return nodes.vmap(of_worker)(state.workers, changes, idle)
 
 
 def exchange(
@@ -107,9 +124,10 @@ def exchange(
     state: Corrections,
     changes: Tree,
     present: jax.Array,
+    idle: Tree,
 ) -> tuple[Tree, Corrections]:
     """Return the mean change and the new state; ``mean_of`` sends the messages."""
-    signals, sizes = message(state, changes)
+    signals, sizes = message(state, changes, idle)
     sums, channel = mean_of((signals, sizes), state.channel)
     mean, sizes, share = _drift.of_present(*sums)
     numbers = jax.tree.map(lambda a: jax.ShapeDtypeStruct((), a.dtype), mean)

@@ -29,6 +29,7 @@ class Rule(NamedTuple):
     keep_unsent: float
     samples: jax.Array | None  # (n,) of each worker; None: all count the same
     corrects: bool = False  # with control variates, whose state wraps the channel's
+    unforced: Any = None  # for these: stacked parameters -> `_drift.unforced` of each
 
 
 class _Outer(NamedTuple):
@@ -166,7 +167,8 @@ def _exchange(rule, key, mask, held, params):
         mean_of = functools.partial(_server_mean, rule, key, finite, mask)
         if rule.corrects:
             present, _ = counted(finite, mask, shared=True)
-            gradient, memory = _corrections.exchange(mean_of, memory, change, present)
+            given = memory, change, present, rule.unforced(params)
+            gradient, memory = _corrections.exchange(mean_of, *given)
         else:
             gradient, memory = mean_of(change, memory)
     else:

@@ -213,8 +213,11 @@ def local_updates(
                 step = functools.partial(_corrected, step)
             changes, state = step(gradients, state, params)
             parts = _exchanges.split(params, fragments)
+            idle = functools.partial(
+                _corrections.unforced, inner, extra, n, state.inner
+            )
             changes, state = _exchanges.outer_step(
-                rule, parts, state, params, changes, mask, sync
+                rule._replace(unforced=idle), parts, state, params, changes, mask, sync
             )
             return _trees.first(changes) if is_apart(axis_name) else changes, state
 

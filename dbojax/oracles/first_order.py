@@ -36,6 +36,10 @@ def penalty(problem: Problem, weight: float | jax.Array) -> Oracle:
     directions are divided by :math:`\lambda`, so that the same step size suits every
     ``weight``. The bias of the hypergradient is :math:`O(1/\lambda)`.
 
+    The difference in :math:`d_x` ignores a ``stop_gradient`` of y in g, such as that of
+    a weight that reads a detached loss, and may then have the wrong sign. If y is a
+    network, pass ``tie=0.05`` to :func:`~dbojax.algorithms.compose`.
+
     Args:
         problem: the two objectives of one node.
         weight: lambda > 0. Use float64 if it is above 1000.

@@ -11,6 +11,12 @@ Columns = Mapping[str, np.ndarray]
 _NETWORK = (
     "If y is a network, pass its optimizer as `lower_step`; otherwise add a ridge to g."
 )
+_SLOWER = (
+    "Lower the step size (`upper_step` or `reach`), or raise `lower_step` if y lags "
+    "behind x; with a penalty, pass `tie=0.05`. The earlier value may also be too low, "
+    "if y had not converged then."
+)
+_LOSSES = "hyperobjective", "upper", "lower", "loss"  # the first that a run has counts
 _MESSAGES = {
     "overrun": "x did not move in the last {:.0f} steps, beyond the method's `steps`. "
     "Create the method with the number of steps of the whole run.",
@@ -20,8 +26,8 @@ _MESSAGES = {
     "curvature": "z diverges, and g is not convex in y: it has negative curvature, and "
     f"the relative residual of z is {{:.2g}}. {_NETWORK}",
     "diverged": f"z diverges: its relative residual is {{:.2g}}. {_NETWORK}",
-    "rise": "The upper loss is {:.3g} above its value at the start. That value may be "
-    "too low, if y had not converged when x began to move.",
+    "rise": f"The upper loss is {{:.3g}} above its value at the start. {_SLOWER}",
+    "worse": f"The run got worse: its loss ends {{:.3g}} above its best. {_SLOWER}",
     "residual_y": "y has not converged: its residual changes the upper loss by {:.2g} "
     "times the decrease since the start. Increase `steps`.",
     "residual_z": "z has not converged: its relative residual is {:.2g}. Increase "
@@ -39,7 +45,7 @@ def problems_of(history: Columns, runs: int | None) -> list[str]:
         _standing(history),
         _untrusted(history),
         _far(history),
-        *_of_rule(history),
+        *_of_runs(history, runs),
     )
     return [problem for problem in problems if problem]
 
@@ -93,13 +99,17 @@ def _far(history: Columns) -> str:
     )
 
 
-def _of_rule(history: Columns) -> Iterator[str]:
-    """Yield what `Progress` says against a run, or against any of several."""
+def _of_runs(history: Columns, runs: int | None) -> Iterator[str]:
+    """Yield what the losses and `Progress` say against a run, or any of several."""
     names = [name for name in history if name.startswith("progress_")]
+    names += [
+        n for n in _LOSSES if n in history and history[n].shape[1:] in ((), (runs,))
+    ]
     if not names:
         return
     shape, worst = history[names[0]].shape, {}
-    names = [n for n in (*names, "upper") if np.shape(history.get(n, ())) == shape]
+    names += "upper", "hypergrad_norm"
+    names = [name for name in names if np.shape(history.get(name, ())) == shape]
     for run in np.ndindex(shape[1:]):
         own = {n.removeprefix("progress_"): history[n][:, *run] for n in names}
         for name, value in _findings(own):
@@ -131,9 +141,12 @@ def _findings(run: Columns) -> Iterator[tuple[str, float]]:
         yield "curvature" if measured("curvature").min() < -0.01 else "diverged", end
     else:
         # The noise of minibatches alone gives z a relative residual of 1 to 4.
-        y, z = (_tail(of_y).min(), 0) if _is_noisy(upper) else (of_y[-1], of_z[-1])
+        y, z = of_y[-1], _tail(of_z).min()
+        y, z = (_tail(of_y).min(), 0) if _is_noisy(upper) else (y, z)
+        losses = next((a for a in map(measured, _LOSSES) if len(a) > 1), upper)
+        rise, lost = measured("rise")[-1], _lost(losses, measured("hypergrad_norm"))
         symptoms = (
-            ("rise", measured("rise")[-1], 0),
+            ("rise", rise, 0) if rise else ("worse", lost, 0),
             ("residual_y", y, 0.1),
             ("residual_z", z, 0.5),
             ("disagreement", measured("disagreement")[-1], 0.2),
@@ -144,6 +157,23 @@ def _findings(run: Columns) -> Iterator[tuple[str, float]]:
 def _tail(values: np.ndarray) -> np.ndarray:
     """Return the last fifth, rounded up."""
     return values[-len(values) // 5 :]
+
+
+def _lost(losses: np.ndarray, norms: np.ndarray) -> float:
+    """Return how far the last fifth of a run is above its best tenth, if that counts.
+
+    It must exceed the noise, and undo a good part of what the run had gained. A run
+    whose hypergradient has vanished is excused: only a lagging y gave it lower losses.
+    """
+    if len(losses) < 10 or np.median(_tail(norms)) < 0.01 * _tail(norms[::-1]).mean():
+        return 0.0
+    losses = np.clip(losses.astype(float), -1e300, 1e300)
+    tenths = np.array_split(losses, 10)
+    best, start = min(tenths, key=np.mean), losses[: 1 + len(losses) // 50].mean()
+    lost = _tail(losses).mean() - best.mean()
+    noise = np.median(abs(np.diff(losses, 2))) / len(best) ** 0.5
+    least = max(4 * noise, 0.3 * (start - best.mean()), 0.01 * abs(best.mean()))
+    return float(lost) if lost > least else 0.0
 
 
 def _is_noisy(upper: np.ndarray) -> bool:

@@ -99,18 +99,21 @@ class History(Mapping[str, np.ndarray]):
     def problems(self) -> list[str]:
         """Return reasons not to trust the result, in sentences; empty if it sees none.
 
-        They concern hypergradients that were zero or had a large error, a lower
-        variable that is far from its solution, and runs that are all alike. C²DFB+ and
-        EF-SOBA+ also report steps of x that were too large for f, a z that diverges,
-        the residuals of y and z, the nodes' disagreement, an upper loss above its
-        start, and steps beyond their ``steps``.
+        They concern a loss that ends well above its best (the column
+        ``hyperobjective``, or else ``upper``, ``lower`` or ``loss``), hypergradients
+        that were zero or had a large error, a lower variable that is far from its
+        solution, and runs that are all alike.
+
+        C²DFB+ and EF-SOBA+ also report steps of x that were too large for f, a z that
+        diverges, the residuals of y and z, the nodes' disagreement, an upper loss above
+        its start, and steps beyond their ``steps``.
 
         Silence is no proof. A history cannot show whether x is optimal, or was only
         too slow: :func:`minimize` measures that. It sees neither overfitting, nor
         damage to a network whose loss still falls, nor the steps that ``measure``
         skips. With minibatches, it cannot tell a moderate residual of z from noise.
-        With ``lower_step``, there are no residuals, so it does not see a poor learning
-        rate or ``penalty``.
+        With ``lower_step``, there are no residuals, so it sees a poor learning rate or
+        ``penalty`` only if the loss rises.
         """
         return problems_of(self, self.runs) + [self._drift] * bool(self._drift)
 

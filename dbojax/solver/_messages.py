@@ -22,7 +22,10 @@ FAILURES = {
 }
 SMOOTHING = "If g has a term `abs(y)`, smooth it: write `jnp.sqrt(y**2 + 1e-6)`."
 # Methods that need no exact lower solution, for a shared and for a personal y.
-SHARED = "If y is a network, pass `method=dbo.algorithms.ef_soba_plus, steps=1000`."
+SHARED = (
+    "If y is a network, pass `steps=1000` and `method=functools.partial("
+    "dbo.algorithms.ef_soba_plus, lower_step=optax.adam(1e-3))`."
+)
 PERSONAL = (
     "If y is a network, unroll its training: pass `dbo.algorithms.fg2u_plus` with your "
     "step sizes as `method`."

@@ -3,6 +3,7 @@
 import collections
 
 import numpy as np
+from scipy.stats import gmean
 
 from tests.reference.gossip import identity
 from tests.reference.plus import (
@@ -11,11 +12,13 @@ from tests.reference.plus import (
     Link,
     Monitor,
     avg,
+    first_weights,
     measure,
     normalized,
     penalized,
     probe_weight,
     rms,
+    tied,
     unit,
     warm,
 )
@@ -32,9 +35,10 @@ def over(a, b):
     return a / np.where(b > 0, b, np.inf)
 
 
-def summary(d, u, S, leaves):
+def summary(d, u, S, leaves, idle=0):
     """Return the direction for which a move stands, and its sizes."""
     sigma, omega = by_leaf(S * d, leaves), by_leaf(u / S, leaves)
+    omega = np.maximum(omega, np.mean(idle * over(d, sigma)))
     return np.where(omega > 0, -sigma * over(u, omega) / S**2, d), sigma, omega
 
 
@@ -98,9 +102,9 @@ class Site:
 class PenalizedSite(Site):
     """A node whose `lower_step` is descent with the momentum 1 / 2. Its ℓ stays 0."""
 
-    def __init__(self, *given, weight, eta):
+    def __init__(self, *given, weight, tie, eta):
         super().__init__(*given)
-        self.weight, self.eta, self.adam.rate = weight, eta, 0.02
+        self.weight, self.tie, self.eta, self.adam.rate = weight, tie, eta, 0.02
 
     def walk(self, t, start, corrections, common, signs):
         own, v, total = self.monitor, dict(start), {m: 0 * start[m] for m in NAMES}
@@ -110,7 +114,8 @@ class PenalizedSite(Site):
                 beta = self.adam.beta(self.node, v["x"], v["y"], own)
             own.observe(n, 0, 0, np.zeros(3), 0, beta)
             own.p = min(own.p, common.p)
-            directions = penalized(self.node, v["x"], v["y"], v["z"], self.weight)
+            weight = self.weight if t else self.first_weight
+            directions = penalized(self.node, v["x"], v["y"], v["z"], weight)
             for m, d in zip("xyz", directions, strict=True):
                 d = d - corrections[m]
                 total[m] = total[m] + d / self.K
@@ -118,8 +123,13 @@ class PenalizedSite(Site):
                     v[m] = v[m] + self.adam.move(v[m], d, own, n, n)
                 else:
                     self.e[m] = self.e[m] / 2 + d
-                    v[m] = v[m] - self.eta * self.e[m]
-        sums = {m: summary(total[m], v[m] - start[m], 1, self.leaves[m]) for m in NAMES}
+                    tie = self.tie if m == "y" else 0
+                    v[m] = v[m] + tied(tie, -self.eta * self.e[m], v[m], v["z"])
+        idle = {"y": self.K * self.tie * (v["z"] - v["y"])}
+        sums = {
+            m: summary(total[m], v[m] - start[m], 1, self.leaves[m], idle.get(m, 0))
+            for m in NAMES
+        }
         E = self.adam.U(start["x"]) @ self.adam.rms(self.adam.D())
         return v, sums, np.array([0, 0, 0, 0, E])
 
@@ -131,6 +141,10 @@ def setting(nodes, x, y, leaves, signs, delay=0, **penalty):
     start = dict(zip(NAMES, (x, y, y if penalty else 0 * y, 0 * y), strict=True))
     site = PenalizedSite if penalty else Site
     sites = [site(node, x, d, leaves, N, K, **penalty) for node in nodes]
+    if penalty:
+        weights = first_weights(nodes, x, y, signs[0, :, 0], penalty["weight"])
+        for site, own in zip(sites, weights, strict=True):
+            site.first_weight, site.weight = own, gmean(weights)
     return sites, Monitor(c, N), start
 
 

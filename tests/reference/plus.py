@@ -5,6 +5,7 @@ import math
 
 import numpy as np
 from numpy.linalg import norm
+from scipy.stats import gmean
 
 from tests.reference.gossip import gossip, identity
 from tests.reference.pages import copies, means, soba_directions
@@ -81,13 +82,14 @@ class Nesterov:
 
 
 class Monitor:
-    """The curvatures, and the multiplier p that the residuals allow."""
+    """The curvatures, and the multiplier p that the residuals and the brake allow."""
 
     def __init__(self, c, N):
-        self.c, self.N = c, N
+        self.c, self.N, self.f_0, self.f_hat = c, N, 0, 0
         self.L = self.kappa = self.tau = self.p = self.r_bar = self.r_hat = 0.0
 
-    def observe(self, t, largest, k, r, E, beta=0):
+    def observe(self, t, largest, k, r, E, beta=0, f=None):
+        """Without f, there is no brake."""
         c, tried = self.c, self.tried()
         self.L, self.kappa = max(largest, 0.9 * self.L), np.where(k, k, self.kappa)
         r_bar = self.r_bar = avg(self.r_bar, r, c.theta, t)
@@ -97,7 +99,14 @@ class Monitor:
         lag_z = rho(s[1], min(abs(r_bar[1] + r_bar[2]), r_hat[2])) / c.z
         speed = warm(c, t) / (1 + lag_y**2 + lag_z**2)
         limit = tried * np.clip((beta * tried) ** -0.25, 0.25, 1.5) if beta else 1
-        self.p = 0 if self.tau < c.t_x and t < self.N / 5 else min(speed, limit)
+        waits, B = self.tau < c.t_x and t < self.N / 5, 1
+        if f is not None:
+            self.f_hat = avg(self.f_hat, abs(f), c.theta, t)
+            B = np.clip(rho(E, max(abs(self.f_0), self.f_hat)), 1, 50)
+            if waits:
+                earlier = self.f_0 if 2 * self.tau > c.t_x else -np.inf
+                self.f_0 = max(earlier, f + abs(r[0]))
+        self.p = 0 if waits else min(speed / B, limit)
         self.tau += speed
 
     def tried(self):
@@ -190,7 +199,9 @@ def ef_soba_plus(nodes, x, y, leaves, signs, C=identity, delta=1):
         # 3. The residuals set the speed of x
         E = adam.U(x) @ adam.rms(adam.D())
         beta = np.mean([adam.beta(node, x, v[0], monitor) for node in nodes])
-        monitor.observe(t, largest, k * np.eye(2)[t % 2], r, E, beta)
+        f = np.mean([node.value(x, v[0]) for node in nodes])
+        f = None if beta and adam.x0.any() else f
+        monitor.observe(t, largest, k * np.eye(2)[t % 2], r, E, beta, f)
 
         # 2. y and z move
         eta = np.sqrt(phi) * c.eta * warm(c, t + 1) / monitor.L
@@ -265,10 +276,10 @@ def c2dfb_plus(nodes, x, y, leaves, signs, W, K, C=identity, delta=1):
             (*_, r, change[i], largest[i], k), pi[i] = measure(node, *at)
             r[:2] = z @ Y.T[i], z @ Z.T[i]
             sizes = adam[i].U(X.V[i]), adam[i].rms(adam[i].D())
-            sent.append((k * np.eye(2)[t % 2], r, *sizes))
+            sent.append((k * np.eye(2)[t % 2], r, *sizes, node.value(X.V[i], Y.V[i])))
         agreed.append((largest.max(), *means(sent)))
-        *numbers, U, slopes = agreed[max(t - delay, 0)]
-        monitor.observe(t, *numbers, U @ slopes)
+        *numbers, U, slopes, f = agreed[max(t - delay, 0)]
+        monitor.observe(t, *numbers, U @ slopes, 0, f)
 
         # 4. y and z take K rounds
         eta = speed * c.eta * warm(c, t + 1) / np.maximum(monitor.L, largest)
@@ -290,30 +301,55 @@ def penalized(node, x, y, z, weight):
     return f_x + weight * (g_x - h_x), g_y + f_y / weight, h_z
 
 
-def penalized_server(nodes, x, y, leaves, signs, weight, eta, C, delta):
+def default_weight(node, x, y, xi):
+    """Return a node's own λ, from two power iterations on differences of gradients."""
+    h, L = 0.03 * max(norm(y), 1), []
+    for gradients in node.upper, node.lower:
+        v = xi
+        for _ in range(2):
+            v = gradients(x, y + h * unit(v))[1] - gradients(x, y)[1]
+        L.append(norm(v) / h)
+    least = norm(node.upper(x, y)[1]) / (4 * max(norm(y), len(y) ** 0.5))
+    return 0.5 * max(L[0], least) / L[1]
+
+
+def first_weights(nodes, x, y, signs, weight):
+    pairs = zip(nodes, signs, strict=True)
+    return [weight or default_weight(node, x, y, xi) for node, xi in pairs]
+
+
+def tied(tie, move, y, z):
+    return 0.6 * move + tie * (z - y) if tie else move
+
+
+def penalized_server(nodes, x, y, leaves, signs, weight, tie, eta, C, delta):
     """EF-SOBA+ whose `lower_step` is descent with the momentum 1 / 2."""
     phi, v, u = min(1, delta / 0.6), np.array([y, y]), 0
     monitor, adam = Monitor(SERVER, len(signs)), Adam(x, leaves, 0.2 / phi, 0.04)
     exchange, G = with_server(C, phi), 1
+    own = first_weights(nodes, x, y, signs[0], weight)
     for t in range(monitor.N):
-        rows = zip(*(penalized(node, x, *v, weight) for node in nodes), strict=True)
+        pairs = zip(nodes, [gmean(own)] * len(own) if t else own, strict=True)
+        rows = zip(*(penalized(node, x, *v, w) for node, w in pairs), strict=True)
         beta = np.mean([adam.beta(node, x, v[0], monitor) for node in nodes])
         dx, *dv = map(exchange, "xyz", rows, (np.where(adam.D(), adam.D(), 1), G, G))
         s = np.square(dv).sum(0)
         G = np.sqrt(avg(G**2, s + (0.01 + 1e-8) * s.mean(), 0.05, t))
         monitor.observe(t, 0, 0, np.zeros(3), 0, beta)
         u = u / 2 + np.array(dv)
-        x, v = x + adam.move(x, dx, monitor, t, t), v - eta * u
+        moves = np.array([tied(tie, -eta * u[0], *v), -eta * u[1]])
+        x, v = x + adam.move(x, dx, monitor, t, t), v + moves
         yield x, *v, monitor.p
 
 
-def penalized_graph(nodes, x, y, leaves, signs, weight, eta, C, delta, W):
+def penalized_graph(nodes, x, y, leaves, signs, weight, tie, eta, C, delta, W):
     """The same for C²DFB+, with one inner round and a consensus step above 0.6."""
     n, gamma = len(nodes), min(1, delta / max(1 - np.diag(W)))
     X = Tracking(copies(x, n), W, C, gamma)
     Y, Z = (Tracking(copies(y, n), W, C, 0.6) for _ in "yz")
     monitor, adam = Monitor(GRAPH, len(signs)), [Adam(x, leaves) for _ in nodes]
     agreed, U, u = [], 1, {Y: 0, Z: 0}
+    weight = gmean(first_weights(nodes, x, y, signs[0], weight))
 
     def directions():
         rows = map(penalized, nodes, X.V, Y.V, Z.V, [weight] * n)
@@ -329,8 +365,10 @@ def penalized_graph(nodes, x, y, leaves, signs, weight, eta, C, delta, W):
         )
         beta, U = agreed[max(t - math.ceil(n / 2), 0)]
         monitor.observe(t, 0, 0, np.zeros(3), 0, beta)
+        y, z = Y.V, Z.V
         for V, D in zip((Y, Z), directions()[1:], strict=True):
             V.track(D, 1)
             u[V] = u[V] / 2 + V.T
             V.move(-eta * u[V], 1)
+        Y.V = y + tied(tie, Y.V - y, y, z)
         yield X.V[-1], Y.V[-1], Z.V[-1], monitor.p

@@ -57,10 +57,18 @@ def test_c2dfb_plus(key):
     assert_same(*given, local_steps.on_graph, key, W=dbo.topology.metropolis(star))
 
 
+@pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
-def test_with_a_lower_step(form, key):
-    options = {"compressor": None, "lower_step": optax.sgd(1e-4, 0.5), "penalty": 3.0}
-    loop, twin = local_steps.with_server, {"weight": 3, "eta": 1e-4}
+def test_with_a_lower_step(form, weight, key):
+    options = {
+        "compressor": None,
+        "lower_step": optax.sgd(1e-4, 0.5),
+        "penalty": weight,
+    }
+    loop, twin = (
+        local_steps.with_server,
+        {"weight": weight, "tie": 0 if weight else 0.05, "eta": 1e-4},
+    )
     if form == "ef_soba_plus":
         twin["steps"] = 70  # without a `lower_step`, x would wait for longer
     else:

@@ -101,8 +101,9 @@ def test_c2dfb_plus(delta, key):
     assert_same(method, plus.c2dfb_plus, key, 1, W=weights, K=2, **twin)
 
 
+@pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
-def test_the_penalty_and_the_trial_steps_of_x(form, key):
+def test_the_penalty_and_the_trial_steps_of_x(form, weight, key):
     def upper(x, y, b):
         return PROBLEM.upper(x, y, b) + 50 * jnp.sum(jnp.hstack(x) ** 2)
 
@@ -112,7 +113,10 @@ def test_the_penalty_and_the_trial_steps_of_x(form, key):
         options["graph"], twin["W"] = RING, (np.eye(N) + RING) / 3
         loop = plus.penalized_graph
     build = getattr(dbo.algorithms, form)
-    method = build(PROBLEM._replace(upper=upper), STEPS, penalty=3.0, **options)
-    pace = assert_same(method, loop, key, 0, worker=Reading, weight=3, eta=2e-4, **twin)
+    method = build(PROBLEM._replace(upper=upper), STEPS, penalty=weight, **options)
+    twin |= {"weight": weight, "tie": 0 if weight else 0.05, "eta": 2e-4}
+    pace = assert_same(
+        method, loop, key, int("graph" in options), worker=Reading, **twin
+    )
     assert pace[pace > 0][0] < 0.031
     assert (np.diff(pace) < 0).any()  # there are no residuals that could lower it

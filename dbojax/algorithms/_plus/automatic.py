@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -20,7 +21,7 @@ from dbojax.algorithms._plus.measurements import (
 )
 from dbojax.algorithms._plus.rule import Measured, Rule, Site
 from dbojax.algorithms._server_step import Signals
-from dbojax.base import Calls, Compressor, Oracle, Problem, Tree
+from dbojax.base import Calls, Compressor, Oracle, Problem, State, Tree, Variables
 
 _TURNS = 4  # each step sends the probe's result for one in so many entries of y
 
@@ -118,12 +119,26 @@ class Automatic(Rule):
     signals = "x", "y", "z", "probe"
     accelerated = "y", "z"
     rotates = True
+    tie = None
 
     def calls(self, beside_oracle: bool = True) -> Calls:
         return Calls(gradients=0 if beside_oracle else 1, products=3)
 
     def vectors(self, zeros: Tree) -> Tree:
         return zeros
+
+    def calibrated(
+        self,
+        known: Curvatures,
+        key: jax.Array,
+        point: Variables,
+        batch: Tree,
+        step: Any,
+    ) -> Curvatures:
+        return known
+
+    def memory(self, known: Curvatures) -> State:
+        return ()
 
     def measure(self, key: jax.Array, site: Site, batch: Tree) -> Measured:
         (x, y, z), c = site.point, self.constants
@@ -134,6 +149,13 @@ class Automatic(Rule):
         )
         values = measurements.values(self.problem, x, y, z, site.directions, batch)
         return Measured(curvatures, values, probe, power)
+
+    def remembered(self, old: Curvatures, found: Curvatures, age: Any) -> Curvatures:
+        latest = jax.tree.map(lambda a, b: jnp.where(a == 0, b, a), found, old)
+        return latest._replace(largest=jnp.maximum(found.largest, 0.9 * old.largest))
+
+    def unforced(self, states: Sequence[State], y: Tree, z: Tree) -> list[Tree]:
+        return [None, None]
 
     def transform(self) -> Any:
         return nesterov(self.constants)

@@ -192,7 +192,7 @@ class _Method:
         state = states.checked(self.init, state, _RuleState)
         check_batch(self.rule.problem, state, batch, self.inner_steps)
         key_x, key_probe, key_norms, key_lower = numbered_keys(key, 4)
-        memory, state = state.memory, state._replace(memory=())
+        memory, state = state.memory, self._for_oracle(state, state.memory)
         rounds = self._rounds_on(batch)
 
         # 1 and 2. x is first: once y and z fit a batch, it gives a biased direction.
@@ -206,7 +206,7 @@ class _Method:
         memory, bend = self.agree(memory, own, nodes.one(state.x))
         # 4.
         lower = self.lower_rounds(state, memory, own.curvatures.largest)
-        state, sent_lower, _ = rounds(lower, key_lower, state)
+        state, sent_lower, _ = rounds(lower, key_lower, self._for_oracle(state, memory))
 
         memory = memory._replace(log_norms=log_norms, power=power)
         state = state._replace(memory=memory, step=state.step + 1)
@@ -289,7 +289,8 @@ class _Method:
         f, bend = upper.bend(self.rule.problem, plan, monitor, adam, x, y, batch)
         lower, age = [node.strategies[n] for n in "yz"], monitor.age
         kept = [own.tracker for own in lower], [own.optimizer for own in lower]
-        site = Site(node.point, f, *kept, node.log_norms, node.power, age, age)
+        known = self.rule.calibrated(monitor.curvatures, key, node.point, batch, age)
+        site = Site(node.point, f, *kept, node.log_norms, node.power, known, age, age)
         found = self.rule.measure(key, site, batch)
         change = optax.tree.sub(found.probe, node.dual)
         log_norms = measurements.equilibrated(node.log_norms, change)
@@ -311,7 +312,8 @@ class _Method:
         then = jnp.maximum(memory.monitor.age - (len(queue) - 1), 0)
         numbers = Numbers.unpacked(sent, values, then)
         effect = upper.unit_effect(like, units, slopes)
-        monitor = upper.observe(self.plan, memory.monitor, numbers, effect)
+        given = memory.monitor, numbers, effect, numbers.bend > 0
+        monitor = upper.observe(self.plan, self.rule, *given)
         return memory._replace(monitor=monitor, numbers=queue), numbers.bend
 
     def lower_rounds(
@@ -364,7 +366,14 @@ class _Method:
         """Return ``(phase, key, state) -> (state, traffic, direction of x)``."""
         local = _joined.oracle(self.rule.oracle).directions
         directions = jax.jit(at_all_nodes(local, ()), inline=True)  # traced once
-        return functools.partial(run_phase, directions, batch=batch, mask={})
+        return functools.partial(
+            run_phase, directions, batch=batch, mask={}, tie=self.rule.tie
+        )
+
+    def _for_oracle(self, state: BilevelState, memory: _RuleState) -> BilevelState:
+        """Return the state with the oracle's memory in place of ours."""
+        own = self.rule.memory(memory.monitor.curvatures)
+        return state._replace(memory=_each(state, own))
 
     def _speed(self, memory: _RuleState) -> jax.Array:
         """Return the factor of the step sizes that slow gossip requires."""

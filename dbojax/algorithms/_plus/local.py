@@ -46,7 +46,7 @@ class Report(NamedTuple):
     curvatures: Curvatures
     effect: jax.Array  # see `upper.unit_effect`
     pace: jax.Array
-    overshoot: jax.Array
+    overshoot: jax.Array  # positive if f reads x, also while x waits
 
 
 class Walk(NamedTuple):
@@ -92,9 +92,7 @@ class LocalSteps(NamedTuple):
         c, count = self.plan.constants, self.length
         # A node's own residuals say little, so x waits for those of all nodes.
         constants = c._replace(rate=c.rate / 2, wait=0)
-        plan = self.plan._replace(
-            constants=constants, times=count, reads_residuals=False
-        )
+        plan = self.plan._replace(constants=constants, times=count, is_common=False)
         return Update(plan, self.rule.for_local_steps(count))
 
     def init(self, x: Tree, y: Tree) -> tuple[dict[str, Tree], Node]:
@@ -140,14 +138,24 @@ class LocalSteps(NamedTuple):
             moves["probe"] = _trees.scaled(-1, directions["probe"])
             end["probe"] = optax.tree.add(start["probe"], moves["probe"])
         along, sizes, rule = {}, {}, last.replica.rule
+        unforced = _trees.scaled(count, self._unforced(last.replica))
         for n, scales in scales_of(start).items():
-            along[n], sizes[n] = _drift.summary(directions[n], moves[n], scales)
+            own = directions[n], moves[n], scales, unforced.get(n)
+            along[n], sizes[n] = _drift.summary(*own)
         if self.plan.bounds is not None:
             along["x"] = self._within_bounds(along["x"], variables.x, moves["x"])
         samples = _trees.first(inner) if is_fresh else batch
         report = self._report(variables, rule, samples, *measured)
         walk = Walk(end, along, sizes, report, directions["x"])
         return walk, Node(rule._replace(log_norms=()), last.power)
+
+    def _unforced(self, replica: Replica) -> Named:
+        """Return the moves of one step that no gradient causes, or None."""
+        (x, y, z), _, state = replica
+        of_x = self.plan.optimizer and _drift.unforced(
+            _joined.transform(self.plan.optimizer), state.upper.given, _trees.widened(x)
+        )
+        return Variables(of_x, *self.rule.unforced(state.lower, y, z))._asdict()
 
     def _within_bounds(self, direction: Tree, x: Tree, move: Tree) -> Tree:
         """Shorten each entry of a direction as much as the bounds shorten its move.
@@ -176,7 +184,10 @@ class LocalSteps(NamedTuple):
         trial = jax.lax.cond(
             tries, lambda: update.trial(replica, batch), lambda: before
         )
-        signals, numbers, power = update.measure(key, replica, power, batch, trial)
+        known = optax.tree.where(monitor.age > 0, monitor, replica.rule.monitor)
+        signals, numbers, power = update.measure(
+            key, replica, power, batch, trial, known
+        )
         # Along a negative curvature, each step multiplies a node's drift.
         least = jnp.minimum(*replica.rule.monitor.curvatures[1:])
         bound = -_GROWTH * min(self.length, LONG) * least
@@ -217,7 +228,7 @@ class LocalSteps(NamedTuple):
             rule.monitor.curvatures._replace(largest=largest.mean()),
             upper.unit_effect(start.x, *sizes),
             rule.monitor.pace,
-            bends.mean() * rule.monitor.pace,
+            bends.mean() * jnp.maximum(rule.monitor.pace, 1e-12),
         )
         return jax.tree.map(lambda a: jnp.asarray(a, float), report)
 
@@ -236,8 +247,9 @@ class LocalSteps(NamedTuple):
             wait=jnp.maximum(3 / count, share) + delay,
             lag_y=2 * c.lag_y,
         )
-        given = Numbers(mean.curvatures, mean.values, jnp.zeros(())), mean.effect
-        return upper.observe(self.plan._replace(constants=constants), monitor, *given)
+        numbers = Numbers(mean.curvatures, mean.values, jnp.zeros(()))
+        given = self.rule, monitor, numbers, mean.effect, mean.overshoot != 0
+        return upper.observe(self.plan._replace(constants=constants), *given)
 
     def metrics(
         self,

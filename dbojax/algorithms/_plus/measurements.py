@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +17,7 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _trees, _vectors
-from dbojax._helpers._derivatives import hessian_in_y
+from dbojax._helpers._derivatives import gradient_in_y, hessian_in_y
 from dbojax._helpers._hashing import hashed
 from dbojax.base import Compressor, Problem, Tree, by_level
 from dbojax.compressors import direct
@@ -180,6 +180,39 @@ def curvatures(
         return jnp.log1p(_trees.times(weight, excess))
 
     return found, jax.tree.map(change, probed), power
+
+
+def log_ratio(
+    problem: Problem, key: jax.Array, x: Tree, y: Tree, batch: Tree
+) -> jax.Array:
+    """Return the logarithm of f's smoothness in y over g's; 0 if one is unknown.
+
+    Each comes from two power iterations on differences of gradients. The gradients
+    themselves would not do, since y may start at a minimum of either objective.
+    """
+    wide = _trees.widened(y)
+    length = _trees.norm(wide)
+    radius, signs = 0.03 * jnp.maximum(length, 1), _signs(key, wide)
+
+    def norms(loss: Callable, rows: Tree) -> tuple[jax.Array, jax.Array]:
+        """Return the norm of the gradient, and the smoothness."""
+
+        def turn(carry: tuple, is_first: jax.Array) -> tuple[tuple, jax.Array]:
+            at_y, v = carry
+            shifted = optax.apply_updates(y, _trees.scaled(radius, direction_of(v)))
+            image = _trees.difference(gradient_in_y(loss, x, shifted, rows), at_y)
+            carry = optax.tree.where(is_first, (image, signs), (at_y, image))
+            return carry, _trees.norm(image)
+
+        zeros = optax.tree.zeros_like((wide, wide))
+        _, found = jax.lax.scan(turn, zeros, jnp.arange(3) == 0)
+        return found[0], found[2] / radius
+
+    (slope, of_f), (_, of_g) = map(norms, problem, by_level(batch))
+    # A nearly linear f counts as one whose minimum is four lengths of y away.
+    far = 4 * jnp.maximum(length, math.sqrt(_trees.size(y)))
+    ratio = jnp.log(jnp.maximum(of_f, slope / far) / of_g)
+    return jnp.nan_to_num(ratio, posinf=0, neginf=0)
 
 
 def _signs(key: jax.Array, like: Tree) -> Tree:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -10,18 +11,16 @@ import optax
 
 from dbojax import _joined, oracles
 from dbojax._helpers import _trees
-from dbojax.algorithms._plus import links
-from dbojax.algorithms._plus.measurements import (
-    Curvatures,
-    Values,
-)
+from dbojax.algorithms import _tie
+from dbojax.algorithms._plus import links, measurements
+from dbojax.algorithms._plus.measurements import Curvatures, Values
 from dbojax.algorithms._plus.rule import Measured, Rule, Site
 from dbojax.algorithms._server_step import Signals
-from dbojax.base import Calls, Compressor, Problem, Tree
+from dbojax.base import Calls, Compressor, Oracle, Problem, State, Tree, Variables
+from dbojax.channels import _drift
 
-# The default weights of the penalty. On a graph, the copies must differ by more than
-# the noise of gossip.
-SERVER, GRAPH = 2.0, 1.0
+WEIGHT = 0.5  # the default penalty, in units of the ratio of f's and g's smoothness
+TIE = 0.05  # the default tie with that penalty
 
 
 def _typical(log_squares: Tree, d_y: Tree, d_z: Tree, step: jax.Array) -> Tree:
@@ -41,18 +40,37 @@ def _typical(log_squares: Tree, d_y: Tree, d_z: Tree, step: jax.Array) -> Tree:
     return jax.tree.map(averaged, log_squares, squares)
 
 
+def _with_weight_as_memory(problem: Problem) -> Oracle:
+    def directions(key, x, y, z, weight, batch):
+        return oracles.penalty(problem, weight).directions(key, x, y, z, weight, batch)
+
+    return oracles.penalty(problem, 1.0)._replace(directions=_joined.marked(directions))
+
+
 class Penalized(Rule):
-    """y and z are the copies of ``oracles.penalty``; only f is measured."""
+    """y and z are the copies of ``oracles.penalty``.
+
+    Without a ``weight``, the first step measures the scales of f and g. States have no
+    field for the logarithm of their ratio, so it takes the place of y's curvature.
+    """
 
     signals = "x", "y", "z"
     accelerated = ()  # the transform has its own momentum
     rotates = False
 
     def __init__(
-        self, problem: Problem, given: optax.GradientTransformation, weight: Any
+        self,
+        problem: Problem,
+        given: optax.GradientTransformation,
+        weight: Any,
+        tie: Any,
     ):
-        self.problem, self.given = problem, given
-        self.oracle = oracles.penalty(problem, weight)
+        self.problem, self.given, self.tie = problem, given, tie
+        self.is_relative = weight is None
+        if self.is_relative:
+            self.oracle = _with_weight_as_memory(problem)
+        else:
+            self.oracle = oracles.penalty(problem, weight)
 
     def calls(self, beside_oracle: bool = True) -> Calls:
         return Calls()
@@ -60,9 +78,41 @@ class Penalized(Rule):
     def vectors(self, zeros: Tree) -> Tree:
         return ()
 
+    def calibrated(
+        self,
+        known: Curvatures,
+        key: jax.Array,
+        point: Variables,
+        batch: Tree,
+        step: Any,
+    ) -> Curvatures:
+        def first() -> jax.Array:
+            found = measurements.log_ratio(self.problem, key, point.x, point.y, batch)
+            return found.astype(known.y.dtype)
+
+        if not self.is_relative:
+            return known
+        return known._replace(y=jax.lax.cond(step == 0, first, lambda: known.y))
+
+    def memory(self, known: Curvatures) -> State:
+        return WEIGHT * jnp.exp(known.y) if self.is_relative else ()
+
     def measure(self, key: jax.Array, site: Site, batch: Tree) -> Measured:
-        zeros = [jnp.zeros_like(site.f)] * 3
-        return Measured(Curvatures(*zeros), Values(site.f, *zeros), (), ())
+        zero = jnp.zeros_like(site.f)
+        found = Curvatures(zero, zero + site.known.y, zero)
+        return Measured(found, Values(site.f, zero, zero, zero), (), ())
+
+    def remembered(self, old: Curvatures, found: Curvatures, age: Any) -> Curvatures:
+        return old._replace(y=jnp.where(age == 0, found.y, old.y))
+
+    def unforced(self, states: Sequence[State], y: Tree, z: Tree) -> list[Tree]:
+        of_y, of_z = (
+            _drift.unforced(self.transform(), own, v)
+            for own, v in zip(states, (y, z), strict=True)
+        )
+        if of_y is None and self.tie is not None:
+            return [_tie.pull(self.tie, y, z), of_z]
+        return [_tie.move(self.tie, of_y, y, z), of_z]
 
     def transform(self) -> Any:
         """Return the user's transform, in at least float32."""

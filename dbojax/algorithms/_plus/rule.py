@@ -21,6 +21,7 @@ class Site(NamedTuple):
     states: Sequence[State]  # of their transforms
     log_norms: Tree  # ℓ, the logarithms of the preconditioner's inverse square
     power: Tree  # the vector of the power iteration
+    known: Curvatures  # the result of `calibrated`
     age: jax.Array  # of the monitor
     step: jax.Array
 
@@ -42,6 +43,7 @@ class Rule(Protocol):
     signals: tuple[str, ...]  # "x", "y", "z", and "probe" if it has a preconditioner
     accelerated: tuple[str, ...]  # those whose common moves may get momentum
     rotates: bool  # whether y and z tolerate the noise of rotated messages
+    tie: Any  # of y to z, or None; see `algorithms._tie`
 
     def calls(self, beside_oracle: bool = True) -> Calls:
         """Return the cost of `measure`, which may share a gradient with the oracle."""
@@ -51,8 +53,31 @@ class Rule(Protocol):
         """Return the first ℓ or ``power``, given zeros like y; () if it has none."""
         ...
 
+    def calibrated(
+        self,
+        known: Curvatures,
+        key: jax.Array,
+        point: Variables,
+        batch: Tree,
+        step: Any,
+    ) -> Curvatures:
+        """Return the ``known`` curvatures, with what a first direction must wait for."""
+        ...
+
+    def memory(self, known: Curvatures) -> State:
+        """Return the memory that the oracle reads."""
+        ...
+
     def measure(self, key: jax.Array, site: Site, batch: Tree) -> Measured:
         """Measure what the step sizes depend on."""
+        ...
+
+    def remembered(self, old: Curvatures, found: Curvatures, age: Any) -> Curvatures:
+        """Return the curvatures that a monitor of this age keeps."""
+        ...
+
+    def unforced(self, states: Sequence[State], y: Tree, z: Tree) -> list[Tree]:
+        """Return the moves of y and z that no gradient causes; see `_drift.unforced`."""
         ...
 
     def transform(self) -> Any:

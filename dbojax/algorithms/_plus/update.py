@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _trees
+from dbojax.algorithms import _tie
 from dbojax.algorithms._plus import upper
 from dbojax.algorithms._plus.measurements import Numbers
 from dbojax.algorithms._plus.rule import Rule, Site
@@ -74,12 +75,19 @@ class Update(NamedTuple):
         return upper.bend(self.rule.problem, *given)
 
     def measure(
-        self, key: jax.Array, replica: Replica, power: Tree, batch: Tree, trial: Any
+        self,
+        key: jax.Array,
+        replica: Replica,
+        power: Tree,
+        batch: Tree,
+        trial: Any,
+        common: upper.MonitorState,
     ) -> tuple[dict[str, Tree], Numbers, Tree]:
         """Return a worker's signals, its numbers, and its next ``power``."""
         (point, step, state), (f, bend) = replica, trial
-        d, _ = self.rule.oracle.directions(key, *point, (), batch)
-        kept = state.lower, state.log_norms, power, state.monitor.age
+        known = self.rule.calibrated(common.curvatures, key, point, batch, step)
+        d, _ = self.rule.oracle.directions(key, *point, self.rule.memory(known), batch)
+        kept = state.lower, state.log_norms, power, known, state.monitor.age
         found = self.rule.measure(key, Site(point, f, d[1:], *kept, step), batch)
         numbers = Numbers(found.curvatures, found.values, bend)
         return self.named(_trees.widened(d), found.probe), numbers, found.power
@@ -95,15 +103,17 @@ class Update(NamedTuple):
         plan, own = self.plan, self.floored(state)
         sizes = state.upper.units(plan, x), state.upper.slopes(own.constants)
         effect = upper.unit_effect(x, *sizes)
-        monitor = upper.observe(plan, state.monitor, numbers, effect)
+        given = state.monitor, numbers, effect, numbers.bend > 0
+        monitor = upper.observe(plan, self.rule, *given)
         if most is not None:
             monitor = monitor._replace(pace=jnp.minimum(monitor.pace, most))
         state = state._replace(monitor=monitor)
-        of_lower, states = zip(*self._lower(state, ws, signals), strict=True)
+        (of_y, of_z), states = zip(*self._lower(state, ws, signals), strict=True)
+        of_y = _tie.move(self.rule.tie, of_y, *ws)
         of_x, adam = upper.transform(own).update(
             signals["x"], state.upper, x, monitor=monitor, done=step
         )
-        return Variables(of_x, *of_lower), state._replace(upper=adam, lower=states)
+        return Variables(of_x, of_y, of_z), state._replace(upper=adam, lower=states)
 
     def _lower(self, state: _RuleState, ws: list, signals: Signals) -> Any:
         transform, monitor = self.rule.transform(), state.monitor

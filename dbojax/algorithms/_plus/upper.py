@@ -20,6 +20,7 @@ from dbojax.algorithms._plus.measurements import (
     inner,
     prediction_error,
 )
+from dbojax.algorithms._plus.rule import Rule
 from dbojax.base import Problem, Progress, State, Tree
 from dbojax.hypergradients._bounds import Bounds, clip
 
@@ -43,6 +44,7 @@ class Constants(NamedTuple):
     first_pace: Any = 0.02  # of an x that f reads
     adapt: Any = 0.25  # exponent with which the pace follows that error
     rise: Any = 1.5  # the largest factor by which it then grows in a step
+    brake: Any = 50.0  # the largest factor by which a small |f| slows x
 
 
 SERVER = Constants(warm_up=15, average=0.17, lag_y=0.05, wait=15, forget=1.0)
@@ -64,7 +66,7 @@ class Plan(NamedTuple):
     optimizer: optax.GradientTransformation | None = None  # replaces the rule of x
     local_steps: int | None = None  # between two exchanges
     times: int = 1  # steps of the rule in each of the given steps
-    reads_residuals: bool = True  # whether those of y and z slow x down
+    is_common: bool = True  # whether the monitor observes the means of all nodes
 
     @property
     def steps(self) -> jax.Array:
@@ -135,35 +137,44 @@ class MonitorState(NamedTuple):
 
 
 def observe(
-    plan: Plan, old: MonitorState, numbers: Numbers, effect: jax.Array
+    plan: Plan,
+    rule: Rule,
+    old: MonitorState,
+    numbers: Numbers,
+    effect: jax.Array,
+    is_tried: jax.Array,
 ) -> MonitorState:
     """Return the monitor after a step's measurements.
 
     x waits until y and z have small residuals, for at most a fifth of the run.
-    ``effect`` is that of :func:`unit_effect`.
+    ``effect`` is that of :func:`unit_effect`, and ``is_tried`` says whether f reads x.
     """
     curvatures, values, bend = numbers
     c, absolute = plan.constants, Values(*map(jnp.abs, values))
-    (largest, *along), (before, *known) = curvatures, old.curvatures
-    along = [jnp.where(a == 0, b, a) for a, b in zip(along, known, strict=True)]
+    effect, is_guessed = abs(effect), effect < 0
     new = old._replace(
         age=old.age + 1,
-        curvatures=Curvatures(jnp.maximum(largest, 0.9 * before), *along),
+        curvatures=rule.remembered(old.curvatures, curvatures, old.age),
         means=average(old.means, values, c.average, old.age),
         magnitudes=average(old.magnitudes, absolute, c.average, old.age),
     )
-    pace = old.warm_up(c)
-    if plan.reads_residuals:
+    pace = braked = old.warm_up(c)
+    if plan.is_common:
         y, z = new.residuals()
         lags = (_ratio(y, effect) / c.lag_y) ** 2 + (z / c.lag_z) ** 2
         pace /= 1 + lags
+        # As in Polyak's step size, a unit that would gain more than all of f is too
+        # long. That is true of any network's, but there the trial step knows better.
+        size = jnp.maximum(abs(old.ceiling), new.magnitudes.upper)
+        brake = jnp.clip(_ratio(effect, size), 1, c.brake)
+        braked = jnp.where(is_tried & ~is_guessed, pace, pace / brake)
     waiting = (old.clock < c.wait) & (5 * old.age < plan.steps)
     bound = values.upper + absolute.y
     bound = jnp.where(2 * old.clock > c.wait, jnp.maximum(old.ceiling, bound), bound)
     tried = old.trial_pace(plan)
     limit = tried * jnp.clip((bend * tried) ** -c.adapt, 0.25, c.rise)
     new = new._replace(
-        pace=jnp.where(waiting, 0, jnp.minimum(pace, jnp.where(bend > 0, limit, 1))),
+        pace=jnp.where(waiting, 0, jnp.minimum(braked, jnp.where(bend > 0, limit, 1))),
         clock=old.clock + pace,
         ceiling=jnp.where(waiting, bound, old.ceiling),
     )
@@ -198,10 +209,16 @@ class Upper(NamedTuple):
         return _joined.map_leaves(of_leaf, self.square)
 
     def slopes(self, c: Constants) -> Tree:
-        """Return the typical magnitude of each leaf's direction; 0 before any."""
-        return _joined.map_leaves(
+        """Return the typical magnitude of each leaf's direction; 0 before any.
+
+        If x starts at zero, its units are a guess. The released messages have no field
+        for that, so the slopes, and with them `unit_effect`, are then negative.
+        """
+        sign = jnp.where(_rms(self.origin) > 0, 1, -1)
+        each = _joined.map_leaves(
             lambda a, square: _rms(a) * square.any(), self.denominator(c), self.square
         )
+        return _trees.scaled(sign, each)
 
     def units(self, plan: Plan, x: Tree) -> Tree:
         """Return each leaf's first size, plus the distance that it has gone.

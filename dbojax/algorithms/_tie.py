@@ -1,0 +1,56 @@
+"""The tie that keeps the two copies of a penalty together.
+
+x sees only z - y, in which a common lag of the copies cancels. So y takes shorter steps
+than z: while both chase x, z is ahead, and their difference pulls x back. y also moves
+toward z, or the copies of a network drift into different basins.
+"""
+
+from __future__ import annotations
+
+from numbers import Real
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax._helpers import _check, _trees
+from dbojax.base import Tree
+
+# The share of its own step that a tied y takes. The default penalty triples the
+# curvature that y sees, so descent stays stable at the step size 1 / L of g.
+SHARE = 0.6
+_MOST = 0.3  # so the new y is a convex combination, which keeps its constraints
+
+
+def checked(tie: Any) -> Any:
+    """Return a tie, or None for one of 0."""
+    if isinstance(tie, Real) and tie == 0:
+        return None
+    if not _trees.is_traced(tie):
+        is_number = isinstance(tie, Real | jax.Array) and jnp.ndim(tie) == 0
+        _check.that(
+            is_number and 0 <= round(float(tie), 6) <= _MOST,
+            f"`tie` must be a number from 0 to {_MOST}, e.g. 0.05; got {tie!r}.",
+        )
+    return tie
+
+
+def pull(tie: Any, y: Tree, z: Tree) -> Tree:
+    """Return the move of y toward z."""
+    return _trees.scaled(tie, _trees.difference(z, y))
+
+
+def move(tie: Any, free: Tree, y: Tree, z: Tree) -> Tree:
+    """Return the move of y, given the one that it would take without the tie."""
+    if tie is None:
+        return free
+    share = jnp.where(tie > 0, SHARE, 1)
+    return optax.tree.add(_trees.scaled(share, free), pull(tie, y, z))
+
+
+def moved(tie: Any, free: Tree, y: Tree, z: Tree) -> Tree:
+    """Return the new y, given the one without the tie."""
+    if tie is None:
+        return free
+    return optax.apply_updates(y, move(tie, _trees.difference(free, y), y, z))
