@@ -101,7 +101,7 @@ def _split(
     skewed: bool = False,
     tail: float = 1.0,
 ) -> list[tuple]:
-    """Return trusted, training and test rows; the last class is ``tail`` times rarer."""
+    """Return trusted, training and test rows; class 9 is ``tail`` times rarer."""
     inputs, labels = _images(name)
     order = rng.permutation(len(labels))
     by_class = [order[labels[order] == c][: trusted // 10] for c in range(10)]

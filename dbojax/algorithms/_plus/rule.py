@@ -61,7 +61,7 @@ class Rule(Protocol):
         batch: Tree,
         step: Any,
     ) -> Curvatures:
-        """Return the ``known`` curvatures, with what a first direction must wait for."""
+        """Return the ``known`` curvatures, with what the first direction needs."""
         ...
 
     def memory(self, known: Curvatures) -> State:
@@ -77,7 +77,7 @@ class Rule(Protocol):
         ...
 
     def unforced(self, states: Sequence[State], y: Tree, z: Tree) -> list[Tree]:
-        """Return the moves of y and z that no gradient causes; see `_drift.unforced`."""
+        """Return the moves of y and z without any gradient; see `_drift.unforced`."""
         ...
 
     def transform(self) -> Any:
