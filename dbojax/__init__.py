@@ -78,6 +78,7 @@ from dbojax.runner import (
 )
 from dbojax.runner.sweeps import sweep
 from dbojax.solver import Shard, Solution, minimize, shards
+from dbojax.solver._truth import true_scores
 
 # isort: split
 from dbojax._legacy import paths as _paths
@@ -176,6 +177,7 @@ __all__ = [
     "topology",
     "tracin",
     "training",
+    "true_scores",
     "weighted",
 ]
 

@@ -1,4 +1,4 @@
-"""The command line: ``dbojax bench``, ``reproduce``, ``launch`` and two demos."""
+"""The command line: ``dbojax bench``, ``plot``, ``reproduce``, ``launch`` and demos."""
 
 from __future__ import annotations
 
@@ -44,6 +44,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     command.add_arguments(bench)
     bench.set_defaults(run=command.main)
+    plot = commands.add_parser("plot", help="draw any column of a finished benchmark")
+    add = plot.add_argument
+    add("directory", help="the --out of `dbojax bench`")
+    add("--y", required=True, help="columns of results.csv, separated by commas")
+    add(
+        "--x",
+        default="steps",
+        help="likewise: steps (default), rounds, bytes, oracle_calls, seconds, or a "
+        "swept name",
+    )
+    add("--out", required=True, help="the file to write, e.g. figure.pdf")
+    plot.set_defaults(run=_plot)
     reproduce = commands.add_parser(
         "reproduce",
         help="run the experiments of a paper, and check its claims",
@@ -116,6 +128,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         advice = " Finished runs are kept; start it again without --fresh to resume."
         print(f"dbojax: interrupted.{advice * resumes}", file=sys.stderr)
         return 130
+
+
+def _plot(options: argparse.Namespace) -> None:
+    y, x = ([name.strip() for name in a.split(",")] for a in (options.y, options.x))
+    dbo.bench.plot(options.directory, y, x, out=options.out)
 
 
 def _influence(options: argparse.Namespace) -> int:

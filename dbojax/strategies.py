@@ -60,16 +60,25 @@ class Sides(NamedTuple):
 
 
 def _strategy(
-    init: Callable, update: Callable, common: bool, sides: Sides | None
+    init: Callable,
+    update: Callable,
+    common: bool,
+    sides: Sides | None,
+    projection: Callable | None = None,
 ) -> Strategy:
     made = _Marked(init, update)
-    declare(made, common=common, sides=sides)
+    declare(made, common=common, sides=sides, projection=projection)
     return made
 
 
 def sides_of(strategy: Strategy) -> Sides | None:
     """Return the sides of a strategy, if real clients can run it."""
     return declared(strategy).sides
+
+
+def projection_of(strategy: Strategy) -> Callable[[Tree], Tree] | None:
+    """Return the projection with which each update of a strategy ends, if any."""
+    return declared(strategy).projection
 
 
 def is_common(strategy: Strategy) -> bool:
@@ -693,11 +702,14 @@ def moving_average(
         sides = sides._replace(
             init=functools.partial(begin, sides), send=functools.partial(send, sides)
         )
-    return _joined.marked(_strategy(init, update, is_common(strategy), sides), strategy)
+    made = _strategy(init, update, is_common(strategy), sides, projection_of(strategy))
+    return _joined.marked(made, strategy)
 
 
 def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
     """Project each node's value after every update.
+
+    A projected y needs :func:`dbojax.oracles.penalty`, and the same projection for z.
 
     Args:
         strategy: updates the value.
@@ -730,7 +742,9 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
     if sides := sides_of(strategy):
         sides = sides._replace(move=functools.partial(move, sides))
     each = once if is_common(strategy) else nodes.vmap
-    made = _strategy(strategy.init, update, is_common(strategy), sides)
+    earlier = projection_of(strategy)
+    both = (lambda v: project(earlier(v))) if earlier else project
+    made = _strategy(strategy.init, update, is_common(strategy), sides, both)
     return _joined.marked(made, strategy)
 
 

@@ -67,6 +67,7 @@ class Declared(Traits):
     upgraded: Callable | None = None  # checks a method's state, which may be a pickle
     shares_state: bool = False  # a channel may give its workers the server's state
     local_steps: int | None = None  # of a method's step, each with a batch of its own
+    projection: Callable | None = None  # that a strategy applies to a node's value
 
     # Substitutes, which run in place of the function. A wrapper never gets them, since
     # they would skip it.

@@ -57,6 +57,7 @@ def run_phase(
     batch: Tree,
     mask: dict,
     tie: Any = None,
+    is_measured: bool = True,
 ) -> Stages[tuple[State, Traffic, Tree]]:
     """Run all rounds of a phase.
 
@@ -82,8 +83,9 @@ def run_phase(
         samples = batch if samples is None else samples
         one = _round(directions, phase, key, state, samples, mask, tie)
         state, traffic, along = finish(one)
-        norm = None if along is None else _trees.norm(nodes.node_mean(sketch(along)))
-        return state, (traffic, norm)
+        if along is None or not is_measured:  # the mean would cross the links
+            return state, (traffic, None)
+        return state, (traffic, _trees.norm(nodes.node_mean(sketch(along))))
 
     keys = jax.random.split(key, phase.times)
     state, (traffic, norms) = jax.lax.scan(one_round, state, (keys, inner))

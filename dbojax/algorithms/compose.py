@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import numbers
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
@@ -19,6 +20,7 @@ from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare
 from dbojax.algorithms import _tie
+from dbojax.algorithms._local_rounds import LocalRounds
 from dbojax.algorithms._lower_level import moved_by, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import (
@@ -45,7 +47,13 @@ from dbojax.base import (
     Variables,
 )
 from dbojax.oracles import Estimated
-from dbojax.strategies import diffusion_cta, is_common, projected, sides_of
+from dbojax.strategies import (
+    diffusion_cta,
+    is_common,
+    projected,
+    projection_of,
+    sides_of,
+)
 
 __all__ = [
     "BilevelState",
@@ -184,6 +192,7 @@ def compose(
     participants: int | None = None,
     shared: Shared | None = None,
     tie: float = 0.0,
+    local_steps: int | None = None,
 ) -> Algorithm:
     """Build an algorithm that runs the phases one after the other in each step.
 
@@ -199,6 +208,12 @@ def compose(
             if y is a network. In each round, y then takes 0.6 of its strategy's move,
             and this share of the way to z. That sends nothing, but damps the
             hypergradient along the directions in which y learns slowly.
+        local_steps: K, the number of rounds that each node takes alone, with optimizers
+            of its own, before one exchange. The control variates of
+            :func:`dbojax.optim.local_updates` remove their drift. It needs one phase of
+            :func:`~dbojax.strategies.allreduce` over ``server()`` or ``ef14``, and does
+            not run on real clients. Schedules count local steps, and ``run`` draws a
+            minibatch for each. Absent workers take them, too, but are not heard.
 
     Returns:
         An algorithm on stacked trees. A batch of type ``dbo.InnerBatches`` has separate
@@ -230,15 +245,9 @@ def compose(
     _check_phases(phases, participants, shared)
     common = [n for phase in phases for n, s in phase.moves.items() if is_common(s)]
     oracle, tied = _joined.oracle(oracle), _tie.checked(tie)
-    if tied is not None:
-        _check.that(
-            oracle.solution == "z",
-            "`tie` needs an oracle whose z is a copy of y, e.g. `dbo.oracles.penalty`.",
-        )
-        _check.that(
-            "z" in common or "y" not in common,
-            "With `tie`, z needs `dbo.strategies.allreduce` if y has it.",
-        )
+    _check_oracle(oracle, phases, tied)
+    local = None if local_steps is None else LocalRounds(phases, shared, local_steps)
+    rounds = [local.phase] if local else phases
 
     def init(x, y):
         x, y = _trees.start(x, y)
@@ -246,7 +255,7 @@ def compose(
         starts = {"x": x, "y": y, "z": z}
         strategies = {
             name: strategy.init(starts[name])
-            for phase in phases
+            for phase in rounds
             for name, strategy in phase.moves.items()
         }
         state = BilevelState(x, y, z, memory, strategies, jnp.zeros((), jnp.int32))
@@ -265,7 +274,7 @@ def compose(
                 "`state` is of another method, or was placed on a mesh after "
                 "`method.init`. Write `method.init(*dbo.place((x, y), mesh))`."
             )
-        check_batch(problem, state, batch, max(phase.times for phase in phases))
+        check_batch(problem, state, batch, max(phase.times for phase in rounds))
         traffic = Traffic()
         calls = Calls()
         direction = None
@@ -279,14 +288,15 @@ def compose(
         mask = {} if mask is None else {"mask": mask}
         if shared is not None:
             state = _agree(shared, common, key_shared, state, batch)
-        directions = at_all_nodes(oracle.directions, common)
+        directions = at_all_nodes(oracle.directions, () if local else common)
         if len(phases) > 1 and isinstance(state.step, Tracer):
             directions = jax.jit(directions, inline=True)  # one trace for all phases
-        for phase, key_phase in zip(phases, keys, strict=True):
+        for phase, key_phase in zip(rounds, keys, strict=True):
+            given = directions, phase, key_phase, state, batch, mask, tied
             state, sent, along = yield from stages(
-                run_phase, directions, phase, key_phase, state, batch, mask, tied
+                local.run if local else run_phase, *given
             )
-            traffic += sent * phase.times
+            traffic += sent if local else sent * phase.times
             for name in phase.moves:
                 calls += oracle.calls[_VARIABLES.index(name)] * phase.times
             direction = direction if along is None else along
@@ -298,14 +308,14 @@ def compose(
             *given, common=common, solution=oracle.solution, memory=state.memory
         )
 
-    moves = [strategy for phase in phases for strategy in phase.moves.values()]
+    moves = [strategy for phase in rounds for strategy in phase.moves.values()]
     joins = shared is None and _joined.accepted(*moves)
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     method = method.with_solution(solution_of(oracle))
-    declare(*method, replicas=tuple(common))
+    declare(*method, replicas=tuple(common), local_steps=local_steps)
     method = solving(method, moved_by(next(p.y for p in phases if p.y)))
     sides = {
-        name: sides_of(strategy) for p in phases for name, strategy in p.moves.items()
+        name: sides_of(strategy) for p in rounds for name, strategy in p.moves.items()
     }
     if sum(p.times for p in phases) > 1 or shared or not all(sides.values()):
         return method
@@ -401,6 +411,28 @@ def one_number(traffic: Traffic, n: int) -> Traffic:
     if not links:
         return Traffic()
     return Traffic(size, size * links)
+
+
+def _check_oracle(oracle: Oracle, phases: tuple[Phase, ...], tie: Any) -> None:
+    """Check that the oracle suits the strategies of y and z."""
+    moves = {name: own for phase in phases for name, own in phase.moves.items()}
+    y, z, is_copy = moves["y"], moves["z"], oracle.solution == "z"
+    if projection_of(y) and not (is_copy and projection_of(z)):
+        warnings.warn(
+            "y is projected, but z ignores that constraint, so the hypergradient is "
+            "wrong wherever it is active. Take `dbo.oracles.penalty(problem, 100.0)` "
+            "as the oracle, and give z the same projection as y.",
+            stacklevel=3,
+        )
+    if tie is not None:
+        _check.that(
+            is_copy,
+            "`tie` needs an oracle whose z is a copy of y, e.g. `dbo.oracles.penalty`.",
+        )
+        _check.that(
+            is_common(z) or not is_common(y),
+            "With `tie`, z needs `dbo.strategies.allreduce` if y has it.",
+        )
 
 
 def _check_phases(phases, participants, shared):

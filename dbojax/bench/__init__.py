@@ -6,6 +6,7 @@ from dbojax.bench.experiment import Experiment
 from dbojax.bench.experiment_files import read
 from dbojax.bench.presets import SYSTEMS
 from dbojax.bench.registry.methods import METHODS, Method, Setting
+from dbojax.bench.report.plotting import plot
 from dbojax.bench.results import Comparison, Outcome, Results
 from dbojax.bench.running import run
 
@@ -19,6 +20,7 @@ __all__ = [
     "Predictor",
     "Results",
     "Setting",
+    "plot",
     "read",
     "run",
     "statistics",

@@ -43,6 +43,13 @@ def usual_score(names: Sequence[str]) -> str:
     )
 
 
+def in_title(name: str, value: Any) -> str:
+    """Return a swept value as titles and legends show it."""
+    if name in ("compressor", "graph", "task", "data", "model", "partition"):
+        return _names.in_words(str(value))
+    return f"{name.replace('_', ' ')} {value}"
+
+
 class Trial(NamedTuple):
     """One run of the tuning."""
 
@@ -181,12 +188,7 @@ class Comparison:
     @property
     def title(self) -> str:
         """The heading of its table and figure."""
-        values = (
-            _names.in_words(str(value))
-            if name in ("compressor", "graph", "task", "data", "model", "partition")
-            else f"{name.replace('_', ' ')} {value}"
-            for name, value in self.swept.items()
-        )
+        values = itertools.starmap(in_title, self.swept.items())
         return ", ".join([self.heading, *values])
 
     @property

@@ -56,10 +56,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for field in options():
         kind, default = field.metadata["kind"], field.default
         shown = ",".join(map(str, default)) if isinstance(default, tuple) else default
+        metavar = "|".join(kind) if isinstance(kind, tuple) else None
+        value: Any = {"type": _parser_of(kind), "metavar": metavar}
         add(
             f"--{field.name.replace('_', '-')}",
-            type=_parser_of(kind),
-            metavar="|".join(kind) if isinstance(kind, tuple) else None,
+            **({"action": "store_true"} if kind is bool else value),
             default=argparse.SUPPRESS,
             help=field.metadata["help"] + (f" (default: {shown})" if shown else ""),
         )

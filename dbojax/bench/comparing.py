@@ -7,14 +7,15 @@ import dataclasses
 import functools
 import json
 import math
+import re
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _trees
 from dbojax.algorithms.plus import ef_soba_plus
-from dbojax.bench import _link, presets, tuning
+from dbojax.bench import _link, presets, statistics, tuning
 from dbojax.bench._method import STEPS
 from dbojax.bench._outcomes import Comparison, Outcome, Trial
 from dbojax.bench.engine.execution import Finished, Row, Wanted
@@ -24,6 +25,7 @@ from dbojax.bench.registry.entries import Entry, check_steps, entries_of, keywor
 from dbojax.bench.registry.problems import Recipe, recipe_of
 from dbojax.bench.registry.tasks import Family
 from dbojax.bench.registry.trainers import Trainers
+from dbojax.solver import _truth
 
 # Fields that choose runs, or that a row's name and its traced program cover.
 _CHOOSING = "title", "methods", "compressor", "seeds", "controls", "goal", "keywords"
@@ -98,7 +100,15 @@ class Job:
         stated = task.maximize is not None and task.main_score
         self._maximize = {stated: bool(task.maximize)} if stated else {}
         self._tuning_score = name = task.tuning_score
-        self._goal = e.goal if name == task.main_score and e.goal else 0.0
+        # A task's own tuning score is a loss, unless it plainly is none.
+        is_named = e.tune_by or re.fullmatch("validation_[^_]+", name)
+        is_gain = is_named and statistics.is_maximized(name)
+        self._tunes_upward = self._maximize.get(name, is_gain)
+        has_goal = name == task.main_score and not self._tunes_upward
+        self._goal = e.goal if has_goal and e.goal else 0.0
+        if e.true_scores or name in _truth.NAMES:
+            message = "This task has no upper variable, and so no `true_scores`."
+            _check.that(_trees.size(task.x0), message)
         self.environments: list[Mapping[str, str]] = []  # of the table's runs
         self._shared = False
 
@@ -201,9 +211,20 @@ class Job:
         while trials := tuner.ask():
             finished = yield [(seed, plan.fixed | values) for values, seed in trials]
             for trial, (run, *_) in enumerate(finished):
-                loss = tuning.loss_of(run.curve, name, self._goal)
-                tuner.tell(trial, loss, run.untrained[name])
+                first, *losses = map(
+                    self._as_loss, [run.untrained[name], *run.curve[name]]
+                )
+                _check.that(
+                    name not in _truth.NAMES or math.isfinite(first),
+                    f"Tuning needs `{name}`, but the lower level cannot be solved at "
+                    "the start. Set `tune_by` to validation_loss, or give g a ridge.",
+                )
+                loss = tuning.loss_of(run.curve | {name: losses}, name, self._goal)
+                tuner.tell(trial, loss, first)
         return tuner.choice()
+
+    def _as_loss(self, score: float) -> float:
+        return 1 - score if self._tunes_upward else score
 
     def _outcome(
         self, entry: Entry
@@ -233,7 +254,7 @@ class Job:
             keywords=_given_further(e.step_sizes.get(entry.name))
             | _further(choice.values),
             maximize=self._maximize,
-            notes=tuple(self._notes(entry, choice)),
+            notes=(*self._notes(entry, choice), *_unsolved(runs)),
             title=entry.title,
             solutions=[run.solution for run in runs],
             _cpu_seconds=[run.cpu_seconds for run in runs],
@@ -278,6 +299,9 @@ class Job:
             yield "The graph is a ring."
         if self._ignores_gamma:
             yield "No method here uses `gamma`."
+        is_chosen = e.tune_by or e.true_scores
+        if is_chosen and any(plan.is_tuned for plan in self.plans.values()):
+            yield f"Tuning selects by the {self._tuning_score.replace('_', ' ')}."
         if e.center == "mean":
             yield "The inputs are centered."
         if e.hold_out:
@@ -293,6 +317,12 @@ class Job:
             classes = problems.train.num_classes
             kind = f"{classes} classes" if classes else "a number"
             yield f"The label {e.label} is read as {kind}."
+
+
+def _unsolved(runs: Sequence[Any]) -> Iterator[str]:
+    values = [value for run in runs for value in run.curve.get(_truth.LOSS, ())]
+    if count := sum(map(math.isnan, values)):
+        yield f"the lower level was not solved for {count} of {len(values)} true scores"
 
 
 def _corruption(recipe: Recipe) -> Iterator[str]:

@@ -16,6 +16,7 @@ from dbojax.bench import _names
 from dbojax.bench._method import SCHEDULES, Method
 from dbojax.data import Dataset, Partition
 from dbojax.tasks import Task
+from dbojax.tasks.task import check_untested
 
 NODES = 10  # by default
 TUNING_SEED = 1_000_000  # the first one; the seeds of tables are smaller
@@ -122,6 +123,9 @@ class Experiment:
         "decay of the step sizes to zero, or none (default: the method's own)",
     )
     evaluations: int = _option(20, int, "evaluations of each run")
+    true_scores: bool | None = _option(
+        None, bool, "solve the lower level for true_loss and true_hypergradient_norm"
+    )
     hold_out: float | None = _option(
         None, float, "early stopping: this share of the upper data selects the iterate"
     )
@@ -142,6 +146,9 @@ class Experiment:
     jobs: int | None = _option(None, int, "runs at once; by default as many as fit")
     tune: int | str | None = _option(
         None, _tries, "tuning runs of each method; auto: as many as the search needs"
+    )
+    tune_by: str | None = _option(
+        None, str, "the score that tuning selects by, e.g. true_hypergradient_norm"
     )
     search: Sequence[str] = _option((), [str], "keywords to tune, e.g. linear_step")
     grid: Mapping[str, Sequence[Any]] = _mapping()  # the values that tuning tries
@@ -176,6 +183,7 @@ class Experiment:
             f"`seed_offset` plus `seeds` must be at most {TUNING_SEED}, got "
             f"{seeds_of(self).stop}. Tuning uses the later seeds.",
         )
+        check_untested(self.tune_by or "", "tune_by")
         for name in "grid", "sweep":
             lists = getattr(self, name)
             _check.that(
@@ -244,6 +252,8 @@ def _check_option(field: dataclasses.Field, value: Any) -> None:
             wanted += f" or a {name.removesuffix('s')}" * bool(
                 field.metadata["objects"]
             )
+        elif kind is bool:
+            good, wanted = isinstance(item, bool), "true or false"
         elif kind is not float:
             good = (type(item) is int and item > 0) or (name, item) == ("tune", "auto")
             wanted = "a positive integer"

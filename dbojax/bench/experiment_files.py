@@ -23,10 +23,7 @@ def read(path: str | os.PathLike) -> list[Experiment]:
 
     Each table ``[[experiment]]`` is one experiment, and keys above them apply to all.
     """
-    try:
-        common = tomllib.loads(Path(path).read_text("utf-8-sig"))
-    except ValueError as error:
-        raise ValueError(f"{path} is not TOML in UTF-8: {error}") from None
+    common = _parsed(path)
     known = [field.name for field in dataclasses.fields(Experiment)]
     for key in common.pop("record", {}):  # versions and devices of an earlier run
         _check.that(
@@ -44,6 +41,21 @@ def read(path: str | os.PathLike) -> list[Experiment]:
             raise ValueError(f"{path} has the unknown key {key!r}. Try {close}.")
         experiments.append(Experiment(**fields))
     return experiments
+
+
+def _parsed(path: str | os.PathLike) -> dict[str, Any]:
+    try:
+        return tomllib.loads(Path(path).read_text("utf-8-sig"))
+    except ValueError as error:
+        raise ValueError(f"{path} is not TOML in UTF-8: {error}") from None
+
+
+def swept_in(path: str | os.PathLike) -> list[str]:
+    """Return the swept names of a file that `dumps` wrote."""
+    common = _parsed(path)
+    tables = common.get("experiment", [common])
+    names = (name.replace("-", "_") for own in tables for name in own.get("sweep", ()))
+    return list(dict.fromkeys(names))
 
 
 def dumps(experiments: Sequence[Experiment], record: Mapping[str, Any]) -> str:

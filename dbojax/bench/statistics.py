@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from dbojax.runner.history import mean_and_std
+from dbojax.solver import _truth
 
 __all__ = [
     "Claim",
@@ -33,6 +34,8 @@ __all__ = [
 
 _MARGIN = 0.02
 _MAXIMIZED = re.compile(r"(^|_)(accuracy|auc|f1|precision|r2|recall|recovery)$")
+# The untrained model would look converged in these, or hide a failed solve.
+_UNREPLACED = *_truth.NAMES, "consensus_x", "consensus_y"
 _UNITS = {
     "total_megabytes": "MB over all links",
     "megabytes": "MB from a node",
@@ -76,7 +79,12 @@ def sign(outcome: _Outcome, score: str) -> int:
     The task states it; otherwise the last word of the name decides.
     """
     stated = outcome.maximize.get(score.removeprefix("mean_model_"))
-    return 1 if (_MAXIMIZED.search(score) if stated is None else stated) else -1
+    return 1 if (is_maximized(score) if stated is None else stated) else -1
+
+
+def is_maximized(score: str) -> bool:
+    """Return whether the last word of a score's name says that more is better."""
+    return bool(_MAXIMIZED.search(score))
 
 
 def is_percent(score: str) -> bool:
@@ -133,6 +141,8 @@ def still_improves(outcome: _Outcome, score: str) -> bool:
 def over_time(outcome: _Outcome, score: str) -> np.ndarray:
     """Return a score as ``(evaluations, seeds)``, also after a seed diverged."""
     values = outcome.column(score)
+    if score in _UNREPLACED:
+        return values
     return np.where(np.isnan(values), untrained(outcome, score)[None], values)
 
 

@@ -10,9 +10,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from dbojax import nodes
 from dbojax._helpers import _check, _precision, _trees
 from dbojax._tracing import cache as programs
-from dbojax.base import Problem, Tree, by_level
+from dbojax.base import Batch, Problem, Tree, by_level
+from dbojax.data.datasets import unweighted
 from dbojax.hypergradients._bounds import Bounds, blocked, box
 from dbojax.hypergradients.implicit import cg
 from dbojax.hypergradients.inner import minimum
@@ -36,6 +38,7 @@ def optimality(
     steps: int = 30,
     *,
     bounds: Bounds | None = None,
+    personal: bool = False,
 ) -> Optimality:
     r"""Measure the local suboptimality of x, independently of the method.
 
@@ -51,11 +54,12 @@ def optimality(
     Args:
         problem: objectives of one node; the lower one is strongly convex in y.
         x: upper variable, e.g. ``dbo.node_mean(state.x)``.
-        y: initial point of the lower-level solve.
+        y: initial point of the lower-level solve, without a node axis.
         data: all data, stacked over the nodes.
         steps: maximum number of L-BFGS steps.
         bounds: ``(low, high)`` of x, as in :func:`~dbojax.minimize`. x and all steps
             are projected onto them.
+        personal: whether each node has its own y, which minimizes its g alone.
 
     Returns:
         The loss, the gain, and whether both are reliable.
@@ -69,10 +73,14 @@ def optimality(
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check.count(steps, "steps", "steps")
     x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
-    _check.stacked(data, "data")
+    n, data = _check.stacked(data, "data"), _trees.arrays(data, "data")
+    if personal:  # one node whose y has a row for each
+        upper, lower = by_level(data)
+        problem = Problem(*(functools.partial(_by_rows, h) for h in problem))
+        y, data = nodes.replicate(y, n), _trees.as_row(Batch(upper, unweighted(lower)))
     measure = programs.jit(functools.partial(_measure, problem, steps))
     limits = None if bounds is None else box(bounds, x)
-    return measure(x, y, _trees.arrays(data, "data"), limits)
+    return measure(x, y, data, limits)
 
 
 @_precision.highest
@@ -158,3 +166,7 @@ def _unless_blocked(x: jax.Array, gradient: jax.Array, low: Any, high: Any) -> A
 
 def _pooled(objective: Callable, x: Tree, y: Tree, data: Tree) -> jax.Array:
     return mean(objective, data, x, y)
+
+
+def _by_rows(objective: Callable, x: Tree, y: Tree, data: Tree) -> jax.Array:
+    return jnp.mean(jax.vmap(objective, (None, 0, 0))(x, y, data))

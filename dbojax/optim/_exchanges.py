@@ -13,7 +13,7 @@ import optax
 from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
 from dbojax.base import Channel, Tree
-from dbojax.optim import _corrections
+from dbojax.channels import _corrections
 from dbojax.optim._places import counted, dense_mean, leave_out
 from dbojax.optim._workers import map_workers
 
@@ -167,8 +167,10 @@ def _exchange(rule, key, mask, held, params):
         mean_of = functools.partial(_server_mean, rule, key, finite, mask)
         if rule.corrects:
             present, _ = counted(finite, mask, shared=True)
-            given = memory, change, present, rule.unforced(params)
-            gradient, memory = _corrections.exchange(mean_of, *given)
+            message = _corrections.message(memory, change, rule.unforced(params))
+            sums, kept = mean_of(message, memory.channel)
+            given = memory._replace(channel=kept), message[0], sums, present
+            gradient, memory = _corrections.received(*given)
         else:
             gradient, memory = mean_of(change, memory)
     else:

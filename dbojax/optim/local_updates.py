@@ -18,8 +18,10 @@ from dbojax import strategies
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import declared
 from dbojax.base import Channel, Traffic, Tree
+from dbojax.channels import _corrections
 from dbojax.channels.server import ErrorFeedback
-from dbojax.optim import _corrections, _exchanges
+from dbojax.optim import _exchanges
+from dbojax.optim._corrections import like_params, unforced
 from dbojax.optim._inner import inner_step, inner_steps
 from dbojax.optim._places import dense_mean, find_mesh, is_apart
 from dbojax.optim._sides import Sides, with_sides
@@ -177,7 +179,9 @@ def local_updates(
         outer = per_node(outer)
     rule = _exchanges.Rule(channel, outer, every, delay, keep, keep_unsent, samples)
     if control_variates:
-        rule = rule._replace(channel=_corrections.channel_of(channel), corrects=True)
+        rule = rule._replace(
+            channel=_corrections.channel_of(channel, "control_variates"), corrects=True
+        )
 
     def along(*trees):
         return node_axis.along(axis_name, find_mesh(axis_name, mesh, trees))
@@ -213,9 +217,7 @@ def local_updates(
                 step = functools.partial(_corrected, step)
             changes, state = step(gradients, state, params)
             parts = _exchanges.split(params, fragments)
-            idle = functools.partial(
-                _corrections.unforced, inner, extra, n, state.inner
-            )
+            idle = functools.partial(unforced, inner, extra, n, state.inner)
             changes, state = _exchanges.outer_step(
                 rule._replace(unforced=idle), parts, state, params, changes, mask, sync
             )
@@ -332,7 +334,7 @@ def _like(inner, rule, fragments, placeholder) -> Any:
     count = fragments
     if not isinstance(fragments, int):
         count = len(set(jax.tree.leaves(fragments)))
-    like = _corrections.like_params if rule.corrects else memory_like
+    like = like_params if rule.corrects else memory_like
     return state_like(
         _LocalState,
         inner=inner.init(placeholder),

@@ -36,6 +36,11 @@ class Settings(NamedTuple):
     hessian: bool  # whether the nodes send whole Hessians
     eps: float  # machine epsilon of the nodes
 
+    @property
+    def tight(self) -> tuple[tuple[float, float], int]:
+        """What `Accuracy.exact` asks of the linear systems."""
+        return _TIGHT
+
 
 class Accuracy(NamedTuple):
     """When a solve ends."""
@@ -183,7 +188,7 @@ def _decide(settings: Settings, state: Lower) -> Lower:
     rounded = rounded and state.runaway < 3  # else the rounding has grown with y
     solved = not decrement or rounded or (converging and error <= tolerance)
 
-    wanted, most = _TIGHT if accuracy.exact else _LOOSE
+    wanted, most = settings.tight if accuracy.exact else _LOOSE
     unsolved = linear.errors[0] > wanted[0] or (solved and linear.errors[1] > wanted[1])
     if unsolved and not linear.exhausted and linear.rounds < most:
         return state

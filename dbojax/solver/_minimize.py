@@ -170,7 +170,7 @@ def minimize(
     keyed = problem if with_keys else None
     problem = Problem(*map(_method.without_keys, problem)) if with_keys else problem
     _check_untraced((x0, y0, data, bounds, rtol, key, jax.device_put(0.0)))
-    given, y0 = _variable(x0, "x0"), _variable(y0, "y0")
+    given, y0 = checked_variable(x0, "x0"), checked_variable(y0, "y0")
     bounds = as_pair(bounds, given)
     low, high = box(bounds, given)
     x0 = jax.device_put(jax.tree.map(np.clip, jax.device_get(given), low, high))
@@ -205,11 +205,11 @@ def minimize(
         )
         nodes = data.connect(Node(problem, x0, y0))
     else:
-        nodes = _stacked(problem, x0, y0, data)
+        nodes = stacked_nodes(problem, x0, y0, data)
     if personal and method is None:
         nodes = PersonalNodes(nodes.node, own_data(nodes.data))
     stopping = [] if held is None else [EarlyStopping(nodes, held, checkpoint, earlier)]
-    settings = _settings(x0, y0, low, high, rtol, hessian)
+    settings = settings_of(x0, y0, low, high, rtol, hessian)
     common = {
         "callbacks": stopping + ordered(callbacks),
         "progress": bool(progress),
@@ -296,7 +296,7 @@ def _check_untraced(tree: Tree) -> None:
     )
 
 
-def _stacked(problem: Problem, x0: Tree, y0: Tree, data: Tree) -> Nodes:
+def stacked_nodes(problem: Problem, x0: Tree, y0: Tree, data: Tree) -> Nodes:
     """Return the nodes of stacked data; without any, one node."""
     if not jax.tree.leaves(data):
         levels = zip(problem, by_level(data), strict=True)
@@ -318,7 +318,7 @@ def _refuse(method: str, **options: Any) -> None:
         _check.that(value is None, f"`{name}` cannot be used with {method}.")
 
 
-def _variable(tree: Tree, name: str) -> Tree:
+def checked_variable(tree: Tree, name: str) -> Tree:
     tree = _trees.floating(tree, name)
     _check.that(_trees.size(tree), f"`{name}` must have at least one entry.")
     _check.that(
@@ -329,7 +329,7 @@ def _variable(tree: Tree, name: str) -> Tree:
     return tree
 
 
-def _settings(
+def settings_of(
     x0: Tree, y0: Tree, low: Tree, high: Tree, rtol: float, hessian: bool | None
 ) -> _newton.Settings:
     size = _trees.size(y0)

@@ -67,6 +67,7 @@ def from_problem(
     *,
     score: Callable[[Tree, Tree, Tree], Mapping[str, Any]] | None = None,
     maximize: bool | None = None,
+    tuning_score: str = "validation_loss",
 ) -> Task:
     """Make a task of your own objectives and data, e.g. for ``dbo.bench``.
 
@@ -80,6 +81,8 @@ def from_problem(
             ``batch`` is from ``dbo.shards``, the objective gets them as a ``Shard``.
         score: ``(x, y, test) -> dict`` of further scores. Tables show the first.
         maximize: whether more of that score is better.
+        tuning_score: the score by which a benchmark tunes, as ``Experiment.tune_by``.
+            It must not read the test data.
 
     Returns:
         A task that scores ``validation_loss`` and ``test_loss`` by the upper objective.
@@ -92,6 +95,7 @@ def from_problem(
         (4, 4.0)
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    check_untested(tuning_score, "tuning_score")
     x0, y0, batch, test = jax.tree.map(jnp.asarray, (x0, y0, batch, test))
     n, losses, main = _check.stacked(batch, "batch"), upper_losses(problem), None
     if score is not None:
@@ -118,6 +122,15 @@ def from_problem(
         test=test,
         main_score=main,
         maximize=maximize,
+        tuning_score=tuning_score,
+    )
+
+
+def check_untested(score: str, argument: str) -> None:
+    """Refuse to tune by a score whose name says that it reads the test data."""
+    _check.that(
+        "test" not in score.split("_"),
+        f"`{argument}` must name a score on validation data, got {score!r}.",
     )
 
 

@@ -16,6 +16,7 @@ from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import declared
 from dbojax._tracing import cache, fingerprint, jaxprs
+from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, Calls, Problem, State, Tree
 from dbojax.bench._method import STEPS, Method, Setting
 from dbojax.runner import batches as batching
@@ -67,7 +68,7 @@ class Program:
         sizes: int,
     ):
         self._build = functools.partial(_build, method, setting, keywords)
-        self._setting = setting
+        self._setting, self._personal = setting, method.personal or None
         self._example = self._build(jnp.asarray(np.full(sizes, 0.1)))
         self.local_steps = declared(self._example.step).local_steps
         self.init, self.step = jax.jit(self._init), jax.jit(self._step)
@@ -105,6 +106,12 @@ class Program:
             return self._example.solution(_joined.split(state))
         except AttributeError as error:
             raise ValueError("The state must have the fields `x` and `y`.") from error
+
+    def is_personal(self, y: Tree) -> bool:
+        """Return whether each node has its own y, given the stacked shapes."""
+        if self._personal is None:
+            self._personal = lower_level(self._example).personal(y)
+        return self._personal
 
     def traced(
         self, sizes: np.ndarray, start: tuple[Tree, Tree], batch: Tree

@@ -10,12 +10,13 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import nodes
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _trees
 from dbojax._tracing import cache
 from dbojax.base import Tree
 from dbojax.bench._outcomes import SCORES, usual_score
 from dbojax.bench.engine.programs import Traced
 from dbojax.bench.engine.stacking import Stack, on_one_device
+from dbojax.solver import _truth
 from dbojax.tasks import Task
 from dbojax.tasks.task import upper_losses
 
@@ -77,12 +78,16 @@ class Scorer:
 
     def untrained(self, rows: Sequence[int] = (1, 1)) -> dict[str, Any]:
         """Return the scores of the task's start, given so many rows of x and y."""
+        scores = self(*self.start(rows))
+        return {name: np.asarray(value).tolist() for name, value in scores.items()}
+
+    def start(self, rows: Sequence[int]) -> list[Tree]:
+        """Return the task's x and y with so many rows."""
 
         def repeated(tree: Tree, n: int) -> Tree:
             return jax.tree.map(lambda a: np.broadcast_to(a, (n, *np.shape(a))), tree)
 
-        start = map(repeated, (self.task.x0, self.task.y0), rows)
-        return {name: np.asarray(v).tolist() for name, v in self(*start).items()}
+        return list(map(repeated, (self.task.x0, self.task.y0), rows))
 
     def scores(self, x: Tree, y: Tree) -> dict[str, Any]:
         """Compute the scores; this function can be traced."""
@@ -90,21 +95,22 @@ class Scorer:
         rows = max(len(leaf) for leaf in jax.tree.leaves((x, y)))
         with_mean = self.tested and rows > 1
         each = _of_models(self._of_one, (x, y), rows, with_mean)
-        for name in filter(
-            None, ("validation_loss", task.tuning_score, task.main_score)
-        ):
+        tuned = ["validation_loss", task.tuning_score]
+        tuned = [name for name in tuned if name in each or name not in _truth.NAMES]
+        for name in filter(None, (*tuned, task.main_score)):
             _check.that(name in each, f"The task must score `{name}`; got {[*each]}.")
         means = {name: _mean(each[name][:rows]) for name in each}
         if not self.tested:
-            return {
-                name: means[name] for name in ("validation_loss", task.tuning_score)
-            }
+            return {name: means[name] for name in tuned}
         if SCORES in each and rows > 1:  # a node's model on its own test rows
             means[SCORES] = jnp.diagonal(each[SCORES][:rows])
         of_mean = {name: each[name][-1] for name in each} if with_mean else means
-        return means | {
-            f"mean_model_{k}": v for k, v in of_mean.items() if not jnp.ndim(v)
-        }
+        spreads = {"consensus_x": _consensus(x), "consensus_y": _consensus(y)}
+        return (
+            spreads
+            | means
+            | {f"mean_model_{k}": v for k, v in of_mean.items() if not jnp.ndim(v)}
+        )
 
 
 def _of_models(score: Callable, variables: Tree, rows: int, with_mean: bool) -> Tree:
@@ -138,6 +144,12 @@ def _of_models(score: Callable, variables: Tree, rows: int, with_mean: bool) -> 
         jax.eval_shape(of_model, 0),
     )
     return jax.lax.fori_loop(0, jnp.where(equal, 1, rows + with_mean), add, table)
+
+
+def _consensus(rows: Tree) -> jax.Array:
+    """Return the consensus error; that of equal rows has no rounding error."""
+    first = jax.tree.map(lambda a: a[:1], rows)
+    return nodes.consensus_error(_trees.difference(*_trees.widened((rows, first))))
 
 
 def _mean(values: jax.Array) -> jax.Array:

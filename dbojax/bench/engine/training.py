@@ -27,6 +27,7 @@ from dbojax.bench.engine.programs import Program, Traced
 from dbojax.data import _holdout
 from dbojax.runner import batches as batching
 from dbojax.runner.loop import take_step
+from dbojax.solver import _truth
 
 # Bytes of a chunk's batches up to which a program of their own draws them. All methods
 # share that one; with small batches, a sampler is a third of the compilation.
@@ -89,6 +90,7 @@ class Trainer(Shared):
     batch_size: int | None
     blind: bool = False  # whether the objectives hide x, to freeze it
     stops_early: bool = False  # whether the held-out loss selects the reported iterate
+    true_scores: bool = False  # whether the runs of a table get these columns
 
     def __post_init__(self) -> None:
         super().__init__()
@@ -149,9 +151,26 @@ class Trainer(Shared):
             for variable in self.parts(run).solution.results
         ]
         scorer = run.instance.scorer
-        return run.instance.derived(
+        scores = run.instance.derived(
             ("untrained", *rows), lambda: scorer.untrained(rows)
         )
+        return self._true_scores(run, lambda: scorer.start(rows), 0) | scores
+
+    def _true_scores(self, run: Run, point: Callable, step: int) -> dict[str, float]:
+        """Measure at ``point()``, if these scores are wanted after so many steps."""
+        instance, task = run.instance, run.instance.task
+        is_tuned = task.tuning_score in _truth.NAMES
+        if not (is_tuned or (self.true_scores and instance.tested)):
+            return {}
+        # Tuning reads the start and the last quarter.
+        count = _trees.ceil_div(self.setting.steps, self._every)
+        is_unread = 0 < step <= 3 * count // 4 * self._every
+        if is_unread and not (instance.tested or self.stops_early):
+            return _truth.Measurement().scores
+        (x, y), program = point(), self.program(run)
+        given = task.problem, task.x0, task.y0, task.batch, program.is_personal(y)
+        truth = instance.derived(("truth", given[-1]), lambda: _truth.Truth(*given))
+        return truth.at(x, y, run.values.get("bounds")).scores
 
     def identity(self, run: Run) -> list[str | None] | None:
         """Return digests of the traced start, step and scores, and of all their data.
@@ -160,6 +179,7 @@ class Trainer(Shared):
         its step sizes. None: the run calls Python functions, which may have changed.
         """
         digests = [part.digest for part in self.parts(run)]
+        digests += ["true scores"] * (run.instance.task.tuning_score in _truth.NAMES)
         return [*digests, self._start(run.instance)[1]] if all(digests) else None
 
     def _calls(self, runs: Sequence[Run]) -> _Calls:
@@ -268,6 +288,7 @@ class Trainer(Shared):
             if last == scored_at:
                 cpu += [float(seconds[1])] * (jax.default_backend() == "cpu")
                 scored = stack.rows(score(stack.beside(solution)))
+                scored = self._with_truth(runs, scored, stack, solution, last)
                 if best:
                     extra = extra + self._bytes_of_a_mean()
                     ends = stack.rows(solution)
@@ -299,6 +320,15 @@ class Trainer(Shared):
             for run, own, end in zip(
                 runs, rows, best or stack.rows(solution), strict=True
             )
+        ]
+
+    def _with_truth(
+        self, runs: Sequence[Run], scored: list, stack: Any, solution: Tree, step: int
+    ) -> list[dict[str, Any]]:
+        ends = functools.cache(lambda: stack.rows(solution))
+        return [
+            self._true_scores(run, lambda i=i: ends()[i], step) | scored[i]
+            for i, run in enumerate(runs)
         ]
 
     def _bytes_of_a_mean(self) -> np.ndarray:

@@ -26,6 +26,7 @@ from dbojax.bench.registry import clients, components, datasets, reference
 from dbojax.bench.registry.tasks import MODELS, TASKS, Family
 from dbojax.data import Dataset, Shards, _holdout
 from dbojax.data.datasets import split_rows
+from dbojax.solver import _truth
 from dbojax.tasks import Task, representation
 
 # Each seed's task holds a copy of the data. Beside those of the runs at work, the
@@ -115,6 +116,8 @@ def source_of(experiment: Experiment) -> tuple[Any, ...]:
         *datasets.OPTIONS,
         "center",
         "hold_out",
+        "true_scores",
+        "tune_by",
         "task",
         "model",
         "nodes",
@@ -151,6 +154,12 @@ def _held_out(task: Task, fraction: float | None) -> Task:
     return task._replace(
         batch=batch, sampler=sampler, score=score, tuning_score=_holdout.LOSS
     )
+
+
+def _tuning_score(task: Task, experiment: Experiment) -> str:
+    """Return the given score; else the true F replaces the loss at a y that may lag."""
+    is_replaced = experiment.true_scores and task.tuning_score == "validation_loss"
+    return experiment.tune_by or (_truth.LOSS if is_replaced else task.tuning_score)
 
 
 def _centered(shards: Shards) -> Shards:
@@ -245,6 +254,7 @@ class Problems:
             objectives = self._objectives[key] = Objectives(problem)
         task = scoring.completed(task._replace(problem=objectives.problem))
         task = _held_out(task, self._experiment.hold_out)
+        task = task._replace(tuning_score=_tuning_score(task, self._experiment))
         sizes = (leaf.shape[1:2] for leaf in jax.tree.leaves(task.batch))
         may_sample = (
             self.recipe.is_ours and self._experiment.batch_size and not task.exact

@@ -65,6 +65,7 @@ class Trainers:
                 e.batch_size,
                 blind,
                 bool(e.hold_out),
+                bool(e.true_scores),
             )
         return self._trainers[kind]
 

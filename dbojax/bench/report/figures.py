@@ -31,12 +31,14 @@ _STYLE = {
 }
 _PANEL = 2.75, 2.1  # inches
 _LINE = 0.15  # inches of a legend's row
-_MARKERS = "osD^vP<X>"
+MARKERS = "osD^vP<X>"
 
 
 def draw(comparison: Comparison, ax: Any, cost: str = "total_megabytes") -> None:
     """Draw the median score of each method, with the range of its seeds."""
     score = comparison.score
+    if not any(statistics.spent(each, cost) for each in comparison.outcomes):
+        cost = "step"  # a single node sends nothing
     for outcome, style in _styled(comparison.outcomes):
         scores = tables.scale_of(score) * statistics.over_time(outcome, score)
         if not np.isnan(outcome.column(score)).all():
@@ -45,18 +47,16 @@ def draw(comparison: Comparison, ax: Any, cost: str = "total_megabytes") -> None
             _band(ax, costs, scores, outcome.title, style | {"marker": marker})
     ax.set(
         xlabel=costs_of(comparison)[cost].replace("seconds (", "seconds\n("),
-        title=_title(comparison.title),
+        title=title(comparison.title),
     )
     _score_axis(ax, comparison)
     if cost != "step" and ax.lines:
-        _logarithmic(ax, "x")
+        logarithmic(ax, "x")
 
 
 def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> None:
     """Draw each method's final score, or its bytes, over the values of one option."""
-    values = [each.swept[swept] for each in group]
-    is_numeric = all(type(value) in (int, float) for value in values)
-    places = np.array(values if is_numeric else range(len(values)), float)
+    places = swept_axis(ax, [each.swept[swept] for each in group])
     order, score = np.argsort(places), group[0].score
     alike = (a for a in ax.figure.axes if a.get_ylabel() == _score_label(group[0]))
     if not cost and (first := next(alike, None)):
@@ -65,26 +65,38 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
         outcomes = [each.outcome(row.name) for each in group]
         ends = [tables.scale_of(score) * statistics.final(o, score) for o in outcomes]
         rows = [[statistics.spent(o)] for o in outcomes] if cost else ends
-        parts = [outcome.title.split(", ") for outcome in outcomes]
-        label = ", ".join(p for p in parts[0] if all(p in each for each in parts))
-        style = style | {"marker": _MARKERS[number % len(_MARKERS)]}
+        label = common_title([outcome.title for outcome in outcomes])
+        style = style | {"marker": MARKERS[number % len(MARKERS)]}
         _band(ax, places[order], np.array(rows)[order], label, style)
+    others = {name: value for name, value in group[0].swept.items() if name != swept}
+    ax.set(
+        xlabel=swept.replace("_", " "),
+        title=title(", ".join(f"{k} {v}" for k, v in others.items())),
+    )
+    if cost:
+        ax.set_ylabel("MB over all links, both ways")
+        logarithmic(ax, "y")
+    else:
+        _score_axis(ax, group[0])
+
+
+def swept_axis(ax: Any, values: Sequence[Any]) -> np.ndarray:
+    """Mark the values of a sweep on the horizontal axis, and return their places."""
+    is_numeric = all(type(value) in (int, float) for value in values)
+    places = np.array(values if is_numeric else range(len(values)), float)
     if is_numeric and 0 < 10 * places.min() <= places.max():
         ax.set_xscale("log")
     names = [for_figure(_names.in_words(str(value))) for value in values]
     slanted = {"rotation": 30, "ha": "right"} if sum(map(len, names)) > 36 else {}
     ax.set_xticks(places, names, **slanted)
     ax.set_xticks([], minor=True)
-    others = {name: value for name, value in group[0].swept.items() if name != swept}
-    ax.set(
-        xlabel=swept.replace("_", " "),
-        title=_title(", ".join(f"{k} {v}" for k, v in others.items())),
-    )
-    if cost:
-        ax.set_ylabel("MB over all links, both ways")
-        _logarithmic(ax, "y")
-    else:
-        _score_axis(ax, group[0])
+    return places
+
+
+def common_title(titles: Sequence[str]) -> str:
+    """Return the parts that a method's titles share at all points of a sweep."""
+    parts = [own.split(", ") for own in titles]
+    return ", ".join(p for p in parts[0] if all(p in each for each in parts))
 
 
 def draw_tuning(comparison: Comparison, ax: Any) -> None:
@@ -106,15 +118,17 @@ def draw_tuning(comparison: Comparison, ax: Any) -> None:
             at_top = {"transform": ax.get_xaxis_transform(), "clip_on": False}
             ax.plot(lost, np.ones(len(lost)), "x", c=color, **at_top)
         finite += [losses[np.isfinite(losses)]] * bool(np.isfinite(losses).any())
-    ax.set(xlabel="try (hollow: further seeds; ×: diverged)", ylabel="validation loss")
-    ax.set_title(_title(comparison.title))
+    ax.set(
+        xlabel="try (hollow: further seeds; ×: diverged)", ylabel="loss of the tuning"
+    )
+    ax.set_title(title(comparison.title))
     ax.locator_params("x", integer=True)
     if finite:  # tries that exploded would flatten the others
         low = min(map(np.min, finite))
         high = max(min(own.max(), 10 * np.median(own)) for own in finite)
         if 0 < low < high:
             ax.set_ylim(low / 1.1, 1.1 * high)
-            _logarithmic(ax, "y")
+            logarithmic(ax, "y")
 
 
 def panels(results: Tables, name: str) -> list[Panel]:
@@ -164,18 +178,19 @@ def sheet(panels: Sequence[Panel]) -> Any:
         height = rows * _PANEL[1] + _legends(drawn, axes, columns) * _LINE
         drawn.set_size_inches(columns * _PANEL[0], height)
     # Without pyplot, a notebook does not know how to show a figure.
-    drawn._repr_png_ = functools.partial(_rendered, drawn, "png", 130)
+    drawn._repr_png_ = functools.partial(rendered, drawn, "png", 130)
     return drawn
 
 
 def files(drawn: Any, stem: str) -> dict[str, bytes]:
     """Return a matplotlib figure as a PNG and a PDF file, by their names."""
-    png = _rendered(drawn, "png", 200)
+    png = rendered(drawn, "png", 200)
     drawn.set_layout_engine("none")  # the layout takes longer than the drawing
-    return {f"{stem}.png": png, f"{stem}.pdf": _rendered(drawn, "pdf", 200)}
+    return {f"{stem}.png": png, f"{stem}.pdf": rendered(drawn, "pdf", 200)}
 
 
-def _rendered(drawn: Any, kind: str, dpi: int) -> bytes:
+def rendered(drawn: Any, kind: str, dpi: int) -> bytes:
+    """Return a figure as the content of a file."""
     with _style():
         drawn.savefig(buffer := io.BytesIO(), format=kind, dpi=dpi, bbox_inches="tight")
     return buffer.getvalue()
@@ -184,7 +199,7 @@ def _rendered(drawn: Any, kind: str, dpi: int) -> bytes:
 def _legends(drawn: Any, axes: list[Any], columns: int) -> int:
     """Put the legends where they cover nothing; return the lines of text they add."""
     entries = [ax.get_legend_handles_labels() for ax in axes]
-    options = {"frameon": False, "fontsize": 7}
+    options = {"frameon": False, "fontsize": 7, "handlelength": 3}
     handles, labels = entries[0]
     if labels and all(
         own == labels and not ax.get_legend()
@@ -220,7 +235,8 @@ def _band(ax: Any, xs: np.ndarray, ys: np.ndarray, label: str, style: dict) -> N
     plots.band(ax, xs, np.median(ys, 1), ys.min(1), ys.max(1), for_figure(label), style)
 
 
-def _title(text: str) -> str:
+def title(text: str) -> str:
+    """Return a text in the width of a panel."""
     return for_figure(textwrap.fill(text, 42))
 
 
@@ -231,20 +247,23 @@ def _score_label(comparison: Comparison) -> str:
 
 
 def _score_axis(ax: Any, comparison: Comparison) -> None:
-    """Label the axis of the score, which is logarithmic if it spans a decade."""
-    score = comparison.score
     ax.set_ylabel(_score_label(comparison))
+    scale_by_range(ax, comparison.score)
+
+
+def scale_by_range(ax: Any, score: str) -> None:
+    """Make the axis of a score logarithmic if it spans a decade, apart from zeros."""
     values = np.concatenate([[], *(line.get_ydata() for line in ax.lines)])
-    values = values[np.isfinite(values)]
+    values = values[np.isfinite(values) & (values != 0)]
     if (
         len(values)
         and not statistics.is_percent(score)
         and 0 < 10 * values.min() < values.max()
     ):
-        _logarithmic(ax, "y")
+        logarithmic(ax, "y")
 
 
-def _logarithmic(ax: Any, name: str) -> None:
+def logarithmic(ax: Any, name: str) -> None:
     """Make an axis logarithmic, with plain numbers where they are short."""
     ticker = _check.require("matplotlib.ticker", "A figure", "bench")
     ax.set(**{f"{name}scale": "log"})

@@ -7,12 +7,14 @@ from collections.abc import Iterator, Sequence
 
 from dbojax.bench import _names, statistics
 from dbojax.bench._outcomes import ESTIMATE, Comparison, Outcome
+from dbojax.solver import _truth
 
 Cells = list[list[str]]  # the header, then one row for each method
 
 NOTES = "notes"  # the last column, if a row has any
 # Columns that the terminal and LaTeX leave out.
 _DETAILS = "mean model", "MB per link", "seconds", "step sizes", "tuning runs"
+_PASSING = "in passing"
 _SINGLE, _CHOSEN = "best single strength", "chosen by the validation loss"
 
 
@@ -108,6 +110,12 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
         "MB to a score: until the median seed reaches it.": any(
             each.target is not None for each in comparisons
         ),
+        "In passing: no seed ends there.": any(
+            _PASSING in cell for row in cells(*comparisons) for cell in row
+        ),
+        "True: at the mean x, with the lower level solved apart from the method.": (
+            _truth.LOSS in comparisons[0].scores
+        ),
         f"Estimated s: not measured on a link ({comparisons[0]._link}), but added up "
         "from the simulation's seconds, its bytes, and a round trip for each round; an "
         "exchange with a server has two rounds.": bool(comparisons[0]._link),
@@ -131,7 +139,10 @@ def _cost_to(outcome: Outcome, score: str, target: float, column: str) -> str:
     """Write the median cost; a row that ends beyond the target has one in any case."""
     costs = statistics.cost_to(outcome, score, target, column)
     if math.isfinite(cost := statistics.median(costs)):
-        return statistics.number(cost)
+        beyond = statistics.sign(outcome, score) * (
+            statistics.final(outcome, score) - target
+        )
+        return statistics.number(cost) + f" ({_PASSING})" * bool((beyond < 0).all())
     finite, end = costs[costs < math.inf], statistics.final(outcome, score).mean()
     if not len(finite) or statistics.sign(outcome, score) * (end - target) < 0:
         return "never"
@@ -187,6 +198,13 @@ def scale_of(score: str) -> int:
     return 100 if statistics.is_percent(score) else 1
 
 
+def _true(outcome: Outcome, name: str) -> str:
+    if name not in outcome.curves[0]:
+        return ""
+    ends = [curve[name][-1] for curve in outcome.curves]
+    return statistics.spread(ends) if all(map(math.isfinite, ends)) else "NaN"
+
+
 def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
     score, target = comparison.score, comparison.target
     scale, number = scale_of(score), statistics.number
@@ -204,6 +222,7 @@ def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
         "worst seed": worst * (len(ends) > 1),
         "mean model": number(of_mean.mean()) * (not lost.all()),
         "gain": "".join(statistics.spread(gain, signed=True) for gain in gains),
+        **{score_title(n): _true(outcome, n) for n in _truth.NAMES if n != score},
         "MB": number(statistics.spent(outcome)),
     }
     if target is not None:

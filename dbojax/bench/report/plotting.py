@@ -1,0 +1,158 @@
+"""Any column of finished results over any other, in lines that differ without color."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from dbojax import plots
+from dbojax._helpers import _check
+from dbojax._helpers._text import for_figure
+from dbojax.bench._outcomes import COSTS, Tables, in_title
+from dbojax.bench.report import figures, stored, tables
+from dbojax.bench.report.stored import Row
+
+_CALLS, _KINDS = "oracle_calls", ("gradients", "products", "tangents")
+_ALIASES = {"steps": "step", "bytes": "total_megabytes"}
+_TITLES = COSTS | {
+    _CALLS: "oracle calls per node",
+    "consensus_x": "consensus error of x",
+    "consensus_y": "consensus error of y",
+}
+_DASHES = "-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1))
+
+
+def plot(
+    results: Tables | str | os.PathLike,
+    y: str | Sequence[str],
+    x: str | Sequence[str] = "steps",
+    *,
+    out: str | os.PathLike | None = None,
+) -> Any:
+    """Draw columns of finished results, without running any method.
+
+    Each pair of an x and a y gets a panel for each experiment. It has a line for each
+    method and each point of a sweep: the median over the seeds, and their range.
+    The legend counts the seeds that lack a value, e.g. after they diverged.
+
+    Args:
+        results: those of :func:`run`, or its directory ``out``.
+        y: one or several columns of ``results.csv``, e.g. ``"consensus_x"``.
+        x: likewise, usually ``"steps"``, ``"rounds"``, ``"bytes"`` over all links,
+            ``"seconds"``, or ``"oracle_calls"``, which adds up a node's gradients and
+            products. For a swept name, the lines show the runs' last values.
+        out: a file to write or replace, whose suffix is the format, e.g. ``.pdf``.
+
+    Returns:
+        The matplotlib figure.
+
+    Raises:
+        ValueError: if the results have no such column.
+    """
+    rows, swept = stored.rows_of(results)
+    rows = [row | {_CALLS: sum(row.get(name, 0) for name in _KINDS)} for row in rows]
+    xs, ys = _columns("x", x, rows), _columns("y", y, rows)
+    _check.that(not {*ys} & {*swept}, "`y` must not be swept. Pass that name as `x`.")
+
+    def heading(row: Row) -> str:
+        parts = row["experiment"].split(", ")
+        count = sum(len(str(row[name]).split(", ")) for name in swept if name in row)
+        return ", ".join(parts[: len(parts) - count])
+
+    panels = [
+        functools.partial(_draw, own, swept, x, y, heading(own[0]))
+        for own, y, x in itertools.product(_grouped(rows, heading), ys, xs)
+        if any(x in row and y in row for row in own)
+    ]
+    _check.that(panels, f"No experiment has values of both {xs} and {ys}.")
+    drawn = figures.sheet(panels)
+    if out is not None:
+        path = Path(out).expanduser()
+        content = figures.rendered(drawn, path.suffix[1:].lower() or "png", 200)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+    return drawn
+
+
+def _columns(argument: str, given: str | Sequence[str], rows: list[Row]) -> list[str]:
+    known = [*dict.fromkeys(name for row in rows for name in row)]
+    known = [name for name in known if name not in stored.NAMES]
+    names = [given] if isinstance(given, str) else given
+    names = [name if name in known else _ALIASES.get(name, name) for name in names]
+    for name in names:
+        advice = " Run the experiment with `true_scores`." * name.startswith("true_")
+        _check.that(
+            name in known,
+            f"`{argument}` must be one of {', '.join(known)}; got {name!r}.{advice}",
+        )
+    return names
+
+
+def _grouped(rows: Iterable[Any], key: Callable[[Any], Hashable]) -> list[list[Any]]:
+    groups: dict[Hashable, list] = {}
+    for row in rows:
+        groups.setdefault(key(row), []).append(row)
+    return list(groups.values())
+
+
+def _table(rows: list[Row], name: str) -> np.ndarray:
+    """Return a column of one method's runs as ``(evaluations, seeds)``."""
+    runs = _grouped(sorted(rows, key=lambda row: row["step"]), lambda row: row["seed"])
+    each = ([row.get(name, np.nan) for row in run] for run in runs)
+    values = np.array(list(itertools.zip_longest(*each, fillvalue=np.nan)), float)
+    return np.ma.masked_invalid(values * tables.scale_of(name))
+
+
+def _draw(
+    rows: list[Row], swept: list[str], x: str, y: str, title: str, ax: Any
+) -> None:
+    others = [name for name in swept if name != x and name in rows[0]]
+    # A swept compressor changes the label of a method, but not its place in a table.
+    cells = [
+        (place, own)
+        for point in _grouped(rows, lambda row: row["experiment"])
+        for place, own in enumerate(_grouped(point, lambda row: row["method"]))
+    ]
+    cells.sort(key=lambda cell: cell[0])
+    lines = _grouped(cells, lambda cell: (cell[0], *map(cell[1][0].get, others)))
+    for number, line in enumerate(lines):
+        points = [own for _, own in line]
+        if x in swept:
+            xs = figures.swept_axis(ax, [own[0][x] for own in points])
+            ys = np.ma.stack([_table(own, y)[-1] for own in points])[np.argsort(xs)]
+            xs = np.sort(xs)
+        else:
+            xs, ys = np.ma.median(_table(points[0], x), 1), _table(points[0], y)
+        parts = [figures.common_title([own[0]["method"] for own in points])]
+        parts += (in_title(n, points[0][0][n]) for n in others if n != "compressor")
+        _line(ax, number, xs, ys, ", ".join(parts))
+    labels = (for_figure(_TITLES.get(n) or tables.score_title(n)) for n in (x, y))
+    ax.set(xlabel=next(labels), ylabel=next(labels), title=figures.title(title))
+    figures.scale_by_range(ax, y)
+    ends = [np.ma.filled(line.get_xdata(), 0).max() for line in ax.lines]
+    if x not in swept and x != "step" and 0 < 4 * min(ends) < max(ends):
+        figures.logarithmic(ax, "x")
+
+
+def _line(ax: Any, number: int, xs: Any, ys: Any, label: str) -> None:
+    if lacking := np.ma.getmaskarray(ys).any(0).sum():
+        label += f" (gaps in {lacking} of {ys.shape[1]} seeds)"
+    elif not ys.any():
+        label += " (0)"
+    every = max(1, len(xs) // 5)
+    style = plots.line_style(number) | {
+        "linestyle": _DASHES[number % len(_DASHES)],
+        "marker": figures.MARKERS[number % len(figures.MARKERS)],
+        "markevery": (number % every, every),
+        "markerfacecolor": "white",
+    }
+    band = (
+        np.ma.filled(f(ys, 1), np.nan) for f in (np.ma.median, np.ma.min, np.ma.max)
+    )
+    plots.band(ax, xs, next(band), next(band), next(band), for_figure(label), style)

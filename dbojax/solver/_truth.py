@@ -1,0 +1,156 @@
+"""Measure F and its gradient at a method's x, by the lower solver of `minimize`."""
+
+from __future__ import annotations
+
+import functools
+import math
+import warnings
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from dbojax._helpers import _check, _trees
+from dbojax.algorithms._lower_level import lower_level
+from dbojax.base import Algorithm, Problem, State, Tree
+from dbojax.hypergradients._bounds import Bounds, as_pair, blocked, box
+from dbojax.nodes._summaries import common_mean
+from dbojax.solver import _lower, _messages, _minimize, _newton, _search
+from dbojax.solver._lbfgs import norm
+from dbojax.solver._personal import PersonalNodes, own_data
+from dbojax.solver._questions import Question, flat
+
+LOSS, NORM = NAMES = "true_loss", "true_hypergradient_norm"
+_RESIDUAL = 1e-3  # of z, beyond which the hypergradient is not known
+
+
+class _Tight(_lower.Settings):
+    """Near the solution, a hypergradient is far smaller than its terms."""
+
+    @property
+    def tight(self) -> tuple[tuple[float, float], int]:
+        return (1e-2, 1e-6), 500
+
+
+class Measurement(NamedTuple):
+    """F and the norm of its gradient, or the reason for which they are unknown."""
+
+    loss: float = math.nan
+    norm: float = math.nan
+    fault: str = ""
+
+    @property
+    def scores(self) -> dict[str, float]:
+        """Both numbers by the names of their columns."""
+        return {LOSS: self.loss, NORM: self.norm}
+
+
+class Truth:
+    """The measurements of one problem; x and y give the shapes of one node's."""
+
+    def __init__(self, problem: Problem, x: Tree, y: Tree, data: Tree, personal: bool):
+        x, y = _minimize.checked_variable(x, "x"), _minimize.checked_variable(y, "y")
+        nodes, self.personal = _minimize.stacked_nodes(problem, x, y, data), personal
+        self.nodes = (
+            PersonalNodes(nodes.node, own_data(nodes.data)) if personal else nodes
+        )
+        settings = _minimize.settings_of(x, y, x, x, 0.0, None)
+        self.settings = settings._replace(lower=_Tight(*settings.lower))
+
+    def at(self, x: Tree, y: Tree, bounds: Bounds | None = None) -> Measurement:
+        """Measure at the mean of a stacked x. The solver starts at the stacked y."""
+        like = self.nodes.node.x
+        low, high = map(flat, box(as_pair(bounds, like), like))
+        with np.errstate(all="ignore"):
+            x = flat(_mean(x)).clip(low, high)
+            y = self.nodes.vector(y if self.personal else _mean(y))
+            start = _newton.first_solve(
+                self.settings, x, y, _lower.Accuracy(0, exact=True)
+            )
+            end = _search.finished(self.settings, start, self._ask)
+            if fault := self._fault(end):
+                return Measurement(fault=fault)
+            gradient = self._ask(Question("hypergradient", x, end.y, (end.z,)))
+        if not _lower.finite(gradient):
+            return Measurement(fault="the hypergradient is not finite.")
+        slack = 4 * self.settings.lower.eps * abs(x)  # the mean may round off a bound
+        is_free = ~blocked(x, gradient, low + slack, high - slack)
+        return Measurement(float(end.value), norm(gradient * is_free))
+
+    def _ask(self, question: Question) -> Any:
+        return self.nodes.ask(question)[0]
+
+    def _fault(self, end: _newton.Solve) -> str:
+        if end.phase == _lower.NOT_FINITE:
+            return "an objective or a derivative is not finite."
+        if end.phase != _lower.SOLVED:
+            return _messages.FAILURES[end.phase].format(end.evidence)
+        if end.least_curvature(self.settings.lower, self._ask) < _lower.SADDLE:
+            return "g has a saddle point in y."
+        if not end.residual < _RESIDUAL:
+            return "g is singular or ill-conditioned. Add a ridge, or use float64."
+        return ""
+
+
+def _mean(rows: Tree) -> Tree:
+    if all(isinstance(leaf, np.ndarray) for leaf in jax.tree.leaves(rows)):
+        return jax.tree.map(lambda a: a.mean(0, float).astype(a.dtype), rows)
+    return common_mean(rows)
+
+
+def true_scores(
+    problem: Problem, method: Algorithm, data: Tree, *, bounds: Bounds | None = None
+) -> Callable[[State], dict[str, float]]:
+    r"""Return an ``evaluate`` for :func:`run` that measures F and its gradient.
+
+    A history's ``hyperobjective`` and ``hypergrad_norm`` are a method's own estimates,
+    which look too good while y lags or the method is biased. This function solves the
+    lower level at the nodes' mean of x, with the solver of :func:`minimize`. Its work
+    counts toward no cost in the history. It runs on the host, not under ``vmap``.
+
+    Args:
+        problem: objectives of one node; the lower one is strongly convex in y, which
+            has no constraints.
+        method: reads x and y from a state, and knows whether each node has its own y.
+        data: all data, stacked over the nodes, also if the run takes minibatches.
+        bounds: ``(low, high)`` of x. The norm leaves out the entries that they block.
+
+    Returns:
+        A function from a state to ``true_loss``, :math:`F(x)`, and
+        ``true_hypergradient_norm``, :math:`\|\nabla F(x)\|`. If the lower level cannot
+        be solved, both are NaN, and a warning gives the cause. In float32, the norm
+        has a floor of about 1e-7 of its terms, times the condition of g.
+
+    Examples:
+        >>> p = dbo.Problem(lambda x, y, t: (y - t) ** 2, lambda x, y, t: (y - x) ** 2)
+        >>> method = dbo.algorithms.c_soba(p, upper_step=1e-9, lower_step=0.1)
+        >>> data, state = jnp.array([1.0, 3.0]), method.init(jnp.zeros(2), jnp.ones(2))
+        >>> _, history = dbo.run(method, jax.random.key(0), state, data, 3,
+        ...                      evaluate=dbo.true_scores(p, method, data))
+        >>> round(float(history["true_hypergradient_norm"][-1]), 3)
+        4.0
+    """
+    _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    _check.kind(method, Algorithm, "method", "dbo.algorithms.c2dfb(problem, ...)")
+    _check.that(not callable(data), "`data` must be all data, not a sampler.")
+    level = lower_level(method)
+    _check.that(not level.other, f"This `method` {level.other}, so it has no true F.")
+
+    @functools.cache
+    def truth(structure: Any, *leaves: jax.ShapeDtypeStruct) -> Truth:
+        _, stacked = structure.unflatten(leaves)
+        x, y = structure.unflatten(np.ones(a.shape[1:], a.dtype) for a in leaves)
+        return Truth(problem, x, y, data, level.personal(stacked))
+
+    def evaluate(state: State) -> dict[str, float]:
+        x, y = method.solution(state)
+        message = "`true_scores` decides on the host. Call it without `jit` or `vmap`."
+        _check.that(not _trees.is_traced((x, y)), message)
+        leaves, structure = jax.tree.flatten(jax.eval_shape(lambda *a: a, x, y))
+        found = truth(structure, *leaves).at(x, y, bounds)
+        if found.fault:
+            warnings.warn(f"The true scores are NaN: {found.fault}", stacklevel=2)
+        return found.scores
+
+    return evaluate

@@ -1,0 +1,65 @@
+"""The true F and its gradient against closed forms."""
+
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import dbojax as dbo
+from dbojax.algorithms.compose import local_update
+
+# y is x / a, or x / 2 if it is shared.
+DATA = jnp.array([1.0, 3.0])
+PROBLEM = dbo.Problem(
+    lambda x, y, a: jnp.sum((y - 1) ** 2), lambda x, y, a: jnp.sum(a * y**2 / 2 - x * y)
+)
+MOVE = dbo.strategies.allreduce(dbo.channels.server(), optax.sgd(0.01))
+SHARED = dbo.algorithms.single_loop(PROBLEM, x=MOVE, y=MOVE, z=MOVE)
+
+
+def measured(method, x, problem=PROBLEM, **options):
+    state = method.init(*dbo.replicate((x, 0 * x), 2))
+    return list(dbo.true_scores(problem, method, DATA, **options)(state).values())
+
+
+def test_shared_personal_bounded_and_large():
+    x = jnp.array([1.0, 5.0])
+    assert measured(SHARED, x) == pytest.approx([2.5, 2.5**0.5])
+    assert measured(SHARED, x, bounds=(1, 5)) == pytest.approx([2.5, 2.5**0.5])
+    assert measured(SHARED, x, bounds=(x, None)) == pytest.approx([2.5, 0.5])
+    assert measured(SHARED, jnp.zeros(400)) == pytest.approx([400, 20])
+    own = dbo.algorithms.single_loop(
+        PROBLEM, x=MOVE, y=local_update(), z=local_update()
+    )
+    assert measured(own, jnp.array([3.0])) == pytest.approx([2, 2])
+
+
+def test_a_run_measures_each_seed_and_pays_nothing(key):
+    given = SHARED, key, SHARED.init(jnp.ones(2), jnp.zeros(2)), DATA, 9
+    evaluate = dbo.true_scores(PROBLEM, SHARED, DATA)
+    state, history = dbo.run(*given, evaluate=evaluate, seeds=2)
+    np.testing.assert_allclose(history["true_loss"][-1], (state.x[:, 0] / 2 - 1) ** 2)
+    assert np.all(history["rounds"][-1] == 18)
+
+
+@pytest.mark.parametrize(
+    ("lower", "cause"),
+    [
+        (lambda x, y, a: -y @ y, "saddle"),
+        (lambda x, y, a: (y[0] - x[0]) ** 2, "singular"),
+        (lambda x, y, a: jnp.log(y - 1).sum(), "not finite"),
+    ],
+)
+def test_a_failed_solve_gives_no_number(lower, cause):
+    with pytest.warns(UserWarning, match=cause):
+        found = measured(SHARED, jnp.ones(2), PROBLEM._replace(lower=lower))
+    assert np.isnan(found).all()
+
+
+@pytest.mark.slow
+def test_optimality_with_a_personal_y():
+    for x, gain in (1.2, 0), (3.0, 1.8):
+        found = dbo.optimality(PROBLEM, x, 0.0, DATA, personal=True)
+        assert tuple(map(float, found)) == pytest.approx(
+            (0.2 + gain, gain, 1), abs=1e-4
+        )
