@@ -118,7 +118,7 @@ class Automatic(Rule):
 
     signals = "x", "y", "z", "probe"
     accelerated = "y", "z"
-    rotates = True
+    rotates = brakes = True
     tie = None
 
     def calls(self, beside_oracle: bool = True) -> Calls:

@@ -67,6 +67,7 @@ class Penalized(Rule):
     ):
         self.problem, self.given, self.tie = problem, given, tie
         self.is_relative = weight is None
+        self.brakes = self.is_relative or tie is not None
         if self.is_relative:
             self.oracle = _with_weight_as_memory(problem)
         else:

@@ -43,6 +43,7 @@ class Rule(Protocol):
     signals: tuple[str, ...]  # "x", "y", "z", and "probe" if it has a preconditioner
     accelerated: tuple[str, ...]  # those whose common moves may get momentum
     rotates: bool  # whether y and z tolerate the noise of rotated messages
+    brakes: bool  # whether a small |f| slows x
     tie: Any  # of y to z, or None; see `algorithms._tie`
 
     def calls(self, beside_oracle: bool = True) -> Calls:

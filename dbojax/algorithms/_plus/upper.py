@@ -162,7 +162,8 @@ def observe(
     if plan.is_common:
         y, z = new.residuals()
         lags = (_ratio(y, effect) / c.lag_y) ** 2 + (z / c.lag_z) ** 2
-        pace /= 1 + lags
+        pace = braked = pace / (1 + lags)
+    if plan.is_common and rule.brakes:
         # As in Polyak's step size, a unit that would gain more than all of f is too
         # long. That is true of any network's, but there the trial step knows better.
         size = jnp.maximum(abs(old.ceiling), new.magnitudes.upper)
