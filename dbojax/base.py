@@ -53,15 +53,25 @@ State = Any  # carried between calls of a channel, strategy, oracle or method
 Payload = Any  # arrays of a message, in the dtypes in which they are sent
 
 
+def _no_lower(x: Tree, y: Tree, batch: Tree) -> jax.Array:
+    raise ValueError("This method needs g. Write `dbo.Problem(upper=f, lower=g)`.")
+
+
 class Problem(NamedTuple):
     """A bilevel problem, given by the objectives of one node.
 
     ``min_x mean_i f_i(x, y*(x))`` subject to ``y*(x) = argmin_y mean_i g_i(x, y)``.
-    All nodes call the same two functions, each with its own batch.
+    All nodes call the same two functions, each with its own batch. Omit ``lower`` if
+    a solver of your own defines y, see :func:`dbojax.hypergradients.black_box`.
     """
 
     upper: Callable[[Tree, Tree, Tree], jax.Array]  # f(x, y, batch) -> scalar
-    lower: Callable[[Tree, Tree, Tree], jax.Array]  # g(x, y, batch) -> scalar
+    lower: Callable[[Tree, Tree, Tree], jax.Array] = _no_lower  # g, likewise
+
+
+def has_lower(problem: Problem) -> bool:
+    """Return whether a problem was given a lower objective."""
+    return problem.lower is not None and problem.lower is not _no_lower
 
 
 class Batch(NamedTuple):

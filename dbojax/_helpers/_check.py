@@ -15,7 +15,7 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax.base import Channel, Compressor, Problem, Tree, by_level
+from dbojax.base import Channel, Compressor, Problem, Tree, by_level, has_lower
 
 
 def that(condition: Any, message: str) -> None:
@@ -106,7 +106,8 @@ def outputs(problem: Problem, arguments: Callable[[], tuple]) -> Iterator[None]:
             for name, f, own in zip(
                 Problem._fields, problem, by_level(batch), strict=True
             ):
-                scalar(jax.eval_shape(f, x, y, own), f"problem.{name}")
+                if name == "upper" or has_lower(problem):
+                    scalar(jax.eval_shape(f, x, y, own), f"problem.{name}")
         raise
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any
@@ -52,7 +53,7 @@ def spread(numbers: Tree, like: Tree) -> Tree:
 
 
 def _by_shape(f: Any, trees: tuple[Joined, ...], tables: list[jax.Array]) -> Any:
-    """Loop over the leaves of each shape, and write the results in place."""
+    """Apply f to the leaves of each shape together."""
     layout = trees[0].layout
     groups: dict[tuple, list[int]] = {}  # (vector, shapes in all trees) -> leaves
     for k, members in enumerate(layout.members):
@@ -68,18 +69,64 @@ def _by_shape(f: Any, trees: tuple[Joined, ...], tables: list[jax.Array]) -> Any
         for i in leaves:
             kinds[i] = kind
     each = zip(*map(jax.tree.leaves, kinds), strict=True)
-    layouts, vectors = zip(*(_targets(trees[0], own) for own in each), strict=True)
+    results = [_result(layout, own) for own in each]
+    cpu, others = (
+        functools.partial(a, f, groups, results) for a in (_in_turn, _at_once)
+    )
+    vectors = jax.lax.platform_dependent(trees, tables, cpu=cpu, default=others)
+    joined = (
+        Joined(tuple(a), like.layout) for a, like in zip(vectors, results, strict=True)
+    )
+    return jax.tree.structure(kinds[0]).unflatten(joined)
 
+
+def _at_once(
+    f: Any, groups: dict, results: list[Joined], trees: tuple, tables: list
+) -> list[list]:
+    """Stack the leaves of each shape; a loop would launch kernels for each leaf."""
+    given, found = list(map(_flat_leaves, trees)), [{} for _ in results]
+    for (_, shapes), leaves in groups.items():
+        stacks = (
+            jax.lax.concatenate([own[i] for i in leaves], 0).reshape(
+                len(leaves), *shape
+            )
+            for own, shape in zip(given, shapes, strict=True)
+        )
+        rows = jax.vmap(f)(*stacks, *(table[np.array(leaves)] for table in tables))
+        for own, a in zip(found, jax.tree.leaves(rows), strict=True):
+            parts = jax.lax.split(a.ravel(), [a.size // len(a)] * len(a))
+            own.update(zip(leaves, parts, strict=True))
+    members = trees[0].layout.members
+    return [
+        [jax.lax.concatenate([own[i] for i in m], 0) for m in members] for own in found
+    ]
+
+
+def _flat_leaves(tree: Joined) -> dict[int, jax.Array]:
+    """Return the entries of each leaf, by its number."""
+    leaves = {}
+    for k, members in enumerate(tree.layout.members):
+        sizes = list(map(math.prod, tree.layout.shapes_in(k)))
+        leaves.update(zip(members, jax.lax.split(tree.vectors[k], sizes), strict=True))
+    return leaves
+
+
+def _in_turn(
+    f: Any, groups: dict, results: list[Joined], trees: tuple, tables: list
+) -> list[list]:
+    """Loop over the leaves of each shape, and write the results in place."""
+    vectors = [
+        list(map(_memory.empty, trees[0].vectors, own.vectors)) for own in results
+    ]
     for (k, shapes), leaves in groups.items():
         sources = [tree.vectors[k] for tree in trees]
         reads = [_starts(tree.layout)[leaves] for tree in trees]
-        writes = [_starts(own)[leaves] for own in layouts]
+        writes = [_starts(own.layout)[leaves] for own in results]
         given = reads, writes, [table[np.array(leaves)] for table in tables]
         targets = _loop(f, sources, shapes, [own[k] for own in vectors], given)
         for own, target in zip(vectors, targets, strict=True):
             own[k] = target
-    results = map(Joined, map(tuple, vectors), layouts)
-    return jax.tree.structure(kinds[0]).unflatten(results)
+    return vectors
 
 
 def _loop(f: Callable, sources: list, shapes: tuple, targets: list, given: Any) -> list:
@@ -97,15 +144,13 @@ def _loop(f: Callable, sources: list, shapes: tuple, targets: list, given: Any) 
     return jax.lax.scan(one, targets, given)[0]
 
 
-def _targets(model: Joined, kinds: tuple) -> tuple[Layout, list[jax.Array]]:
-    """Return the layout and the vectors for leaves of other shapes and dtypes."""
-    layout = model.layout._replace(shapes=tuple(kind.shape for kind in kinds))
-
-    def empty(vector: jax.Array, own: tuple[int, ...]) -> jax.Array:
-        dtype, size = kinds[own[0]].dtype, sum(kinds[i].size for i in own)
-        return _memory.empty(vector, jax.ShapeDtypeStruct((size,), dtype))
-
-    return layout, list(map(empty, model.vectors, layout.members))
+def _result(layout: Layout, kinds: tuple) -> Joined:
+    """Return the shapes of the vectors for leaves of other shapes and dtypes."""
+    vectors: Any = tuple(
+        jax.ShapeDtypeStruct((sum(kinds[i].size for i in own),), kinds[own[0]].dtype)
+        for own in layout.members
+    )
+    return Joined(vectors, layout._replace(shapes=tuple(kind.shape for kind in kinds)))
 
 
 def _starts(layout: Layout) -> np.ndarray:

@@ -48,12 +48,13 @@ def without_arrays(program: ClosedJaxpr) -> Jaxpr:
     return equations
 
 
-def equations(program: Jaxpr) -> Iterator[JaxprEqn]:
+def equations(program: Jaxpr, skipped: tuple[str, ...] = ()) -> Iterator[JaxprEqn]:
     """Yield the equations of a program, and those of all programs in it."""
     for equation in program.eqns:
-        yield equation
-        for part in jaxprs_in_params(equation.params):
-            yield from equations(part)
+        if not equation.primitive.name.startswith(skipped):
+            yield equation
+            for part in jaxprs_in_params(equation.params):
+                yield from equations(part, skipped)
 
 
 def contains(program: Jaxpr, name: str) -> bool:
@@ -133,3 +134,8 @@ def closed(f: Callable, *args: Tree) -> tuple[Callable, list[jax.Array]]:
 
     pairs = zip(traced, program.consts, strict=True)
     return opened, [value for moved, value in pairs if moved]
+
+
+def calls_python(program: Jaxpr) -> bool:
+    """Return whether a program gets values from a function on the host."""
+    return any(contains(program, name) for name in ("pure_callback", "io_callback"))

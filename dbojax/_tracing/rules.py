@@ -13,8 +13,10 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from dbojax._tracing.jaxprs import contains
+from dbojax._tracing.jaxprs import contains, equations
 from dbojax.base import Tree
+
+_ROUNDING = "dbojax_rounding"
 
 
 def commute(loss: Callable, x: Tree, y: Tree, batch: Tree) -> bool:
@@ -45,6 +47,27 @@ def transpose(f: Callable, like: jax.Array) -> Callable:
 def smooth(f: Callable, v: Tree) -> bool:
     """Return whether derivatives of ``f`` in v are neither zero by rule nor stopped."""
     return moves(f, v) and not contains(jax.make_jaxpr(f)(v).jaxpr, "stop_gradient")
+
+
+def rounding(f: Callable) -> Callable:
+    """Name the operations of a quantizer for `passes_rounding`; none changes."""
+    return jax.named_call(f, name=_ROUNDING)
+
+
+def passes_rounding(f: Callable, v: Tree) -> bool:
+    """Return whether the derivative of ``f`` goes through the scales of a quantizer."""
+
+    def rounds(f: Callable) -> bool:
+        program = jax.make_jaxpr(f)(v).jaxpr
+        needed, _ = dce_jaxpr(program, [True] * len(program.outvars))
+        # The derivative of a `while` or a `checkpoint` also repeats the function.
+        parts = equations(needed, skipped=("while", "remat", "checkpoint"))
+        return any(_ROUNDING in str(each.source_info.name_stack) for each in parts)
+
+    found = []
+    if rounds(f):
+        jax.eval_shape(lambda v: found.append(rounds(jax.linearize(f, v)[1])), v)
+    return any(found)
 
 
 def moves(f: Callable, v: Tree, *others: Tree) -> bool:

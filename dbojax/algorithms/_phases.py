@@ -20,6 +20,7 @@ from dbojax.base import (
     Tree,
     Variables,
     by_level,
+    has_lower,
 )
 from dbojax.hypergradients._common import check_objective
 from dbojax.nodes._summaries import sketch
@@ -168,5 +169,9 @@ def check_batch(problem: Problem, state: State, batch: Tree, rounds: int = 1) ->
         # The inner solver of the estimator gets the inner batches.
         lower = by_level(nodes.one(batch.inner))[1]
     x, y = _joined.split(nodes.one((state.x, state.y)))
-    for name, sample in zip(Problem._fields, (upper, lower), strict=True):
-        check_objective(getattr(problem, name), name, x, y, nodes.one(sample))
+    check_objective(problem.upper, "upper", x, y, nodes.one(upper))
+    if has_lower(problem):
+        check_objective(problem.lower, "lower", x, y, nodes.one(lower))
+    else:
+        message = "This method needs `problem.lower`; `personal` and `fg2u` do without."
+        _check.that(Estimated.within(state.memory), message)

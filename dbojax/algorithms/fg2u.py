@@ -7,8 +7,9 @@ with any estimator of a node's own hypergradient; `fg2u_plus` uses guessed direc
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -43,7 +44,7 @@ from dbojax.base import (
 )
 from dbojax.hypergradients._bounds import Bounds, check_pair, clip
 from dbojax.hypergradients.forward_gradient import ForwardGradient, forward_scalars
-from dbojax.hypergradients.inner import Inner, descent
+from dbojax.hypergradients.inner import Inner, Solver, descent
 from dbojax.hypergradients.subspace import subspace
 from dbojax.mixing import Mix
 
@@ -69,6 +70,8 @@ def fg2u(
     hyper: ForwardGradient | None = None,
     channel: Channel | Mix | None = None,
     shared: bool = True,
+    inner: Solver | None = None,
+    chunk: int = 8,
 ) -> Algorithm:
     r"""(FG)²U over a network: send b numbers per node and step, for x of any length.
 
@@ -105,6 +108,10 @@ def fg2u(
             ``dbo.mixing.mixer(np.full((n, n), 1 / n))``, because each node recomputes
             the directions of all others.
         shared: True if all nodes use the same directions.
+        inner: instead of ``lower_step`` and ``inner_steps``, any inner solver with a
+            forward derivative, e.g. a :func:`~dbojax.hypergradients.black_box`.
+        chunk: largest number of directions at a time, which does not change the result.
+            Each chunk runs the solver again. If y is a large network, pass 1.
 
     Returns:
         An algorithm. The inner solver starts from its last y (warm start). A batch of
@@ -128,11 +135,16 @@ def fg2u(
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     if hyper is None:
-        inner = _descent("fg2u", problem, lower_step, inner_steps)
-        hyper = forward_scalars(problem, inner, directions)
+        inner = _solver("fg2u", problem, inner, lower_step, inner_steps)
+        hyper = forward_scalars(problem, inner, directions, chunk)
     else:
         advice = "Pass one or the other."
         _check.that(lower_step is None, f"`hyper` replaces `lower_step`. {advice}")
+        _check.that(inner is None, f"`hyper` replaces `inner`. {advice}")
+        _check.that(chunk == 8, f"`hyper` replaces `chunk`. {advice}")
+        if directions not in (32, getattr(hyper, "directions", directions)):
+            message = f"`directions` is ignored, since `hyper` has {hyper.directions}."
+            warnings.warn(f"{message} Pass its solver as `inner`.", stacklevel=2)
     channel = channels.server() if channel is None else channel
     example = "dbo.hypergradients.forward_scalars(problem, inner)"
     _check.kind(hyper, ForwardGradient, "hyper", example)
@@ -290,11 +302,7 @@ def fg2u_plus(
         Our variant of Shen et al. (2024), arXiv:2406.14095.
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
-    if inner is None:
-        inner = _descent("fg2u_plus", problem, lower_step, inner_steps)
-    else:
-        message = "`inner` replaces `lower_step`. Pass one or the other."
-        _check.that(lower_step is None, message)
+    solver = _solver("fg2u_plus", problem, inner, lower_step, inner_steps)
     message = "`channel` replaces `compressor`. Pass one or the other."
     _check.that(channel is None or compressor is None, message)
     channel = _uplink(compressor) if channel is None else channel
@@ -309,7 +317,7 @@ def fg2u_plus(
         move = strategies.allreduce(channel, optimizer)
         return move if bounds is None else strategies.projected(move, clipped)
 
-    hyper = subspace(problem, inner, windows, depth, chunk)
+    hyper = subspace(problem, solver, windows, depth, chunk)
     method = personal(
         problem, channel=channel, upper_step=upper_step, hyper=hyper, upper_rule=rule
     )
@@ -337,8 +345,14 @@ def _from_projected_start(method: Algorithm, project: Callable) -> Algorithm:
     return method._replace(init=init)
 
 
-def _descent(name: str, problem: Problem, lower_step: Step | None, steps: int) -> Inner:
-    """Return the inner solver of a method that was given none."""
+def _solver(
+    name: str, problem: Problem, inner: Any, lower_step: Step | None, steps: int
+) -> Any:
+    """Return the given inner solver, or else descent."""
+    if inner is not None:
+        message = "`inner` replaces `lower_step`. Pass one or the other."
+        _check.that(lower_step is None, message)
+        return inner
     if lower_step is None:
         raise ValueError(f"`{name}` needs `lower_step`, the inner solver's step size.")
     return descent(problem, as_optimizer(lower_step), steps)

@@ -188,7 +188,8 @@ def c2dfb_plus(
     then y and z in inner rounds, all by gradient tracking over
     :func:`~dbojax.channels.choco`. The directions are the finite differences of
     :func:`~dbojax.oracles.finite_difference`, because the weight of a penalty has a
-    unit. So y estimates the lower solution, and z solves the linear system.
+    unit. So y estimates the lower solution, and z solves the linear system. These
+    differences keep the highest matmul precision, whatever you set.
 
     The step sizes follow the rule of :func:`ef_soba_plus`. Each node has its own
     preconditioner, which exact diffusion keeps close to the others. The nodes agree on

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import jax
+
 from dbojax import data
 from dbojax._applications.sources.bench import command as sources_command
 from dbojax._helpers import _check
@@ -125,6 +127,11 @@ def main(flags: argparse.Namespace) -> int:
     if flags.executor == "ray":
         spare_accelerators(for_good=True)
     experiments = experiments_of(flags)
+    if flags.executor is None:
+        print(
+            f"Devices: {jax.device_count()} × {jax.devices()[0].device_kind}.",
+            flush=True,
+        )
     results = running.run(
         *experiments,
         out=flags.out,

@@ -10,6 +10,7 @@ import numpy as np
 
 from dbojax import _joined
 from dbojax._helpers import _check, _trees
+from dbojax._tracing.rules import rounding
 from dbojax.base import Compressor
 from dbojax.compressors import _kernels
 from dbojax.compressors._chunking import entrywise
@@ -79,6 +80,7 @@ def qsgd(levels: int) -> Compressor:
     _check.count(levels, "levels", "levels")
     s = int(levels)
 
+    @rounding
     def encode(key, v):
         v = _trees.wide(v)
         # Squares of very small or large entries would leave the range. The norm does
@@ -125,6 +127,7 @@ def sign() -> Compressor:
         Karimireddy et al. (2019), arXiv:1901.09847.
     """
 
+    @rounding
     def encode(key, v):
         del key
         return v >= 0, jnp.mean(jnp.abs(_trees.wide(v)))
@@ -302,6 +305,7 @@ def int8(block: int | None = 1024) -> Compressor:
     def width(d):
         return d if block is None else min(int(block), d)
 
+    @rounding
     def compress(key, v):
         blocks = in_rows(_trees.wide(v), width(v.size))
         least = 127 * float(jnp.finfo(blocks.dtype).tiny)

@@ -13,7 +13,7 @@ from jax.tree_util import keystr, tree_flatten_with_path
 
 from dbojax._helpers import _check, _trees
 from dbojax._tracing.cache import jit
-from dbojax.base import Batch, Problem, Tree, by_level
+from dbojax.base import Batch, Problem, Tree, by_level, has_lower
 from dbojax.data import tables
 from dbojax.data import validation as faults
 
@@ -99,6 +99,8 @@ def check_padding(problem: Problem, x: Tree, y: Tree, data: Tree) -> None:
     """
     y = jax.tree.map(lambda a: a + np.linspace(0, 1, a.size).reshape(a.shape), y)
     for name, part in zip(Problem._fields, by_level(data), strict=True):
+        if name == "lower" and not has_lower(problem):
+            continue
         objective = getattr(problem, name)
         one = jax.eval_shape(_trees.first, part)
         try:

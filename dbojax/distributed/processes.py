@@ -16,6 +16,7 @@ import time
 import warnings
 import zlib
 from collections.abc import Callable, Iterator, Sequence
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -291,6 +292,17 @@ def _own_address(address: str) -> str | None:
         return None
 
 
+def _gpus() -> int:
+    """Count the GPUs that `launch` would deal out, without holding their memory."""
+    if os.getenv("JAX_LOCAL_DEVICE_IDS") or not PathFinder.find_spec("jax_plugins"):
+        return 0
+    code = "import jax; print(sum(d.platform == 'gpu' for d in jax.devices()))"
+    found = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, check=False
+    )
+    return 0 if found.returncode else int(found.stdout.split()[-1])
+
+
 def launch(command: Sequence[str], n: int, devices: int | None = None) -> int:
     """Run a script as ``n`` processes on this host; if one fails, end the others.
 
@@ -307,6 +319,13 @@ def launch(command: Sequence[str], n: int, devices: int | None = None) -> int:
         0, or the exit status of the process that failed, as in ``subprocess``.
     """
     _check.count(n, "n", "processes")
+    if n > 1 and devices is None and 0 < (count := _gpus()) < n:
+        print(
+            f"dbojax: each of the {n} processes needs a GPU of its own, and JAX finds "
+            f"{count}. Add `--devices 1` to run on CPUs, or start at most {count}; one "
+            "process can hold several nodes.",
+            file=sys.stderr,
+        )
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{probe.getsockname()[1]}"

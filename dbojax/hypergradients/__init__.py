@@ -6,6 +6,7 @@ gradients, first-order penalty methods and zeroth-order methods. All return a
 """
 
 from dbojax.hypergradients import directions
+from dbojax.hypergradients._host import black_box
 from dbojax.hypergradients.binomial import binomial
 from dbojax.hypergradients.first_order import darts, penalty
 from dbojax.hypergradients.forward_gradient import forward_gradient, forward_scalars
@@ -30,6 +31,7 @@ __all__ = [
     "Inner",
     "auto",
     "binomial",
+    "black_box",
     "cg",
     "checkpointed",
     "darts",

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _derivatives, _trees
 from dbojax._tracing import rules
 from dbojax.base import Calls, Cost, Info, Problem, State, Tree
 from dbojax.hypergradients import linear
-from dbojax.hypergradients.inner import levels
+from dbojax.hypergradients.inner import Inner, Solver, levels, objective
 
 
 def no_state(x: Tree, y: Tree) -> tuple[()]:
@@ -46,9 +46,56 @@ def check_objective(f: Callable, name: str, x: Tree, y: Tree, batch: Tree) -> No
     used = rules.moves(lambda y, x, batch: f(x, y, batch), y, x, batch)
     message = (
         "`problem.lower` does not depend on y, or its derivative is zero, like that of "
-        "an accuracy. Use a loss that is differentiable in y."
+        "an accuracy. Use a loss that is differentiable in y. With a solver of your "
+        "own, omit it: `dbo.Problem(upper)`."
     )
     _check.that(used, message)
+
+
+def differentiable(problem: Problem, inner: Solver) -> Callable:
+    """Return `objective`, for an estimator that differentiates it."""
+
+    def checked(key: jax.Array, x: Tree, y: Tree, batch: Tree) -> Tree:
+        check_solver(inner, key, x, y, batch)
+        return inner(key, x, y, batch)
+
+    return objective(problem, checked)
+
+
+def check_solver(inner: Solver, key: jax.Array, x: Tree, y: Tree, batch: Tree) -> None:
+    """Check that a user's solver has a useful derivative in x."""
+    if getattr(inner, "reverse_step", None):  # `descent` checks its optimizer
+        return
+    try:
+        is_rounded = rules.passes_rounding(lambda x: inner(key, x, y, batch), x)
+    except jax.errors.JAXTypeError as error:
+        error.add_note("For a solver outside JAX, see `dbo.hypergradients.black_box`.")
+        raise
+    _check.that(
+        not is_rounded,
+        "The solver compresses values that depend on x, and rounding has no useful "
+        "derivative. Pass it straight through, `v + jax.lax.stop_gradient(sent - v)`, "
+        "or use `dbo.hypergradients.zeroth_order` with a long `step`.",
+    )
+
+
+def check_memory(inner: Inner, x: Tree, y: Tree) -> None:
+    """Check that the optimizer does not store x when it starts.
+
+    No derivative passes through the start, so a stored x would count as a constant.
+    """
+
+    def start(x):
+        return inner.start(jax.random.key(0), x, y)
+
+    still = not rules.moves(lambda x: inner.read(start(x)), x)
+    stored = still and rules.moves(lambda x: _derivatives.split(start(x))[0], x)
+    message = (
+        "The optimizer stores x at initialization, so it would ignore new values and "
+        "have no derivative. Use `lambda x: optax.sgd(x)`, without "
+        "`inject_hyperparams`."
+    )
+    _check.that(not stored, message)
 
 
 def check_state(state: State, init: Callable, x: Tree, y: Tree) -> None:

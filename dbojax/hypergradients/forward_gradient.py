@@ -14,7 +14,7 @@ from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem, Tree
 from dbojax.hypergradients import _common
 from dbojax.hypergradients import directions as sampling
-from dbojax.hypergradients.inner import Solver, objective, solve_calls
+from dbojax.hypergradients.inner import Solver, solve_calls
 
 __all__ = ["ForwardGradient", "forward_gradient", "forward_scalars"]
 
@@ -92,7 +92,7 @@ def forward_gradient(
     """
     directions += -directions % over.devices
     chunk = sampling.chunk_size(directions // over.devices, chunk)
-    h = objective(problem, inner)
+    h = _common.differentiable(problem, inner)
     guides = 0 if guide is None else guide.guides + 1
 
     def draw(key, x):
@@ -174,7 +174,7 @@ def forward_scalars(
         Shen et al. (2024), arXiv:2406.14095, eq. 7-10; the message: our formulation.
     """
     chunk = sampling.chunk_size(directions, chunk)
-    h = objective(problem, inner)
+    h = _common.differentiable(problem, inner)
 
     def draw(key, x):
         return sampling.drawn(law, sampling.direction_key(key), x, directions)

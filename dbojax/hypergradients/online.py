@@ -97,6 +97,8 @@ def online_forward_gradient(
         key = _trees.threefry(key)
         x, start = _common.prepare(problem, x, y, batch)
         _common.check_state(state, init, x, start)
+        if episode > 1:
+            _common.check_memory(inner, x, start)
         fresh = jax.random.bits(sampling.direction_key(key), (), jnp.uint32)
         seed = jnp.where(state.age == 0, fresh, state.seed)
         draw = sampling.drawn(law, jax.random.key(seed), x, directions)

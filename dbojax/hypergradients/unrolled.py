@@ -9,8 +9,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check, _derivatives, _trees
-from dbojax._tracing import rules
+from dbojax._helpers import _check, _trees
 from dbojax.base import Calls, Hypergradient, Problem, State
 from dbojax.hypergradients import _common
 from dbojax.hypergradients import inner as inners
@@ -184,7 +183,7 @@ def windowed(problem: Problem, inner: Inner) -> Hypergradient:
         key = _trees.threefry(key)
         x, y = _common.prepare(problem, x, y, batch)
         _common.check_state(state, init, x, y)
-        _check_memory(inner, x, y)
+        _common.check_memory(inner, x, y)
         first = _trees.replace(inner.read, state.inner, y)
 
         def h(x):
@@ -222,7 +221,7 @@ def forward(problem: Problem, inner: Solver, chunk: int = 8) -> Hypergradient:
     References:
         Franceschi, Donini, Frasconi and Pontil (2017), arXiv:1703.01785.
     """
-    h = inners.objective(problem, inner)
+    h = _common.differentiable(problem, inner)
 
     def estimate(key, x, y, state, batch):
         x, start = _common.prepare(problem, x, y, batch)
@@ -248,25 +247,6 @@ def for_reverse(inner: Inner) -> Inner:
     return inner._replace(step=inner.reverse_step or inner.step)
 
 
-def _check_memory(inner, x, y):
-    """Check that the optimizer does not store x when it starts.
-
-    No derivative passes through the start, so a stored x would count as a constant.
-    """
-
-    def start(x):
-        return inner.start(jax.random.key(0), x, y)
-
-    still = not rules.moves(lambda x: inner.read(start(x)), x)
-    stored = still and rules.moves(lambda x: _derivatives.split(start(x))[0], x)
-    message = (
-        "The optimizer stores x at initialization, so it would ignore new values and "
-        "have no derivative. Use `lambda x: optax.sgd(x)`, without "
-        "`inject_hyperparams`."
-    )
-    _check.that(not stored, message)
-
-
 def _reverse(problem, inner, unroll, passes=1, back=None, through_start=True):
     """Return the estimator by reverse mode through ``unroll``.
 
@@ -282,8 +262,9 @@ def _reverse(problem, inner, unroll, passes=1, back=None, through_start=True):
     def estimate(key, x, y, state, batch):
         x, start = _common.prepare(problem, x, y, batch)
         key_start, key_steps = jax.random.split(key)
+        _common.check_solver(inner, key, x, start, batch)
         if not through_start:
-            _check_memory(inner, x, start)
+            _common.check_memory(inner, x, start)
 
         def h(x):
             origin = x if through_start else jax.lax.stop_gradient(x)

@@ -6,7 +6,7 @@ import jax
 
 from dbojax._helpers import _check, _precision, _trees
 from dbojax.base import Hypergradient, Problem, Tree
-from dbojax.hypergradients import _common
+from dbojax.hypergradients import _common, _host
 from dbojax.hypergradients import directions as sampling
 from dbojax.hypergradients.inner import Solver, objective, solve_calls
 
@@ -35,8 +35,10 @@ def zeroth_order(
     the result. The default step suits entries of x of order 1.
 
     Args:
-        problem: the two objectives; ``lower`` is not called.
-        inner: inner solver, or any function ``(key, x, y, batch) -> y``.
+        problem: the two objectives; ``lower`` is not called, and may be omitted.
+        inner: inner solver, or any function ``(key, x, y, batch) -> y``. One that JAX
+            cannot trace, e.g. of SciPy, runs on the host with NumPy arrays, as a
+            :func:`black_box` does. Its key is an array of integers, for use as a seed.
         directions: b.
         step: :math:`\mu`; by default 1e-4 in float64, 1e-2 in float32 and 0.1 in half
             precision, for the least precise of x and h.
@@ -69,12 +71,12 @@ def zeroth_order(
     if step is not None:
         _check.positive(step, "step")
     chunk = sampling.chunk_size(directions, chunk)
-    h = objective(problem, inner)
     calls = solve_calls(inner, 1 + (2 if central else 1) * directions)
 
     @_precision.highest
     def estimate(key, x, y, state, batch):
         x, start = _common.prepare(problem, x, y, batch)
+        h = objective(problem, _host.traceable(inner, key, x, start, batch))
         value, y = h(key, x, start, batch)
         mu = _default_step((x, value)) if step is None else step
 

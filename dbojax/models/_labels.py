@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
@@ -50,8 +51,44 @@ def derive(
         return got == full or (OUTPUTS in axes and got[0][:-1] == full[0][:-1])
 
     groups = [*_channels(wiring), *_heads(adapter.params, wiring)]
-    axes = {port: a for g in groups if can_be_cut(g) for port, a in g.axes.items()}
+    groups = list(filter(can_be_cut, groups))
+    if not groups:
+        _explain(adapter.params, wiring)
+    axes = {
+        port: a for g in groups if _is_even(g, wiring) for port, a in g.axes.items()
+    }
     return _labels(adapter.params, wiring, axes), str(axes.get(OUTPUTS, WHOLE))
+
+
+def _is_even(group: Group, wiring: Wiring) -> bool:
+    """Return whether any of the units can stand in any place, and warn otherwise."""
+    for edge in wiring.edges:
+        if edge.target in group.axes and not edge.is_even:
+            warnings.warn(
+                f"The units of `{'/'.join(map(str, edge.source))}` stay whole. The "
+                "model treats them by their places, as sinusoidal or rotary positions "
+                "do, so a sub-model would compute something else.",
+                stacklevel=5,
+            )
+            return False
+    return True
+
+
+def _explain(params: Tree, wiring: Wiring) -> None:
+    """Name the parameters that are in the way, if nothing can be pruned."""
+    known = {path + name for path, own in wiring.layers.items() for name in own.axes}
+    paths = (
+        tuple(k.key for k in keys) for keys, _ in jax.tree.leaves_with_path(params)
+    )
+    if others := ["/".join(map(str, path)) for path in paths if path not in known]:
+        warnings.warn(
+            f"No units can be pruned, since parameters like {others[:4]} have a fixed "
+            "width. That holds for batch normalization with stored statistics (call it "
+            "in training mode), for layers in `scan` or `remat` (wrap `model.apply` "
+            "in `jax.checkpoint`), and for LoRA and layers of your own (write their "
+            'labels by hand, e.g. "_ rank" and "rank _").',
+            stacklevel=5,
+        )
 
 
 def _channels(wiring: Wiring) -> Iterator[Group]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -41,6 +41,8 @@ class Adapter(NamedTuple):
     params: dict[str, Any]
     run: Callable[[Tree, tuple, jax.Array | None, Intercept], Tree]  # of inputs, a key
     merge: Callable[[Tree], Any]
+    # The paths of each shared layer or parameter, of which `params` has only one.
+    shared: Sequence[Sequence[Path]] = ()
 
 
 def unchanged(call: Call, compute: Callable[[], Tree]) -> Tree:

@@ -50,7 +50,7 @@ def adapter(module: Any, kwargs: Mapping[str, Any]) -> Adapter:
                 node.__class__ = _intercepted(type(node))
         return model(*inputs, **kwargs)
 
-    return Adapter(nnx.to_pure_dict(trained), run, merge)
+    return Adapter(nnx.to_pure_dict(trained), run, merge, nnx.find_duplicates(module))
 
 
 def _disable_dropout(node: Any) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+import warnings
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -10,7 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from dbojax._helpers import _check
-from dbojax.models._layers import Adapter
+from dbojax.models._layers import Adapter, Path, at
 
 
 def partition(tree: Mapping, names: Sequence[Any]) -> tuple[dict, dict]:
@@ -61,9 +63,25 @@ def joined(*parts: Mapping) -> dict:
 def restricted(adapter: Adapter, names: Sequence[str]) -> Adapter:
     """Return a model of the named parameters, which closes over the others."""
     frozen, params = partition(adapter.params, names)
+    for paths in adapter.shared:
+        _warn_if_frozen(paths, frozen, names)
     frozen = jax.tree.map(jnp.asarray, frozen)  # `run` copies NumPy arrays repeatedly
     return Adapter(
         params,
         lambda params, *others: adapter.run(joined(frozen, params), *others),
         lambda params: adapter.merge(joined(frozen, params)),
+        adapter.shared,
     )
+
+
+def _warn_if_frozen(paths: Sequence[Path], frozen: dict, names: Sequence[str]) -> None:
+    """Warn if the names select a shared parameter by a path that `params` lacks."""
+    for stored, other in itertools.permutations(paths, 2):
+        if (tree := at(frozen, stored)) is None:
+            continue
+        for key in reversed(other):
+            tree = {key: tree}
+        if _divided(tree, names)[1]:
+            a, b = ("/".join(map(str, path)) for path in (other, stored))
+            message = f"`{a}` stays frozen, since it is shared with `{b}`."
+            warnings.warn(f"{message} To train both, name `{b}`.", stacklevel=4)

@@ -2,7 +2,8 @@
 
 The output of every layer is replaced by a constant, so only the code between the layers
 is left: activations, pooling, reshapes, residual sums. Then some units of one layer are
-set to NaN, and the inputs that turn NaN are those that depend on them.
+set to NaN, and the inputs that turn NaN are those that depend on them. With equal
+units, an input that is uneven tells them apart, as a table of positions does.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from dbojax.models._layers import Adapter, Call, Path, at
 Port = tuple[Path, str]  # a layer, and the role of one of its axes
 OUTPUTS: Port = (), "outputs"  # of the model
 _FIRST, _LAST, _ALL = _PROBES = range(3)  # the units that are set to NaN
+_EQUAL = np.int32(-1)  # the probe in which all units are equal
 
 
 class Edge(NamedTuple):
@@ -31,6 +33,7 @@ class Edge(NamedTuple):
     # The axis is (repeats, units, span), flattened. None: it has no such form, e.g.
     # after a concatenation or a softmax.
     span: int | None
+    is_even: bool = True  # whether the code on the way treats all units alike
 
 
 class Wiring(NamedTuple):
@@ -48,15 +51,16 @@ def trace(adapter: Adapter, example: tuple[Tree, ...]) -> Wiring:
     ports: list[Port] = []  # one for each input of each call
 
     def reached(params, probe):
-        """Return for each of the ports which entries of its last axis are NaN."""
+        """Return for each of the ports the largest values along its last axis."""
         source, units = jnp.divmod(probe, len(_PROBES))
         marks, level, inside = [], current_trace(), False
         ports.clear()
 
         def record(port: Port, value: jax.Array) -> None:
-            nan = jnp.atleast_1d(jnp.isnan(value))
+            value = jnp.atleast_1d(value).astype(float)
+            rows = value.reshape(-1, value.shape[-1])
             ports.append(port)
-            marks.append(nan.reshape(-1, nan.shape[-1]).any(0))
+            marks.append(jnp.where(jnp.isnan(rows).any(0), jnp.nan, rows.max(0)))
 
         def intercept(call: Call, compute: Callable[[], Tree]) -> Tree:
             nonlocal inside
@@ -74,7 +78,8 @@ def trace(adapter: Adapter, example: tuple[Tree, ...]) -> Wiring:
             inside = False
             wiring.widths[call.path] = jax.tree.leaves(like)[0].shape[-1]
             number = list(wiring.widths).index(call.path)
-            return jax.tree.map(lambda a: _constant(a, source == number, units), like)
+            made = jax.tree.map(lambda a: _constant(a, source == number, units), like)
+            return jax.tree.map(lambda a: jnp.where(probe == _EQUAL, 1, a), made)
 
         for leaf in jax.tree.leaves(adapter.run(params, example, None, intercept)):
             record(OUTPUTS, leaf)
@@ -82,16 +87,22 @@ def trace(adapter: Adapter, example: tuple[Tree, ...]) -> Wiring:
 
     with jax.debug_nans(False):
         probe = jax.jit(reached).lower(adapter.params, np.int32(0)).compile()
+        levels = jax.device_get(probe(adapter.params, _EQUAL))
         for number, (path, width) in enumerate(wiring.widths.items()):
             repeats = wiring.layers[path].repeats
             probes = [np.int32(number * len(_PROBES) + units) for units in _PROBES]
             marks = jax.device_get([probe(adapter.params, each) for each in probes])
-            for port, first, last, every in zip(ports, *marks, strict=True):
+            marks = jax.tree.map(np.isnan, marks)
+            for port, level, first, last, every in zip(
+                ports, levels, *marks, strict=True
+            ):
                 wiring.lengths[port] = len(every)
                 if every.any():
                     if repeats and _fills_blocks(every, width):  # as if bidirectional
-                        first, last = first[every], last[every]
-                    wiring.edges.append(Edge(path, port, _span(first, last, width)))
+                        level, first, last = level[every], first[every], last[every]
+                    span = _span(first, last, width)
+                    is_even = not span or _is_even(level.reshape(-1, width, span))
+                    wiring.edges.append(Edge(path, port, span, is_even))
             for role, count in repeats.items():
                 wiring.lengths[path, role] = count * width
                 wiring.edges.append(Edge(path, (path, role), 1))
@@ -111,6 +122,10 @@ def _constant(like: jax.Array, probed: jax.Array, units: jax.Array) -> jax.Array
     chosen = (units == _ALL) | (unit == jnp.where(units == _FIRST, 0, width - 1))
     numbers = jnp.linspace(1, 2, like.size, dtype=like.dtype).reshape(like.shape)
     return jnp.where(probed & chosen, jnp.nan, numbers)
+
+
+def _is_even(values: np.ndarray) -> bool:
+    return np.allclose(values, values[:, :1], 1e-4, 1e-6, equal_nan=True)
 
 
 def _fills_blocks(reached: np.ndarray, width: int) -> bool:

@@ -64,7 +64,8 @@ class Model:
         that a residual connection adds share their units, as do the two directions of
         a bidirectional layer. The model's inputs and outputs are
         never pruned. Neither are units whose number is fixed, e.g. because the model
-        concatenates or reshapes them.
+        concatenates or reshapes them, or adds positions. A warning names that last
+        cause, and the parameters that are in the way if nothing can be pruned.
 
         Returns:
             A string for each parameter, as ``dbo.federated.layout`` takes them. A group

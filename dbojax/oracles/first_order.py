@@ -9,7 +9,7 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _joined
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _derivatives, _precision, _trees
 from dbojax.base import (
     Calls,
     Oracle,
@@ -17,7 +17,7 @@ from dbojax.base import (
     Tree,
     by_level,
 )
-from dbojax.oracles._terms import lower_gradients, plus, upper_terms
+from dbojax.oracles._terms import plus, upper_terms
 
 _CALLS = Calls(gradients=3), Calls(gradients=2), Calls(gradients=1)
 
@@ -78,8 +78,9 @@ def _penalized(
     """Return the directions of :func:`penalty`."""
     upper_batch, lower_batch = by_level(batch)
     f_x, f_y = upper_terms(problem, x, y, upper_batch)
-    g_x, g_y = lower_gradients(problem, x, y, lower_batch)
-    g_x_at_z, d_z = lower_gradients(problem, x, z, lower_batch)
+    gradients = _precision.highest_unless_set(_derivatives.gradients)
+    g_x, g_y = gradients(problem.lower, x, y, lower_batch)
+    g_x_at_z, d_z = gradients(problem.lower, x, z, lower_batch)
     d_x = plus(f_x, weight, optax.tree.sub(g_x, g_x_at_z))
     return d_x, plus(g_y, 1 / weight, f_y), d_z
 

@@ -36,6 +36,12 @@ class Method(NamedTuple):
     planned: bool  # whether its step sizes depend on the number of steps
     with_keys: bool  # whether its batches are (samples, key)
 
+    @property
+    def inner(self) -> Callable | None:
+        """The inner solver of one node on plain samples, if there is one."""
+        inner = lower_level(self.algorithm).inner
+        return without_keys(inner) if inner and self.with_keys else inner
+
     def point(self, state: State) -> Variables:
         """Return the mean of x over the nodes, and that of y unless it is personal."""
         x, y = self.algorithm.solution(state)
@@ -114,9 +120,8 @@ def posed(method: Method, node: Node, key: jax.Array) -> tuple[Node, Tree]:
     differentiate that in reverse mode.
     """
     data = method.data
-    if (inner := lower_level(method.algorithm).inner) is None:
+    if (inner := method.inner) is None:
         return node, data
-    inner = without_keys(inner) if method.with_keys else inner
 
     def lower(x, y, batch):
         unknown = optax.tree.full_like(y, jnp.nan)  # it spreads if the solver reads it

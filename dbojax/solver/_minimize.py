@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import warnings
 from collections.abc import Callable, Sequence
@@ -11,14 +12,14 @@ import jax
 import numpy as np
 
 from dbojax._helpers import _check, _trees
-from dbojax.base import Algorithm, Problem, Tree, by_level
+from dbojax.base import Algorithm, Problem, Tree, by_level, has_lower
 from dbojax.data import _holdout
 from dbojax.data.padding import check_padding
 from dbojax.hypergradients._bounds import Bounds, as_pair, box
 from dbojax.nodes import _sites
 from dbojax.runner._agreement import ADVICE
 from dbojax.runner.callbacks import ordered
-from dbojax.solver import _lower, _method, _newton, _search, _status
+from dbojax.solver import _lower, _method, _newton, _opaque, _search, _status
 from dbojax.solver._early_stopping import EVALUATIONS, EarlyStopping
 from dbojax.solver._node import Node
 from dbojax.solver._personal import PersonalNodes, own_data
@@ -168,7 +169,9 @@ def minimize(
     _check_options(rtol, check_rounds, checkpoint, resume)
     _check_data(data, with_keys, method)
     keyed = problem if with_keys else None
-    problem = Problem(*map(_method.without_keys, problem)) if with_keys else problem
+    _check.that(method or has_lower(problem), "Newton's method needs `problem.lower`.")
+    if with_keys:
+        problem = Problem(*map(_method.without_keys, problem[: 1 + has_lower(problem)]))
     _check_untraced((x0, y0, data, bounds, rtol, key, jax.device_put(0.0)))
     given, y0 = checked_variable(x0, "x0"), checked_variable(y0, "y0")
     bounds = as_pair(bounds, given)
@@ -217,6 +220,7 @@ def minimize(
         "resume": resume is not False,
         "earlier": earlier,
     }
+    achieve = None
     if method is None:
         _refuse("Newton's method", steps=steps, batch_size=batch_size, key=key)
         max_rounds = _ROUNDS if max_rounds is None else max_rounds
@@ -237,10 +241,18 @@ def minimize(
             stopping[0].start = stopping[0].scored(0, *ready.point(ready.state)[:2])
         if ready.personal and check_rounds:
             nodes = PersonalNodes(*_method.posed(ready, node, key))
+            if nodes.node is node:
+                achieve = functools.partial(_opaque.achieved, ready, node, key=key)
 
     run = stopping[0].selected(run) if stopping else run
-    check = _status.Check(nodes, settings, run, rtol, check_rounds)
-    status, message = check.verdict()
+    budget = check_rounds * has_lower(nodes.node.problem)
+    check = _status.Check(nodes, settings, run, rtol, budget)
+    (status, message), y, loss = check.verdict(), run.y, check.loss
+    has_ended = run.end not in (End.INTERRUPTED, End.DIVERGED)
+    if achieve and has_ended and (own := achieve(run)):
+        check.traffic += own.traffic
+        if not (budget and abs(own.loss - loss) <= rtol * abs(own.first - own.loss)):
+            (status, message), y, loss, budget = own.verdict, own.y, own.loss, 0
     if run.best:
         which = f"that of step {run.best.step}" if run.best.step else "the start"
         message += f" x is {which}, which has the least held-out loss."
@@ -248,12 +260,12 @@ def minimize(
         message += " `x0` was clipped to the bounds."
     stopped = run.end in (End.STOPPED, End.SELECTED)
     asked_for = (status == _status.BUDGET and (steps or stopped)) or (
-        status == _status.UNCHECKED and not check_rounds and run.end != End.INTERRUPTED
+        status == _status.UNCHECKED and not budget and run.end != End.INTERRUPTED
     )
     if status != _status.SUCCESS and not asked_for:
         warnings.warn(f"`minimize` ended with {status!r}. {message}", stacklevel=2)
     costs = run.traffic, check.traffic
-    return Solution(run.x, run.y, check.loss, status, message, run.history, *costs, run)
+    return Solution(run.x, y, loss, status, message, run.history, *costs, run)
 
 
 def _check_options(rtol: Any, check_rounds: Any, checkpoint: Any, resume: Any) -> None:

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax._helpers import _derivatives, _trees
-from dbojax.base import Problem, Tree, by_level
+from dbojax.base import Problem, Tree, by_level, has_lower
 
 # A flat vector at the server: short ones in NumPy's float64, long ones on the devices.
 Vector = Any
@@ -43,7 +43,9 @@ class Node(NamedTuple):
         return self.problem.upper(x, y, by_level(batch)[0])
 
     def g(self, x: Vector, y: Vector, batch: Tree) -> jax.Array:
-        """Return the lower objective."""
+        """Return the lower objective; 0 if a solver takes its place."""
+        if not has_lower(self.problem):
+            return jnp.zeros(())
         x, y = _trees.unravel(x, self.x), _trees.unravel(y, self.y)
         return self.problem.lower(x, y, by_level(batch)[1])
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from dbojax._helpers import _check, _trees
 from dbojax.algorithms._lower_level import lower_level
-from dbojax.base import Algorithm, Problem, State, Tree
+from dbojax.base import Algorithm, Problem, State, Tree, has_lower
 from dbojax.hypergradients._bounds import Bounds, as_pair, blocked, box
 from dbojax.nodes._summaries import common_mean
 from dbojax.solver import _lower, _messages, _minimize, _newton, _search
@@ -134,6 +134,7 @@ def true_scores(
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check.kind(method, Algorithm, "method", "dbo.algorithms.c2dfb(problem, ...)")
     _check.that(not callable(data), "`data` must be all data, not a sampler.")
+    _check.that(has_lower(problem), "`true_scores` needs `problem.lower`.")
     level = lower_level(method)
     _check.that(not level.other, f"This `method` {level.other}, so it has no true F.")
 

@@ -9,12 +9,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import safetensors.flax
+import safetensors.numpy
 import tokenizers
 
 Weights = dict[str, Any]  # arrays, by the names that `transformers` gives them
 WORDS = "embeddings.word_embeddings.weight"
 POSITIONS = "embeddings.position_embeddings.weight"
 ADAPTER_SCALE = 2  # alpha / rank, in the terms of LoRA
+RANK, ADAPTED = 8, ("query", "value")
+SPECIAL = "[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]"
 
 
 class Encoder(NamedTuple):
@@ -34,11 +37,11 @@ class Encoder(NamedTuple):
             row[: len(ids) + 1] = [*ids[: length - 1], end]
         return rows
 
-    def adapters(self, rng: np.random.Generator, rank: int = 8) -> Weights:
+    def adapters(self, rng: np.random.Generator, rank: int = RANK) -> Weights:
         """Return adapters of the queries and values, which change nothing yet."""
         width, made = self.config["hidden_size"], {}
         for layer in range(self.config["num_hidden_layers"]):
-            for part in "query", "value":
+            for part in ADAPTED:
                 name = f"encoder.layer.{layer}.attention.self.{part}"
                 down = rng.uniform(-1, 1, (rank, width)) / width**0.5
                 made[f"{name}.lora_A.weight"] = np.float32(down)
@@ -50,7 +53,8 @@ class Encoder(NamedTuple):
 
         ``trained`` holds adapters, or weights that replace the pretrained ones.
         """
-        w, config, real = self.weights | trained, self.config, tokens > 0
+        w, config = self.weights | trained, self.config
+        real = jax.lax.cummax(tokens, 1, reverse=True) > 0  # a text may hold "[PAD]"
 
         def dense(name: str, h: jax.Array) -> jax.Array:
             out = h @ w[f"{name}.weight"].T + w[f"{name}.bias"]
@@ -63,11 +67,13 @@ class Encoder(NamedTuple):
             return h * w[f"{name}.LayerNorm.weight"] + w[f"{name}.LayerNorm.bias"]
 
         def attention(name: str, h: jax.Array) -> jax.Array:
-            shape = *tokens.shape, config["num_attention_heads"], -1
+            # A sub-model has fewer heads, not smaller ones.
+            size = config["hidden_size"] // config["num_attention_heads"]
+            shape = *tokens.shape, -1, size
             parts = (dense(f"{name}.{part}", h) for part in ("query", "key", "value"))
             q, k, v = (part.reshape(shape) for part in parts)
             heads = jax.nn.dot_product_attention(q, k, v, mask=real[:, None, None])
-            return heads.reshape(h.shape)
+            return heads.reshape(*tokens.shape, -1)
 
         h = jnp.asarray(w[WORDS])[tokens] + w[POSITIONS][: tokens.shape[1]]
         h = norm("embeddings", h + w["embeddings.token_type_embeddings.weight"][0])
@@ -84,20 +90,76 @@ class Encoder(NamedTuple):
 
 def load(model: str) -> Encoder:
     """Read a BERT model from a directory, or download it by its name."""
-    config = json.loads(_file(model, "config.json").read_text("utf-8-sig"))
+    config = _json(_file(model, "config.json"))
     kind = config.get("model_type", "bert"), config.get("hidden_act")
     kind += (config.get("position_embedding_type", "absolute"),)
     if kind != ("bert", "gelu", "absolute"):
         raise ValueError(f"{model} is no BERT with GELU and absolute positions: {kind}")
+    for option in (
+        "is_decoder",
+        "add_cross_attention",
+        "auto_map",
+        "quantization_config",
+    ):
+        if config.get(option):
+            raise ValueError(f"{model} is no plain BERT encoder: it sets `{option}`.")
     weights = {}
-    for name, a in safetensors.flax.load_file(
-        _file(model, "model.safetensors")
-    ).items():
+    for name, a in _stored(model).items():
         name = name.removeprefix("bert.")
         name = name.replace(".gamma", ".weight").replace(".beta", ".bias")
         if name.startswith(("embeddings", "encoder")) and "position_ids" not in name:
             weights[name] = a.astype(np.float32)
-    return Encoder(weights, config, _tokenizer(model))
+    return Encoder(weights, config, _tokenizer(model, config))
+
+
+def save(weights: Weights, file: Path) -> None:
+    """Write arrays row by row; safetensors ignores their order in memory."""
+    arrays = {name: np.ascontiguousarray(a) for name, a in weights.items()}
+    safetensors.numpy.save_file(arrays, file)
+
+
+def save_for_peft(trained: Weights, model: str, folder: Path) -> None:
+    """Write the adapters as `peft.PeftModel` reads them around an `AutoModel`."""
+    adapters = {f"base_model.model.{n}": a for n, a in trained.items() if ".lora_" in n}
+    save(adapters, folder / "adapter_model.safetensors")
+    config = {
+        "peft_type": "LORA",
+        "task_type": "FEATURE_EXTRACTION",
+        "base_model_name_or_path": model,
+        "target_modules": ADAPTED,
+        "r": RANK,
+        "lora_alpha": ADAPTER_SCALE * RANK,
+    }
+    (folder / "adapter_config.json").write_text(json.dumps(config, indent=2))
+
+
+def _stored(model: str) -> Weights:
+    """Return the arrays of one file, or of all shards."""
+    if whole := _optional(model, "model.safetensors"):
+        return safetensors.flax.load_file(whole)
+    if not (index := _optional(model, "model.safetensors.index.json")):
+        raise ValueError(
+            f"{model} has no `model.safetensors`. If it has `.bin` files, load it with "
+            "transformers, and pass a directory into which `save_pretrained` has "
+            "written the model and its tokenizer."
+        )
+    names = sorted(set(_json(index)["weight_map"].values()))
+    shards = (safetensors.flax.load_file(_file(model, name)) for name in names)
+    return {name: a for shard in shards for name, a in shard.items()}
+
+
+def _json(file: Path | None) -> dict[str, Any]:
+    try:
+        return json.loads(file.read_bytes()) if file else {}
+    except ValueError as error:
+        raise ValueError(f"{file} is not JSON: {error}") from None
+
+
+def _optional(model: str, name: str) -> Path | None:
+    try:
+        return _file(model, name)
+    except ValueError:
+        return None
 
 
 def _file(model: str, name: str) -> Path:
@@ -114,14 +176,28 @@ def _file(model: str, name: str) -> Path:
         ) from error
 
 
-def _tokenizer(model: str) -> Any:
+def _tokenizer(model: str, config: dict[str, Any]) -> Any:
     """Read `tokenizer.json`; older models have only their vocabulary."""
-    try:
-        file = _file(model, "tokenizer.json")
-    except ValueError:
+    options = _json(_optional(model, "tokenizer_config.json"))
+    kind = (
+        options.get("tokenizer_class")
+        or config.get("tokenizer_class")
+        or "BertTokenizer"
+    )
+    is_bert = kind in ("BertTokenizer", "BertTokenizerFast")
+    if not (is_bert or kind in ("PreTrainedTokenizerFast", "TokenizersBackend")):
+        raise ValueError(f"{model} has a {kind}, which splits texts unlike BERT's.")
+    if not (spec := _json(_optional(model, "tokenizer.json"))):
+        if _json(_optional(model, "added_tokens.json")).keys() - SPECIAL:
+            raise ValueError(f"{model} has added tokens, so it needs `tokenizer.json`.")
         spec = _word_pieces(_file(model, "vocab.txt").read_text("utf-8-sig"))
-    else:
-        spec = json.loads(file.read_text("utf-8-sig"))
+    if is_bert and (spec.get("normalizer") or {}).get("type") == "BertNormalizer":
+        names = {
+            "do_lower_case": "lowercase",
+            "strip_accents": "strip_accents",
+            "tokenize_chinese_chars": "handle_chinese_chars",
+        }
+        spec["normalizer"] |= {names[k]: options[k] for k in names if k in options}
     if (
         spec["model"].get("type", "WordPiece") != "WordPiece"
         or spec["model"]["vocab"].get("[PAD]") != 0
@@ -135,8 +211,14 @@ def _tokenizer(model: str) -> Any:
 def _word_pieces(lines: str) -> dict[str, Any]:
     ids = {word: i for i, word in enumerate(lines.rstrip("\n").split("\n"))}
     ends = {"cls": ["[CLS]", ids["[CLS]"]], "sep": ["[SEP]", ids["[SEP]"]]}
+    whole = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized"), False)
     return {
         "version": "1.0",
+        "added_tokens": [
+            {"id": ids[word], "content": word, "special": True, **whole}
+            for word in SPECIAL
+            if word in ids
+        ],
         "normalizer": {
             "type": "BertNormalizer",
             "clean_text": True,

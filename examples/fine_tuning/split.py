@@ -10,6 +10,7 @@ import argparse
 import gzip
 import json
 import os
+import re
 from pathlib import Path
 
 import numpy as np
@@ -19,12 +20,18 @@ SITES, SOURCES, TRUSTED = 4, 10, 25  # the last two are for each site
 IS_WRONG = np.arange(SITES * SOURCES) % SOURCES < 6
 
 
+def subject_and_body(post: str) -> str:
+    """Drop the other mail headers, which would fill the encoder's few tokens."""
+    headers, _, body = post.partition("\n\n")
+    return "\n".join([*re.findall("(?m)^Subject: *(.*)", headers), body])
+
+
 def posts(part: str) -> tuple[np.ndarray, np.ndarray]:
     """Return the texts and groups of "train" or "test", from a local table if any."""
     table = Path(os.environ.get("DBOJAX_DATA", ""), "20newsgroups", f"{part}.tsv.gz")
     if not table.is_file():
         found = sklearn.datasets.fetch_20newsgroups(subset=part)
-        texts = [post.split("Subject:", 1)[-1] for post in found.data]
+        texts = list(map(subject_and_body, found.data))
         return np.array(texts, object), np.int32(found.target)
     with gzip.open(table, "rt", encoding="utf-8-sig") as file:
         _, *rows = (line.split("\t", 1) for line in file if line.strip())

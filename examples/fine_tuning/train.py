@@ -1,10 +1,11 @@
-"""Four sites fine-tune adapters as y, and learn as x which sources to believe.
+"""Sites fine-tune adapters as y, and learn as x which sources to believe.
 
-    python split.py sites
-    python train.py sites                  # all sites in one process
-    dbojax launch -n 4 train.py sites      # or a process for each
+    python split.py sites                            # or write a file for each site
+    python train.py sites                            # all sites in one process
+    dbojax launch -n 4 --devices 1 train.py sites    # or a process for each, on CPUs
 
-A process reads only the files of its own sites. A killed run resumes.
+A site's file is CSV or JSON Lines, with the columns text, label, part (trusted, train
+or test) and source. A process needs only its own sites' files. A killed run resumes.
 """
 
 import argparse
@@ -14,16 +15,15 @@ from pathlib import Path
 
 import encoder
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
-import safetensors.numpy
+import sites
 from matplotlib.figure import Figure
-from split import IS_WRONG, SITES
+from split import IS_WRONG
 
 import dbojax as dbo
 
-CLASSES, BATCH = 20, 8
+BATCH = 8
 entropy = optax.softmax_cross_entropy_with_integer_labels
 
 
@@ -41,34 +41,29 @@ def problem(model: encoder.Encoder, start: encoder.Weights) -> dbo.Problem:
     """Return the loss on trusted texts, and the weighted loss on all others."""
 
     def upper(x, y, batch):
-        tokens, labels = batch
-        return entropy(logits(model, y, tokens), labels).mean()
+        tokens, labels, _ = batch.data
+        return batch.mean(entropy(logits(model, y, tokens), labels))
 
     def lower(x, y, batch):
-        tokens, labels, sources = batch
+        tokens, labels, sources = batch.data
         losses = weights(x)[sources] * entropy(logits(model, y, tokens), labels)
         ridge = optax.tree.norm(optax.tree.sub(y, start), squared=True)
-        return losses.mean() + 1e-3 * ridge
+        return batch.mean(losses) + 1e-3 * ridge
 
     return dbo.Problem(upper, lower)
 
 
 def train(model: encoder.Encoder, flags: argparse.Namespace) -> tuple:
-    """Return x, y and the history."""
-
-    def read(part: str, site: int) -> tuple[np.ndarray, ...]:
-        file = flags.directory / f"site{site}.json"
-        texts, *columns = json.loads(file.read_bytes())[part]
-        return model.tokens(texts, flags.tokens), *map(np.int32, columns)
-
-    mesh = dbo.mesh(SITES)
-    trusted, doubtful, test = (
-        dbo.load(functools.partial(read, part), SITES, mesh)
-        for part in ("trusted", "train", "test")
-    )
+    """Train and export the model; return x, y and the history."""
+    tokens = functools.partial(model.tokens, length=flags.tokens)
+    data = sites.load(flags.directory, tokens, flags.encoding)
+    classes, parts = len(data.labels), data.parts
+    if jax.process_index() == 0:
+        print(f"{data.count} sites and {len(data.sources)} sources.")
+        print(f"{classes} labels: {data.labels[:20]}")
     start = model.adapters(np.random.default_rng(0)) | {
-        "classifier.weight": np.zeros((CLASSES, model.config["hidden_size"]), "f4"),
-        "classifier.bias": np.zeros(CLASSES, "f4"),
+        "classifier.weight": np.zeros((classes, model.config["hidden_size"]), "f4"),
+        "classifier.bias": np.zeros(classes, "f4"),
     }
     rate = optax.warmup_cosine_decay_schedule(
         0, flags.rate, flags.steps // 20, flags.steps
@@ -77,34 +72,65 @@ def train(model: encoder.Encoder, flags: argparse.Namespace) -> tuple:
         problem(model, start), flags.steps, lower_step=optax.adam(rate)
     )
 
+    def accuracy(y, test):
+        tokens, labels, _ = test.data
+        found = jax.lax.map(lambda a: logits(model, y, a[None]), tokens, batch_size=250)
+        return test.mean(found[:, 0].argmax(-1) == labels)
+
     @jax.jit
-    def scores(state, tokens, labels):
+    def scores(state, test):
         _, y = method.solution(state)  # the copy that has not seen the trusted texts
-        found = dbo.nodes.vmap(functools.partial(logits, model))(y, tokens)
-        return {"accuracy": jnp.mean(found.argmax(-1) == labels)}
+        return {"accuracy": dbo.nodes.vmap(accuracy)(y, test).mean()} if test else {}
 
     state, history = dbo.run(
         method,
         jax.random.key(0),
-        dbo.start(method, np.zeros(len(IS_WRONG), "f4"), start, mesh, n=SITES),
-        dbo.data.samplers.minibatches(dbo.Batch(trusted, doubtful), BATCH),
+        dbo.start(
+            method, np.zeros(len(data.sources), "f4"), start, data.mesh, data.count
+        ),
+        dbo.data.samplers.minibatches(
+            dbo.Batch(parts["trusted"], parts["train"]), BATCH
+        ),
         flags.steps,
-        evaluate=lambda state: scores(state, *test),
+        evaluate=lambda state: scores(state, parts.get("test")),
         measure=10,
         callbacks=[dbo.progress()],
-        checkpoint=flags.out / "checkpoints",
+        checkpoint=flags.out / f"checkpoints-{data.digest}".rstrip("-"),
     )
-    return *jax.device_get(dbo.node_mean(method.solution(state))), history
+    x, y = jax.device_get(dbo.node_mean(method.solution(state)))
+    if jax.process_index() == 0:
+        export(x, y, data, flags)
+    return x, y, history
 
 
-def draw(x: np.ndarray, file: Path) -> None:
+def export(
+    x: np.ndarray, y: encoder.Weights, data: sites.Sites, flags: argparse.Namespace
+) -> None:
+    """Write the sources' weights, and the folder that predict.py reads."""
+    named = dict(zip(data.sources, weights(x).tolist(), strict=True))
+    (flags.out / "weights.json").write_text(json.dumps(named, indent=2))
+    (folder := flags.out / "peft").mkdir(exist_ok=True)
+    base = str(path.resolve()) if (path := Path(flags.model)).is_dir() else flags.model
+    encoder.save_for_peft(y, base, folder)
+    # Under the name "classifier", transformers would feed it the pooler's output.
+    head = {name: y[f"classifier.{name}"] for name in ("weight", "bias")}
+    encoder.save(head, folder / "head.safetensors")
+    about = {"model": base, "labels": data.labels, "tokens": flags.tokens}
+    (folder / "head.json").write_text(json.dumps(about, indent=2))
+
+
+def draw(x: np.ndarray, file: Path, is_planted: bool = True) -> None:
     """Draw the weights; only this figure knows which sources are wrong."""
     figure = Figure((7, 2.8), layout="constrained")
     axes = figure.subplots()
-    for own, style, label in (~IS_WRONG, "C0o", "right"), (IS_WRONG, "C1x", "wrong"):
-        axes.plot(np.flatnonzero(own), weights(x)[own], style, label=f"{label} labels")
+    kinds = [(np.ones(len(x), bool), "C0o", "learned")]
+    if is_planted and len(x) == len(IS_WRONG):
+        kinds = [(~IS_WRONG, "C0o", "right labels"), (IS_WRONG, "C1x", "wrong labels")]
+    for own, style, label in kinds:
+        axes.plot(np.flatnonzero(own), weights(x)[own], style, label=label)
+    axes.locator_params("x", integer=True)
     axes.axhline(1, color="gray", linestyle=":", label="start")
-    axes.set(xlabel="source, ten for each site", ylabel="weight", ylim=(-0.1, 2.1))
+    axes.set(xlabel="source", ylabel="weight", ylim=(-0.1, 2.1))
     figure.legend(loc="outside upper center", ncols=3, frameon=False)
     figure.savefig(file, dpi=130)
 
@@ -112,7 +138,7 @@ def draw(x: np.ndarray, file: Path) -> None:
 def main() -> None:
     """Train, and write the adapters and the figure."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("directory", type=Path, help="what split.py has written")
+    parser.add_argument("directory", type=Path, help="holds a file for each site")
     parser.add_argument(
         "--model",
         default="google/bert_uncased_L-2_H-128_A-2",
@@ -121,24 +147,27 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=600)
     parser.add_argument("--tokens", type=int, default=32, help="of each text")
     parser.add_argument("--rate", type=float, default=0.01, help="Adam's largest")
+    parser.add_argument("--encoding", help="of the files, if not UTF-8")
     flags = parser.parse_args()
-    if not any(flags.directory.glob("site*.json")):
-        parser.error(f"There are no sites. Run `python split.py {flags.directory}`.")
+    if not (files := sites.files(flags.directory)):
+        parser.error(
+            f"{flags.directory} has no CSV or JSON Lines file of a site. "
+            f"`python split.py {flags.directory}` writes an example."
+        )
     # Other settings must not resume this run.
     name = Path(flags.model).resolve().name
     flags.out = flags.directory / f"{name}-{flags.steps}-{flags.tokens}-{flags.rate}"
 
     dbo.processes.start()
     try:
-        model = encoder.load(flags.model)
-    except ValueError as error:
+        x, y, history = train(encoder.load(flags.model), flags)
+    except (ValueError, FileNotFoundError) as error:
         parser.error(str(error))
-    x, y, history = train(model, flags)
     if jax.process_index() == 0:
-        safetensors.numpy.save_file(y, flags.out / "adapters.safetensors")
-        draw(x, flags.out / "weights.png")
-        megabytes = history["total_bytes"][-1] / 1e6
-        print(f"Test accuracy: {history['accuracy'][-1]:.1%}, for {megabytes:.1f} MB.")
+        encoder.save(y, flags.out / "adapters.safetensors")
+        draw(x, flags.out / "weights.png", sites.is_of_split(min(files)))
+        score = f"{history['accuracy'][-1]:.1%}" if "accuracy" in history else "unknown"
+        print(f"Test accuracy: {score}, for {history['total_bytes'][-1] / 1e6:.1f} MB.")
         print(*history.problems(), f"The results are in {flags.out}.", sep="\n")
 
 

@@ -1,7 +1,7 @@
 """Four sites learn features of MNIST as x, with a linear classifier on them as y.
 
     python split.py sites
-    dbojax launch -n 4 train.py sites
+    dbojax launch -n 4 --devices 1 train.py sites
 
 Each process reads only the file of its own site. A killed run resumes.
 """

@@ -1,6 +1,7 @@
 """The example of fine-tuning, on a tiny BERT that transformers saves."""
 
 import gzip
+import json
 import os
 import subprocess
 import sys
@@ -11,7 +12,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from examples.fine_tuning import encoder, split
+from examples.fine_tuning import encoder, sites, split
 
 WORDS = [
     "[PAD]",
@@ -44,7 +45,10 @@ def saved(tmp_path):
 @pytest.mark.slow
 @jax.numpy_rank_promotion("allow")
 def test_tokens_and_features_equal_those_of_transformers(saved, tmp_path):
-    (model, tokenizer), texts = saved, ["A bs, zebra", "", "é c " * 9]
+    (model, tokenizer), texts = (
+        saved,
+        ["A bs, zebra", "", "é c " * 9, "a [SEP] [PAD] b"],
+    )
     options = {"max_length": 8, "truncation": True, "padding": "max_length"}
     given = tokenizer(texts, return_tensors="pt", **options)
     states = model(**given).last_hidden_state.detach().numpy()
@@ -91,3 +95,130 @@ def test_a_missing_model_is_named(tmp_path):
         encoder.load(
             str(tmp_path / "missing")
         )  # no valid name, so nothing is requested
+
+
+def without_layers(folder, config=(), tokenizer=()):
+    """Write a BERT that only embeds, in two shards; return its directory."""
+    rng, sizes = np.random.default_rng(0), {"hidden_size": 8, "num_hidden_layers": 0}
+    tables = "word", "position", "token_type"
+    shards = {
+        "a": {f"embeddings.{n}_embeddings.weight": (32, 8) for n in tables},
+        "b": {f"embeddings.LayerNorm.{n}": 8 for n in ("weight", "bias")},
+    }
+    folder.mkdir(exist_ok=True)
+    for file, shapes in shards.items():
+        arrays = {name: rng.standard_normal(s, "f4") for name, s in shapes.items()}
+        encoder.save(arrays, folder / file)
+    for name, content in {
+        "config": {"hidden_act": "gelu"} | sizes | dict(config),
+        "tokenizer_config": dict(tokenizer),
+        "model.safetensors.index": {
+            "weight_map": {n: f for f in shards for n in shards[f]}
+        },
+    }.items():
+        (folder / f"{name}.json").write_text(json.dumps(content))
+    (folder / "vocab.txt").write_text("\n".join([*WORDS, "é"]), "utf-8")
+    return str(folder)
+
+
+def test_other_berts_are_right_or_refused(tmp_path):
+    for options, last in ({}, WORDS.index("e")), ({"strip_accents": False}, len(WORDS)):
+        model = encoder.load(without_layers(tmp_path, tokenizer=options))
+        assert model.tokens(["A [SEP] é"], 6).tolist() == [[2, 7, 3, last, 3, 0]]
+    assert len(model.weights) == 5
+    with pytest.raises(ValueError, match="is_decoder"):
+        encoder.load(without_layers(tmp_path, {"is_decoder": True}))
+    japanese = {"tokenizer_class": "BertJapaneseTokenizer"}
+    with pytest.raises(ValueError, match="Japanese"):
+        encoder.load(without_layers(tmp_path, tokenizer=japanese))
+    (tmp_path / "model.safetensors.index.json").unlink()
+    with pytest.raises(ValueError, match="save_pretrained"):
+        encoder.load(str(tmp_path))
+
+
+def test_arrays_by_columns_and_posts_with_headers(tmp_path):
+    by_columns = np.arange(6.0).reshape(2, 3).T
+    encoder.save({"a": by_columns}, tmp_path / "file")
+    assert (safetensors.numpy.load_file(tmp_path / "file")["a"] == by_columns).all()
+    post = "From: a\nSubject: Brakes\nOrganization: c\n\nThey squeak.\n\nWhy?"
+    assert split.subject_and_body(post) == "Brakes\nThey squeak.\n\nWhy?"
+
+
+def three_sites(folder):
+    """Write unequal sites, of which the second lacks a class and trusted texts."""
+    folder.mkdir()
+    names = {"a": "sport", "b": "météo", "c": "-1"}
+    for name, words, parts, times in (
+        ("clinic 2.csv", "abc", sites.PARTS, 4),
+        ("clinic 10.csv", "ab", sites.PARTS[1:], 9),
+        ("lab.jsonl", "abc", sites.PARTS[:2], 1),
+    ):
+        rows = [
+            (f"{a} {a}", names[a], b, "crowd" * (a == "a"))
+            for a in words
+            for b in parts
+        ]
+        lines = map(";".join, [map(str.title, sites.COLUMNS), *rows * times])
+        if name == "lab.jsonl":
+            lines = (json.dumps(sites.Row(*row)._asdict()) for row in rows)
+        (folder / name).write_text("\n".join(lines), "utf-8-sig")
+
+
+@pytest.mark.filterwarnings("ignore:.*idle")
+def test_the_files_decide_the_sites_labels_and_sources(tmp_path):
+    three_sites(folder := tmp_path / "sites")
+    given = folder, lambda texts: np.ones((len(texts), 3), "i4"), None
+    data = sites.load(*given)
+    assert data.labels == ["-1", "météo", "sport"]
+    assert data.sources == ["clinic 2", "clinic 10", "crowd", "lab"]
+    mask = np.asarray(data.parts["train"].mask)
+    assert (mask > 0).sum(1).tolist() == [12, 18, 3]
+    np.testing.assert_allclose(mask[:, 0], np.array([12, 18, 3]) / 11)
+    for content, cause in (
+        ("text,label\na,b", "needs the columns"),
+        ("text,label,part\na,,test", "line 2 needs one label"),
+        ("text,label,part\na,b,dev", "has the part 'dev'"),
+    ):
+        (folder / "new.csv").write_text(content)
+        with pytest.raises(ValueError, match=cause):
+            sites.load(*given)
+
+
+def train(folder, *launcher):
+    script = Path(split.__file__).with_name("train.py")
+    flags = "sites", "--model=bert", "--steps=100", "--tokens=5", "--rate=0.05"
+    env = os.environ | {"JAX_NUM_CPU_DEVICES": "1"}
+    command = sys.executable, *launcher, script, *flags
+    assert b"accuracy: 100.0%" in subprocess.check_output(command, cwd=folder, env=env)
+    return next((folder / "sites").glob("bert-*"))
+
+
+@pytest.mark.slow
+def test_five_unequal_sites_with_the_labels_minus_one_and_one(tmp_path):
+    without_layers(tmp_path / "bert")
+    (tmp_path / "sites").mkdir()
+    for i in range(5):
+        part = [["a", "b"] * (9 + i), [1, -1] * (9 + i)]
+        site = {"trusted": part, "test": part, "train": [*part, [i] * len(part[0])]}
+        (tmp_path / f"sites/site{i}.json").write_text(json.dumps(site))
+    out = train(tmp_path)
+    assert json.loads((out / "peft/head.json").read_text())["labels"] == ["-1", "1"]
+    assert json.loads((out / "weights.json").read_text())["4"] != 1
+
+
+@pytest.mark.slow
+@jax.numpy_rank_promotion("allow")
+@pytest.mark.parametrize("launcher", ["", "-m dbojax launch -n 3 --devices 1"])
+def test_peft_gives_the_same_logits(launcher, saved, tmp_path):
+    predict = pytest.importorskip("examples.fine_tuning.predict").predict
+    three_sites(tmp_path / "sites")
+    out, texts = (
+        train(tmp_path, *launcher.split()),
+        ["a a", "b b", "c c", "d", "a b " * 9],
+    )
+    labels, theirs = predict(out / "peft", texts)
+    y = safetensors.numpy.load_file(out / "adapters.safetensors")
+    model = encoder.load(str(tmp_path / "bert"))
+    ours = model.features(y, model.tokens(texts, 5)) @ y["classifier.weight"].T
+    np.testing.assert_allclose(ours + y["classifier.bias"], theirs, atol=1e-4)
+    assert labels[:3] == ["sport", "météo", "-1"]

@@ -45,8 +45,7 @@ class Traced:
     @functools.cached_property
     def digest(self) -> str | None:
         """A digest of code and data; None if it calls Python, which may change."""
-        hidden = "pure_callback", "io_callback"
-        if any(jaxprs.contains(self.program.jaxpr, name) for name in hidden):
+        if jaxprs.calls_python(self.program.jaxpr):
             return None
         return fingerprint.of_program(self.program.content, self.arrays)
 
