@@ -122,8 +122,6 @@ def sources(task: Callable[[int], tasks.Task], out: Path) -> list[str]:
     for label, method in ("EF-SOBA+", methods.server), ("C²DFB+", methods.ring):
         part.add(label, method, rate)
         part.add(f"{label}, uncompressed", method, rate, compressor=None)
-    part.add("composed of public parts", methods.composed, rate)
-    part.add("EF-SOBA+, `penalty=2`", methods.server, rate, penalty=2)
     part.tuned("the true weights", methods.weighted, rate)
     noisy = methods.plain, part.tuned(low, methods.plain, 0.01)
     clean = methods.trusted, part.tuned("the trusted data alone", methods.trusted, 0.01)
@@ -137,6 +135,20 @@ def sources(task: Callable[[int], tasks.Task], out: Path) -> list[str]:
         return f"{100 * gain / gap:.0f}"
 
     return part.lines(**{"gap closed (%)": closed})
+
+
+def composed(out: Path) -> list[str]:
+    """Compare at the rates of `sources`, whose runs this shares."""
+    lines = []
+    for task, rate, seeds in (tasks.adapters, 0.01, 3), (tasks.convolutions, 0.03, 6):
+        part = Part(task, out.with_name(name := task.__name__), tuple(range(seeds)))
+        for label, method in (
+            ("EF-SOBA+", methods.server),
+            ("composed", methods.composed),
+        ):
+            part.add(f"{label}, {name}", method, rate, seeds)
+        lines += ["", *part.lines()]
+    return lines[1:]
 
 
 def encoder(out: Path) -> list[str]:
@@ -167,6 +179,7 @@ PARTS = {
     "minilm": minilm,  # first, since the peak memory is that of the process
     "adapters": functools.partial(sources, tasks.adapters),
     "convolutions": functools.partial(sources, tasks.convolutions),
+    "composed": composed,
     "encoder": encoder,
 }
 

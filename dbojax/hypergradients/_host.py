@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import jax
 import numpy as np
-import optax
 
 from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
@@ -76,11 +75,15 @@ def black_box(fit: Callable[[Tree, Tree], Tree], step: float = 0.01) -> Solver:
     def solve(x: Tree, y: Tree, batch: Tree) -> Tree:
         return called(fit, y, x, batch)
 
+    def difference(x: Tree, v: Tree, here: Tree, batch: Tree) -> Tree:
+        there = fit(jax.tree.map(lambda a, b: a + step * b, x, v), batch)
+        return jax.tree.map(
+            lambda a, b: (np.asarray(b, a.dtype) - a) / step, here, there
+        )
+
     @solve.defjvp
-    def difference(primals: tuple, tangents: tuple) -> tuple[Tree, Tree]:
-        (x, *others), v = primals, tangents[0]
-        here = solve(x, *others)
-        there = solve(optax.apply_updates(x, _trees.scaled(step, v)), *others)
-        return here, _trees.scaled(1 / step, _trees.difference(there, here))
+    def _(primals: tuple, tangents: tuple) -> tuple[Tree, Tree]:
+        (x, y, batch), here = primals, solve(*primals)
+        return here, called(difference, y, x, tangents[0], here, batch)
 
     return lambda key, x, y, batch: solve(x, y, batch)

@@ -70,7 +70,9 @@ def test_with_a_lower_step(form, weight, key):
         {"weight": weight, "tie": 0 if weight else 0.05, "eta": 1e-4},
     )
     if form == "ef_soba_plus":
-        twin["steps"] = 70  # without a `lower_step`, x would wait for longer
+        # In 70 steps without a `lower_step`, x would wait for longer. With the default
+        # penalty, Adam soon chatters at the optimum, which amplifies rounding errors.
+        twin["steps"] = 70 if weight else 7
     else:
         options["graph"] = star = dbo.topology.star(N)
         loop, twin["W"] = local_steps.on_graph, dbo.topology.metropolis(star)
