@@ -144,6 +144,8 @@ def _findings(run: Columns) -> Iterator[tuple[str, float]]:
         y, z = of_y[-1], _tail(of_z).min()
         y, z = (_tail(of_y).min(), 0) if _is_noisy(upper) else (y, z)
         losses = next((a for a in map(measured, _LOSSES) if len(a) > 1), upper)
+        if len(pace := measured("pace")) == len(losses):
+            losses = losses[pace > 0]  # while x waits, y is far from its solution
         rise, lost = measured("rise")[-1], _lost(losses, measured("hypergrad_norm"))
         symptoms = (
             ("rise", rise, 0) if rise else ("worse", lost, 0),
