@@ -146,6 +146,10 @@ GATE = (
         "a_damaged_checkpoint_is_told_and_the_older_one_used",
     ),
     # The benchmark, and the first examples that a user meets.
+    *_in(
+        "integration/test_fine_tuning.py",
+        "five_unequal_sites_with_the_labels_minus_one_and_one",
+    ),
     "tests/bench/test_report.py",
     "tests/bench/test_store.py",
     *_in(

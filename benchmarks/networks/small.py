@@ -3,7 +3,7 @@
     python -m benchmarks.networks.small [--seeds 0 1 2] [--save]
 
 A score is the test accuracy in percent, or 100 R². A seed chooses the rows, the planted
-errors, the start and the batches. A pass takes ten CPU minutes.
+errors, the start and the batches. A pass takes 15 CPU minutes.
 """
 
 import argparse

@@ -4,7 +4,7 @@
 
 A seed draws 32 problems of many scales, conditions and rates, which share one program.
 A run's score is the gap to the optimum that it leaves, over the gap at its start. Try a
-change of the rule on seed 0, and judge it on the others. A pass takes 4 CPU minutes.
+change of the rule on seed 0, and judge it on the others. A pass takes 5 CPU minutes.
 """
 
 import argparse

@@ -56,11 +56,13 @@ class _Variable(NamedTuple):
     def unforced(self, v: Tree, state: _State) -> Tree:
         """Return each node's move without any direction."""
 
-        def update(direction: Tree, state: State, params: Tree = None) -> tuple:
-            new, state = self.sides.move(direction, state, params)
+        def update(updates: Tree, state: State, params: Tree = None) -> tuple:
+            new, state = self.sides.move(updates, state, params)
             return _trees.difference(new, params), state
 
-        tx = optax.GradientTransformation(lambda v: self.sides.init(v)[0], update)
+        tx = optax.GradientTransformation(
+            lambda params: self.sides.init(params)[0], update
+        )
         return nodes.vmap(functools.partial(_drift.unforced, tx))(state.optimizer, v)
 
     def exchange(

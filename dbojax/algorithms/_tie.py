@@ -10,7 +10,6 @@ from __future__ import annotations
 from numbers import Real
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import optax
 
@@ -28,7 +27,7 @@ def checked(tie: Any) -> Any:
     if isinstance(tie, Real) and tie == 0:
         return None
     if not _trees.is_traced(tie):
-        is_number = isinstance(tie, Real | jax.Array) and jnp.ndim(tie) == 0
+        is_number = isinstance(tie, Real) or getattr(tie, "shape", None) == ()
         _check.that(
             is_number and 0 <= round(float(tie), 6) <= _MOST,
             f"`tie` must be a number from 0 to {_MOST}, e.g. 0.05; got {tie!r}.",

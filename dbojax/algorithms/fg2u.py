@@ -135,8 +135,8 @@ def fg2u(
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     if hyper is None:
-        inner = _solver("fg2u", problem, inner, lower_step, inner_steps)
-        hyper = forward_scalars(problem, inner, directions, chunk)
+        solver = _solver("fg2u", problem, inner, lower_step, inner_steps)
+        hyper = forward_scalars(problem, solver, directions, chunk)
     else:
         advice = "Pass one or the other."
         _check.that(lower_step is None, f"`hyper` replaces `lower_step`. {advice}")

@@ -59,10 +59,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         kind, default = field.metadata["kind"], field.default
         shown = ",".join(map(str, default)) if isinstance(default, tuple) else default
         metavar = "|".join(kind) if isinstance(kind, tuple) else None
-        value: Any = {"type": _parser_of(kind), "metavar": metavar}
+        value: dict[str, Any] = {"type": _parser_of(kind), "metavar": metavar}
+        value = {"action": "store_true"} if kind is bool else value
         add(
             f"--{field.name.replace('_', '-')}",
-            **({"action": "store_true"} if kind is bool else value),
+            **value,
             default=argparse.SUPPRESS,
             help=field.metadata["help"] + (f" (default: {shown})" if shown else ""),
         )

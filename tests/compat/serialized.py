@@ -98,7 +98,10 @@ def start(name, mesh=None, **options):
         params = jax.device_put(variable(16), mesh and jax.NamedSharding(mesh, jax.P()))
         return step, (params, tx.init(params))
     if name == "c2dfb_plus":
-        x, options = variable(2), {"graph": dbo.topology.ring(4), "inner_steps": 2}
+        x, options = (
+            variable(2),
+            options | {"graph": dbo.topology.ring(4), "inner_steps": 2},
+        )
         options["compressor"] = dbo.compressors.blockwise()  # the releases' default
     else:
         x, options = variable(16), options | {"compressor": BLOCKS()}

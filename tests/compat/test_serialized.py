@@ -1,5 +1,6 @@
 """States of 6792300e (v0_5) to d83c95ec (v0_7) resume from all serializers."""
 
+import contextlib
 import doctest
 import functools
 import itertools
@@ -20,7 +21,7 @@ import dbojax as dbo
 from tests.compat import serialized
 from tests.compat.serialized import LAST, SHIFTS, arrays, as_nnx, four
 from tests.compat.test_stored_data import assert_agrees
-from tests.compat.test_systems import without_restarts
+from tests.compat.test_systems import without_brake, without_restarts
 
 pytestmark = pytest.mark.slow
 DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6", "v0_7")
@@ -54,7 +55,10 @@ def recipes():
 def start(name, place):
     mesh = None if place == "one" else four()
     options = {"chunks": True} if place == "chunks" else {}
-    step, state = serialized.start(name, mesh, **options)
+    if "lower_step" in name:  # the release's default
+        options["penalty"] = 1.0 if name == "c2dfb_plus+lower_step" else 2.0
+    with contextlib.nullcontext() if "penalty" in options else without_brake():
+        step, state = serialized.start(name, mesh, **options)
     return jax.jit(step), state, mesh
 
 
@@ -123,6 +127,15 @@ def test_all_files_give_one_state_and_it_resumes(name, place, top):
             assert history["upper"][-1] < history["upper"][LAST - 1]
         else:
             assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
+
+
+def test_a_state_without_a_measured_penalty_resumes_with_one_half(top):
+    name, ends = "ef_soba_plus+lower_step", []
+    saved = pickle.loads((top / "v0_7" / name / "one/pickle").read_bytes())
+    for options in {}, {"penalty": 0.5, "tie": 0.05}:
+        step, _ = serialized.start(name, **options)
+        ends.append(jax.jit(step)(jax.random.key(0), saved, SHIFTS)[0])
+    chex.assert_trees_all_close(*ends, atol=1e-12)
 
 
 def test_cd_adam_plus_resumes_in_a_users_shard_map(top):

@@ -1,17 +1,20 @@
 """Half-finished runs of 6792300e (v0_5), on variables of several leaves, resume."""
 
+import contextlib
 import json
 import pickle
 import re
 import shutil
 import zipfile
 from pathlib import Path
+from unittest import mock
 
 import chex
 import numpy as np
 import pytest
 from etils import epath
 
+from dbojax.algorithms._plus import upper
 from dbojax.checkpoint import listing, loading
 from tests.compat import resumed, systems
 from tests.compat.test_stored_data import assert_agrees
@@ -46,6 +49,12 @@ def renumbered(arrays, directory):
     }
 
 
+def without_brake():
+    """Build the "+" forms with the rule of x with which the releases recorded them."""
+    old = {name: getattr(upper, name)._replace(brake=1) for name in ("SERVER", "GRAPH")}
+    return mock.patch.multiple(upper, **old)
+
+
 def assert_opens_whole(new, old):
     for path, leaf in without_restarts(old).items():
         np.testing.assert_array_equal(new[path], leaf, path, strict=True)
@@ -54,7 +63,8 @@ def assert_opens_whole(new, old):
 @pytest.mark.parametrize("name", systems.FORMS)
 def test_a_system_resumes(name, recorded):
     directory, (half, whole, columns) = recorded(f"run/{name}")
-    method, start = systems.start(name)
+    with without_brake() if name == "ef_soba_plus" else contextlib.nullcontext():
+        method, start = systems.start(name)
     step, state = loading.load(directory, listing.entries(epath.Path(directory)), start)
     assert step == systems.LAST
     assert_opens_whole(systems.arrays(state), half)
