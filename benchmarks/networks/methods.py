@@ -50,7 +50,7 @@ def of_parts(problem: dbo.Problem, of_x: Any, of_y: Any) -> dbo.Algorithm:
         dbo.compressors.blockwise(), dbo.compressors.blockwise()
     )
     x, y = (dbo.strategies.allreduce(channel, adam) for adam in (of_x, of_y))
-    oracle, phase = dbo.oracles.penalty(problem, 1.0), dbo.algorithms.Phase(x, y, y)
+    oracle, phase = dbo.oracles.penalty(problem, 0.5), dbo.algorithms.Phase(x, y, y)
     return dbo.algorithms.compose(problem, oracle, phase, tie=0.05)
 
 

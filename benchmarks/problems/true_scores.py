@@ -29,7 +29,11 @@ def errors(case: problems.Case) -> Iterator[np.ndarray]:
     result = dbo.minimize(*given, bounds=case.bounds, personal=case.personal)
     if result.status != "success":
         return
-    truth, referee = Truth(*given, case.personal), problems.Referee(case)
+    # JAX caches its conversion of an array, so each precision needs its own copy.
+    truth, referee = (
+        Truth(*given, case.personal),
+        problems.Referee(problems.load(case.name)),
+    )
     y = start[1] if case.convex else result.y
     for x in start[0], jax.tree.map(lambda a, b: (a + b) / 2, start[0], result.x):
         point = dbo.replicate((x, y), case.nodes)

@@ -205,7 +205,7 @@ def compose(
         shared: a number on which the nodes agree. ``oracle.directions`` gets it as the
             keyword ``shared``.
         tie: keeps the two copies of :func:`~dbojax.oracles.penalty` together; pass 0.05
-            if y is a network. In each round, y then takes 0.6 of its strategy's move,
+            and a weight near 0.5 if y is a network. y then takes 0.6 of each move,
             and this share of the way to z. That sends nothing, but damps the
             hypergradient along the directions in which y learns slowly.
         local_steps: K, the number of rounds that each node takes alone, with optimizers

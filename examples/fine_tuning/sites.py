@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import json
 import re
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -103,6 +104,8 @@ def read(file: Path, encoding: str | None = None) -> Iterator[Row]:
 
 def _summary(file: Path, rows: list[Row]) -> dict[str, Any]:
     """Return all that the other processes learn about a site."""
+    if not any(row.text for row in rows):
+        raise ValueError(f"{file} holds no text.")
     digest = hashlib.sha256(json.dumps(rows).encode()).hexdigest()
     return {
         "labels": sorted({row.label for row in rows}),
@@ -146,6 +149,11 @@ def load(
             raise ValueError(f"No site has a text whose `part` is {part}.")
     if len(labels) < 2:
         raise ValueError(f"The sites need at least two labels, and have only {labels}.")
+    if len({label.casefold().rstrip(".") for label in labels}) < len(labels):
+        message = (
+            "Some labels differ only in case or a period, and are separate classes"
+        )
+        warnings.warn(f"{message}: {labels[:50]}.", stacklevel=2)
     codes = [{name: i for i, name in enumerate(names)} for names in (labels, sources)]
 
     def shard(part: str, site: int) -> dbo.Shard:

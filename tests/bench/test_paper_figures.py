@@ -65,6 +65,13 @@ def test_stored_results_give_the_same_figures(swept, tmp_path):
         plot(tmp_path, NORM)
 
 
+def test_a_seed_that_diverged_is_counted_in_the_legend(tmp_path):
+    rows = "experiment,method,seed,step,loss e,m,0,1,4 e,m,0,2,2 e,m,1,1,inf"
+    (tmp_path / "results.csv").write_text(rows.replace(" ", "\n"))
+    [panel] = lines(plot(tmp_path, "loss"))
+    assert panel["m (gaps in 1 of 2 seeds)"].tolist() == [[1, 4], [2, 2]]
+
+
 def test_a_goal_that_is_only_passed_is_marked(swept):
     comparison = dataclasses.replace(swept[0].comparisons[1], goal=1e-6)
     [outcome] = comparison.outcomes

@@ -75,7 +75,7 @@ FORMS = {
 }
 _ALL = {"data": [*DATA], "bounds": [(None, HIGH)], "upper_step": [optax.adam(DECAY)]}
 _RULE = _ALL | {"steps": [600], "compressor": [None, OWN], "reach": [2.0]}
-_RULE |= {"lower_step": [0.1], "penalty": [3.0], "local_steps": [3]}
+_RULE |= {"lower_step": [0.1], "penalty": [3.0], "local_steps": [3], "tie": [0.1]}
 # For each function, the values of each option other than its default.
 OPTIONS = {
     "minimize": {

@@ -14,6 +14,7 @@ import numpy as np
 from dbojax import plots
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_figure
+from dbojax.bench import _names
 from dbojax.bench._outcomes import COSTS, Tables, in_title
 from dbojax.bench.report import figures, stored, tables
 from dbojax.bench.report.stored import Row
@@ -129,7 +130,9 @@ def _draw(
             xs = np.sort(xs)
         else:
             xs, ys = np.ma.median(_table(points[0], x), 1), _table(points[0], y)
-        parts = [figures.common_title([own[0]["method"] for own in points])]
+        label = figures.common_title([own[0]["method"] for own in points])
+        name, *options = label.split(", ")
+        parts = [name, *map(_names.in_words, options)]
         parts += (in_title(n, points[0][0][n]) for n in others if n != "compressor")
         _line(ax, number, xs, ys, ", ".join(parts))
     labels = (for_figure(_TITLES.get(n) or tables.score_title(n)) for n in (x, y))

@@ -6,15 +6,14 @@ import os
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from dbojax._helpers import _check
 from dbojax.bench import _names, experiment_files
 from dbojax.bench._outcomes import Tables
-from dbojax.data import _cells, table_files
+from dbojax.data import table_files
 
 Row = dict[str, Any]
 NAMES = "experiment", "method"  # the columns that hold text
+_NEEDED = *NAMES, "seed", "step"
 
 
 def rows_of(results: Tables | str | os.PathLike) -> tuple[list[Row], list[str]]:
@@ -26,25 +25,26 @@ def rows_of(results: Tables | str | os.PathLike) -> tuple[list[Row], list[str]]:
     file = path if path.is_file() else path / "results.csv"
     _check.that(file.is_file(), f"{path} holds no results.csv of a finished benchmark.")
     table, record = table_files.read(file, "method"), file.with_name("experiment.toml")
-    for name in (*NAMES, "seed", "step"):
-        _check.that(name in table.columns, f"{file} has no column {name!r}.")
     swept = experiment_files.swept_in(record) if record.is_file() else []
-    columns = {name: _column(table, name, name in swept) for name in table.columns}
-    columns = {name: cells for name, cells in columns.items() if cells}
-    return [
-        {name: cell for name, cell in zip(columns, row, strict=True) if cell != ""}
-        for row in zip(*columns.values(), strict=True)
-    ], swept
+    names = [n if n.lower() not in _NEEDED else n.lower() for n in table.columns]
+    for name in _NEEDED:
+        _check.that(name in names, f"{file} has no column {name!r}.")
 
+    def value(name: str, text: str, line: int) -> Any:
+        if name in NAMES or name in swept:
+            return text if name in NAMES else _names.value_of(text)
+        try:  # also the infinities of a run that diverged
+            return float(text.replace(",", "."))
+        except ValueError:
+            where = f"{file}, line {line}: column {name!r}"
+            raise ValueError(
+                f"{where} holds {text[:40]!r}, which is no number. If that name "
+                f"was swept, keep {record.name} beside the file."
+            ) from None
 
-def _column(table: table_files.Table, name: str, is_swept: bool) -> list[Any]:
-    """Return the cells of a column; none of one that cannot be drawn."""
-    texts = table.columns[name]
-    if name in NAMES:
-        return list(texts)
-    if is_swept:
-        return [text and _names.value_of(text) for text in texts]
-    mark = "," if any("," in text for text in texts) else "."
-    found = _cells.numbers(table_files.cells_of(table, name), mark=mark)
-    numbers = np.zeros(0) if found is None else found.values
-    return [text and a for text, a in zip(texts, numbers.tolist(), strict=False)]
+    rows = []
+    for line, *texts in zip(table.lines, *table.columns.values(), strict=True):
+        cells = {name: text for name, text in zip(names, texts, strict=True) if text}
+        if cells.keys() >= set(_NEEDED):  # and not a row of totals
+            rows.append({n: value(n, text, line) for n, text in cells.items()})
+    return rows, swept
