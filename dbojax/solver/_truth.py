@@ -47,21 +47,37 @@ class Measurement(NamedTuple):
 
 
 class Truth:
-    """The measurements of one problem; x and y give the shapes of one node's."""
+    """The measurements of one problem; x and y give the shapes of one node's.
 
-    def __init__(self, problem: Problem, x: Tree, y: Tree, data: Tree, personal: bool):
+    Equal objectives on other data share their traces through ``programs``.
+    """
+
+    def __init__(
+        self,
+        problem: Problem,
+        x: Tree,
+        y: Tree,
+        data: Tree,
+        personal: bool,
+        programs: dict | None = None,
+    ):
         x, y = _minimize.checked_variable(x, "x"), _minimize.checked_variable(y, "y")
         nodes, self.personal = _minimize.stacked_nodes(problem, x, y, data), personal
         self.nodes = (
             PersonalNodes(nodes.node, own_data(nodes.data)) if personal else nodes
         )
+        if programs is not None:
+            kind = personal, str(jax.tree.map(jax.typeof, (x, y)))
+            self.nodes.programs = programs.setdefault(kind, self.nodes.programs)
         settings = _minimize.settings_of(x, y, x, x, 0.0, None)
         self.settings = settings._replace(lower=_Tight(*settings.lower))
 
     def at(self, x: Tree, y: Tree, bounds: Bounds | None = None) -> Measurement:
         """Measure at the mean of a stacked x. The solver starts at the stacked y."""
         like = self.nodes.node.x
-        low, high = map(flat, box(as_pair(bounds, like), like))
+        low, high = -math.inf, math.inf
+        if bounds is not None:
+            low, high = map(flat, box(as_pair(bounds, like), like))
         with np.errstate(all="ignore"):
             x = flat(_mean(x)).clip(low, high)
             y = self.nodes.vector(y if self.personal else _mean(y))

@@ -169,7 +169,10 @@ class Trainer(Shared):
             return _truth.Measurement().scores
         (x, y), program = point(), self.program(run)
         given = task.problem, task.x0, task.y0, task.batch, program.is_personal(y)
-        truth = instance.derived(("truth", given[-1]), lambda: _truth.Truth(*given))
+        shared = instance.objectives.cache.setdefault("truth", {})
+        truth = instance.derived(
+            ("truth", given[-1]), lambda: _truth.Truth(*given, shared)
+        )
         return truth.at(x, y, run.values.get("bounds")).scores
 
     def identity(self, run: Run) -> list[str | None] | None:
