@@ -61,6 +61,11 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.problems.sizes --save
 	$(RUN) benchmarks.tree --save
 	$(RUN) benchmarks.networks --save
+	$(RUN) benchmarks.networks.small --save
+	$(RUN) benchmarks.problems.generated --save
+	$(RUN) benchmarks.problems.true_scores --save
+	$(RUN) benchmarks.black_box --save
+	$(RUN) benchmarks.performance.pretrained --save
 	$(RUN) benchmarks.performance.loops --save
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper --long || exit 1; \
 		{ echo; sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \

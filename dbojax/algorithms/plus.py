@@ -73,7 +73,7 @@ def ef_soba_plus(
     - x moves by Adam. The learning rate of each leaf is scaled by its first size plus
       the distance that it has gone, and decays to zero in the second half of the run.
     - x slows down while y or z has a large residual, and if its steps promise more
-      than all of f. A large constant in f weakens that brake.
+      than twice f. A large constant in f weakens that brake.
     - If f reads x, its steps start small, and grow only while f follows its linear
       prediction. So x may be a pretrained network.
 

@@ -102,7 +102,7 @@ class Monitor:
         waits, B = self.tau < c.t_x and t < self.N / 5, 1
         if f is not None:
             self.f_hat = avg(self.f_hat, abs(f), c.theta, t)
-            B = np.clip(rho(E, max(abs(self.f_0), self.f_hat)), 1, 50)
+            B = np.clip(rho(E, max(abs(self.f_0), self.f_hat)) - 1, 1, 50)
             if waits:
                 earlier = self.f_0 if 2 * self.tau > c.t_x else -np.inf
                 self.f_0 = max(earlier, f + abs(r[0]))

@@ -57,6 +57,7 @@ class Penalized(Rule):
     signals = "x", "y", "z"
     accelerated = ()  # the transform has its own momentum
     rotates = False
+    brakes = False  # y trains on f, which then understates what x can gain
 
     def __init__(
         self,
@@ -67,7 +68,6 @@ class Penalized(Rule):
     ):
         self.problem, self.given, self.tie = problem, given, tie
         self.is_relative = weight is None
-        self.brakes = self.is_relative or tie is not None
         if self.is_relative:
             self.oracle = _with_weight_as_memory(problem)
         else:

@@ -164,10 +164,11 @@ def observe(
         lags = (_ratio(y, effect) / c.lag_y) ** 2 + (z / c.lag_z) ** 2
         pace = braked = pace / (1 + lags)
     if plan.is_common and rule.brakes:
-        # As in Polyak's step size, a unit that would gain more than all of f is too
-        # long. That is true of any network's, but there the trial step knows better.
+        # As in Polyak's step size, a unit that promises much more than f is too long;
+        # the way to a quadratic's minimum promises 2 f. A network's unit always does,
+        # but there the trial step knows better.
         size = jnp.maximum(abs(old.ceiling), new.magnitudes.upper)
-        brake = jnp.clip(_ratio(effect, size), 1, c.brake)
+        brake = jnp.clip(_ratio(effect, size) - 1, 1, c.brake)
         braked = jnp.where(is_tried & ~is_guessed, pace, pace / brake)
     waiting = (old.clock < c.wait) & (5 * old.age < plan.steps)
     bound = values.upper + absolute.y
