@@ -28,13 +28,13 @@ SYSTEMS = [
         "algorithms/_plus/local_gossip.py",
         "name: optax.tree.add(",
         "name: optax.tree.sub(",
-        "reference/test_local_steps.py::test_with_a_lower_step[c2dfb_plus]",
+        "reference/test_local_steps.py::test_with_a_lower_step[c2dfb_plus-None]",
     ),
     Break(
         "algorithms/_plus/penalized.py",
         "return 0",
         "return exchanges / 100",
-        "reference/test_local_steps.py::test_with_a_lower_step[ef_soba_plus]",
+        "reference/test_local_steps.py::test_with_a_lower_step[ef_soba_plus-None]",
     ),
     Break(
         "algorithms/_plus/gossip.py",

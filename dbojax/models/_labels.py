@@ -83,7 +83,8 @@ def _explain(params: Tree, wiring: Wiring) -> None:
     if others := ["/".join(map(str, path)) for path in paths if path not in known]:
         warnings.warn(
             f"No units can be pruned, since parameters like {others[:4]} have a fixed "
-            "width. That holds for batch normalization with stored statistics (call it "
+            "width. That holds for tied weights, "
+            "for batch normalization with stored statistics (call it "
             "in training mode), for layers in `scan` or `remat` (wrap `model.apply` "
             "in `jax.checkpoint`), and for LoRA and layers of your own (write their "
             'labels by hand, e.g. "_ rank" and "rank _").',

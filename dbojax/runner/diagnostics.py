@@ -141,7 +141,8 @@ def _findings(run: Columns) -> Iterator[tuple[str, float]]:
         yield "curvature" if measured("curvature").min() < -0.01 else "diverged", end
     else:
         # The noise of minibatches alone gives z a relative residual of 1 to 4.
-        y, z = of_y[-1], _tail(of_z).min()
+        # Once y has converged, a single large residual of z is no finding.
+        y, z = of_y[-1], of_z[-1] if of_y[-1] > 0.1 else _tail(of_z).min()
         y, z = (_tail(of_y).min(), 0) if _is_noisy(upper) else (y, z)
         losses = next((a for a in map(measured, _LOSSES) if len(a) > 1), upper)
         if len(pace := measured("pace")) == len(losses):

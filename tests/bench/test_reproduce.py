@@ -258,6 +258,6 @@ def test_a_redefined_measurement_is_computed_again(tmp_path):
 def test_a_table_says_what_to_do_about_a_collapsed_row():
     for end, is_advised in (0.1, True), (0.9, False):
         outcomes = [toys.outcome("soba", [0.1, end])]
-        comparison = mock.Mock(score="test_accuracy", outcomes=outcomes)
+        comparison = mock.Mock(score="test_accuracy", scores=(), outcomes=outcomes)
         with mock.patch.object(tables, "cells", return_value=[[]]):
             assert ("raise `--steps`" in tables.legend(comparison)) == is_advised

@@ -46,6 +46,8 @@ def test_scores_are_means_over_the_nodes_own_models():
 
     task = toys.ridge(0)._replace(score=score)
     scores = scoring.Scorer(task, tested=True)(jnp.ones(1), jnp.array([0.0, 2.0]))
+    assert scores.pop("consensus_x") == 0
+    assert abs(scores.pop("consensus_y") ** 2 - 2) < 1e-6
     assert scores == {"validation_loss": (1 + 9) / 2, "mean_model_validation_loss": 4}
 
 

@@ -75,7 +75,8 @@ def test_the_module_is_not_modified_and_tied_weights_stay_tied():
     assert "kernel" not in model.params["b"]
     ones = jax.tree.map(jnp.ones_like, model.params)
     np.testing.assert_array_equal(model.apply(ones, inputs), [[15, 15]])
-    assert set(" ".join(jax.tree.leaves(model.labels())).split()) == {"_"}
+    with pytest.warns(UserWarning, match="No units can be pruned"):
+        assert set(" ".join(jax.tree.leaves(model.labels())).split()) == {"_"}
     chex.assert_trees_all_equal(nnx.state(module, nnx.Param), before)
     assert (type(module.a), module.dropout.rate) == (nnx.Linear, 0.5)
 

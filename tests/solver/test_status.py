@@ -134,7 +134,7 @@ def test_the_advised_method_moves_x_if_y_is_a_relu_network():
 
     run = functools.partial(minimize, relu_loss, g, np.zeros(3), y0, data)
     first = run()
-    assert "ef_soba_plus, steps=1000" in first.message
+    assert re.search(r"steps=1000.*ef_soba_plus, lower_step=", first.message)
     result = run(method=dbo.algorithms.ef_soba_plus, steps=1000)
     assert re.search(r"At x, .* f\(x, y\) is \d.*held-out", result.message)
     assert jax.nn.softmax(result.x)[0] < 0.15
