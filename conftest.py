@@ -104,6 +104,13 @@ def _fresh_trace_counts():
 
 
 @pytest.fixture
+def float32():
+    """Compute in JAX's default precision."""
+    with jax.enable_x64(False):
+        yield
+
+
+@pytest.fixture
 def key():  # noqa: D103
     return jax.random.key(7)
 

@@ -45,6 +45,9 @@ CORE = (
         "rafbo_plus_is_rafbo_with_a_smaller_step_of_z_and_static_groups_of_y",
         "error_feedback_delays_moves_and_loses_none",
     ),
+    *_in(
+        "algorithms/test_personal.py", "it_equals_a_loop_on_one_device_and_on_eight[1]"
+    ),
     *_in("algorithms/test_fg2u_plus.py", "all_options_together_equal_a_numpy_loop"),
     *_in(
         "hypergradients/test_constant_memory.py",

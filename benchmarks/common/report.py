@@ -40,6 +40,12 @@ def table(rows, left=1):
     return [f"| {' | '.join(line)} |" for line in cells]
 
 
+def spread(values: list[float]) -> str:
+    """Mean and standard deviation, as a cell of a table."""
+    deviation = f" ± {np.std(values, ddof=1):.1f}" if len(values) > 1 else ""
+    return f"{np.mean(values):.1f}{deviation}"
+
+
 def quartiles(values, digits=3):
     """Median and quartiles, as a cell of a table."""
     low, middle, high = np.quantile(values, [0.25, 0.5, 0.75])

@@ -19,12 +19,12 @@ from typing import Any
 import numpy as np
 
 import dbojax as dbo
-from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.common.rates import climbed
+from benchmarks.common.report import ROOT, header, insert, spread, table
 from benchmarks.networks import methods, tasks
 
 PAGE = ROOT / "benchmarks" / "results" / "networks.md"
 TUNING, SEEDS = 100, (0, 1, 2)
-RATES = [float(f"{a}e{b}") for b in range(-6, 2) for a in (1, 3)]
 
 
 @dataclasses.dataclass
@@ -70,9 +70,7 @@ class Part:
         def score(rate: float) -> float:
             return self.run(method, TUNING, rate, **options)["validation"]
 
-        i = RATES.index(rate)
-        if (best := max(rate, *RATES[max(i - 1, 0) : i + 2], key=score)) != rate:
-            return self.tuned(label, method, best, **options)
+        rate = climbed(score, rate)
         self.add(label, method, rate, **options)
         return rate
 
@@ -97,12 +95,11 @@ class Part:
                 [r["test"] for r in runs],
                 [r["end"] for r in runs if r["end"]],
             )
-            spread = f" ± {np.std(tests, ddof=1):.1f}" if len(tests) > 1 else ""
             rows += [
                 {
                     "method": label,
                     "rate": f"{rate:g}" if rate else "none",
-                    "test accuracy (%)": f"{np.mean(tests):.1f}{spread}"
+                    "test accuracy (%)": spread(tests)
                     if len(ends) == len(runs)
                     else "diverges",
                     **{name: cell(label) for name, cell in more.items()},

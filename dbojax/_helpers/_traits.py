@@ -75,6 +75,8 @@ class Declared(Traits):
     chunking: Any = None  # the `Chunking` of a compressor
     links: Any = None  # the two of a server, for a spanning tree
     common: bool = False  # a strategy keeps all nodes equal, so one row stands for all
+    local: bool = False  # a strategy sends nothing, and absent nodes do not move
+    rows: Any = None  # the participants of a mask, see `nodes._participants`
 
     # Substitutes that real clients run.
     ends: Any = None  # the `Ends` of a channel

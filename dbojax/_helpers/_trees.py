@@ -290,6 +290,11 @@ def is_traced(tree: Tree) -> bool:
     return any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree))
 
 
+def is_abstract(tree: Tree) -> bool:
+    """Return whether a tree has a shape in place of an array."""
+    return any(isinstance(a, jax.ShapeDtypeStruct) for a in jax.tree.leaves(tree))
+
+
 def first(tree: Tree) -> Tree:
     """Return the first row of each leaf."""
     return jax.tree.map(lambda leaf: leaf[0], tree)

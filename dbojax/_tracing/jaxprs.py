@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
@@ -18,6 +19,7 @@ from jax.extend.core import (
     jaxpr_as_fun,
     jaxprs_in_params,
 )
+from jax.interpreters.partial_eval import dce_jaxpr
 
 from dbojax.base import Tree
 
@@ -139,3 +141,32 @@ def closed(f: Callable, *args: Tree) -> tuple[Callable, list[jax.Array]]:
 def calls_python(program: Jaxpr) -> bool:
     """Return whether a program gets values from a function on the host."""
     return any(contains(program, name) for name in ("pure_callback", "io_callback"))
+
+
+def operations(program: Jaxpr) -> float:
+    """Count the operations of matrix products and convolutions.
+
+    XLA would count the body of a scan once. Branches count as equally frequent.
+    """
+
+    def of(equation: Any) -> float:
+        name, params = equation.primitive.name, equation.params
+        if name == "dot_general":
+            shape, axes = (
+                equation.invars[0].aval.shape,
+                params["dimension_numbers"][0][0],
+            )
+        elif name == "conv_general_dilated":
+            shape, axes = (
+                equation.invars[1].aval.shape,
+                params["dimension_numbers"].rhs_spec[1:],
+            )
+        else:
+            parts = list(map(operations, jaxprs_in_params(params)))
+            return (
+                sum(parts) * params.get("length", 1) / len(params.get("branches", [1]))
+            )
+        return 2 * equation.outvars[0].aval.size * math.prod(shape[i] for i in axes)
+
+    needed, _ = dce_jaxpr(program, [True] * len(program.outvars))
+    return sum(map(of, needed.eqns))

@@ -11,13 +11,14 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import nodes
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _schedules, _trees
 from dbojax._helpers._staging import Stages, staged, stages, together
+from dbojax._helpers._traits import declare
 from dbojax.algorithms import _tie
 from dbojax.algorithms._phases import run_phase
 from dbojax.base import Channel, InnerBatches, State, Strategy, Traffic, Tree
 from dbojax.channels import _corrections, _drift
-from dbojax.nodes import axis
+from dbojax.nodes import _participants, axis
 from dbojax.strategies import Sides, projection_of, sides_of
 
 
@@ -43,15 +44,25 @@ class _Variable(NamedTuple):
         return _State(first._replace(channel=memory), *nodes.vmap(self.sides.init)(v))
 
     def update(
-        self, key: jax.Array, v: Tree, direction: Tree, state: _State
+        self, key: jax.Array, v: Tree, direction: Tree, state: _State, mask: Any = None
     ) -> tuple[Tree, _State, Traffic]:
         """Take one local step."""
-        direction, sender = nodes.vmap(self.sides.send)(direction, state.sender)
-        direction = _corrections.corrected(state.corrections, direction)
-        v, optimizer = nodes.vmap(self.sides.move)(direction, state.optimizer, v)
-        everybody = jnp.ones_like(state.corrections.workers.steps, bool)
-        corrections = _corrections.after_step(state.corrections, direction, everybody)
-        return v, _State(corrections, optimizer, sender), Traffic()
+
+        def step(own: tuple, direction: Tree) -> tuple[tuple, tuple]:
+            v, workers, optimizer, sender = own
+            known = state.corrections._replace(workers=workers)
+            direction, sender = nodes.vmap(self.sides.send)(direction, sender)
+            direction = _corrections.corrected(known, direction)
+            v, optimizer = nodes.vmap(self.sides.move)(direction, optimizer, v)
+            everybody = jnp.ones_like(workers.steps, bool)
+            workers = _corrections.after_step(known, direction, everybody).workers
+            return (), (v, workers, optimizer, sender)
+
+        own = v, state.corrections.workers, state.optimizer, state.sender
+        _, (v, workers, *own) = _participants.at_present(step, mask, own, direction)
+        return v, _State(state.corrections._replace(workers=workers), *own), Traffic()
+
+    declare(update, local=True)
 
     def unforced(self, v: Tree, state: _State) -> Tree:
         """Return each node's move without any direction."""
@@ -130,7 +141,10 @@ class LocalRounds:
         key, *keys = jax.random.split(key, 4)
         if isinstance(batch, InnerBatches) and phase.times == 1:
             batch = _trees.first(batch.inner)
-        given = directions, phase, key, start, batch, {}, tie
+        if mask:
+            states = _schedules.caught_up(start.strategies, start.step * phase.times)
+            start = start._replace(strategies=states)
+        given = directions, phase, key, start, batch, mask, tie
         end, _, _ = run_phase(*given, is_measured=False)
         own = {n: (getattr(end, n), end.strategies[n]) for n in self.variables}
         idle = {name: v.unforced(*own[name]) for name, v in self.variables.items()}

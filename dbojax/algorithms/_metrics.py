@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+import jax.numpy as jnp
+
 from dbojax import _joined, nodes
 from dbojax._helpers import _trees
 from dbojax.base import (
     Calls,
     InnerBatches,
     Metrics,
+    Participation,
     Problem,
     State,
     Traffic,
@@ -17,6 +20,7 @@ from dbojax.base import (
     Variables,
     by_level,
 )
+from dbojax.nodes import _participants
 from dbojax.nodes._summaries import pooled, sketch
 from dbojax.oracles import Estimated
 
@@ -32,6 +36,7 @@ def measured(
     common: Collection[str],
     solution: str = "y",
     memory: State = (),
+    only: Participation | None = None,
 ) -> Metrics:
     """Return the metrics after a step.
 
@@ -45,23 +50,31 @@ def measured(
         common: the variables that are equal at all nodes by construction.
         solution: the variable that estimates y*(x).
         memory: of the oracle, which may hold the errors of an estimator.
+        only: the nodes whose losses and directions count; the others' directions are 0.
     """
     samples, _ = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)
     named, upper = point._asdict(), nodes.vmap(problem.upper)
-    losses = {
-        name: upper(*_joined.split((point.x, named[name])), samples)
-        for name in sorted({"y", solution})
-    }
+
+    def evaluated(_: State, named: dict[str, Tree], samples: Tree) -> tuple:
+        names = sorted({"y", solution})
+        pairs = {name: _joined.split((named["x"], named[name])) for name in names}
+        return {name: upper(*pair, samples) for name, pair in pairs.items()}, ()
+
+    losses, _ = _participants.at_present(evaluated, only, (), named, samples)
     values = [sketch(v, equal=name in common) for name, v in named.items()]
     estimated = Estimated.within(memory)
     trust = estimated and (estimated.error, estimated.distance, estimated.ok)
     losses, direction, values, trust = pooled(
         (losses, sketch(direction), values, trust)
     )
-    losses = nodes.node_mean(losses)
+    losses, norm = nodes.node_mean(losses), _trees.norm(nodes.node_mean(direction))
+    if only is not None:
+        losses, norm = _trees.scaled(
+            1 / jnp.asarray(only.mask, float).mean(), (losses, norm)
+        )
     metrics = Metrics(
         losses["y"],
-        _trees.norm(nodes.node_mean(direction)),
+        norm,
         Variables(*map(nodes.consensus_error, values)),
         traffic,
         calls,

@@ -11,9 +11,11 @@ import jax.numpy as jnp
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import Stages, finish, staged, stages, together
+from dbojax._helpers._traits import declared
 from dbojax.algorithms import _tie
 from dbojax.base import (
     InnerBatches,
+    Participation,
     Problem,
     State,
     Traffic,
@@ -23,9 +25,11 @@ from dbojax.base import (
     has_lower,
 )
 from dbojax.hypergradients._common import check_objective
+from dbojax.nodes import _participants
 from dbojax.nodes._summaries import sketch
 from dbojax.nodes.axis import repeated
 from dbojax.oracles import Estimated
+from dbojax.strategies import is_common
 
 
 def at_all_nodes(local: Callable, common: Sequence[str]) -> Callable:
@@ -105,15 +109,16 @@ def _round(directions, phase, key, state, batch, mask, tie):
     """Compute directions at the current point and move all variables of the phase."""
     key_oracle, *key_moves = numbered_keys(key, 1 + len(phase.moves))
     keys = nodes.keys(key_oracle, state.x)
-    inputs = keys, state.x, state.y, state.z, state.memory, batch
-    keywords = {}
-    if len(state.shared):
-        keywords["shared"] = jnp.broadcast_to(state.shared[0], len(keys))
-    computed, memory = directions(inputs, keywords)
-    if mask:  # absent workers keep their state
-        present = nodes.own(mask["mask"].mask, state.x)
-        memory = _trees.where(present, memory, state.memory)
-    along = dict(zip(Variables._fields, computed, strict=True))
+
+    def work(memory, keys, x, y, z, batch):
+        keywords = {}
+        if len(state.shared):
+            keywords["shared"] = jnp.broadcast_to(state.shared[0], len(keys))
+        found, memory = directions((keys, x, y, z, memory, batch), keywords)
+        return dict(zip(Variables._fields, found, strict=True)), memory
+
+    given = state.memory, keys, state.x, state.y, state.z, batch
+    along, of_all, memory = _directions(work, phase, mask.get("mask"), *given)
     moved = {}
     strategies = dict(state.strategies)
     traffic = Traffic()
@@ -127,7 +132,25 @@ def _round(directions, phase, key, state, batch, mask, tie):
     if "y" in moved:
         moved["y"] = _tie.moved(tie, moved["y"], state.y, state.z)
     state = state._replace(memory=memory, strategies=strategies, **moved)
-    return state, traffic, along["x"] if "x" in phase.moves else None
+    return state, traffic, of_all["x"] if "x" in phase.moves else None
+
+
+def _directions(
+    work: Callable, phase: Any, mask: Participation | None, memory: State, *given: Tree
+) -> tuple[dict[str, Tree], dict[str, Tree], State]:
+    """Return the directions for the strategies and for the metrics, and the memory."""
+    if is_personal(phase):
+        along, memory = _participants.at_present(work, mask, memory, *given)
+        return along, along, memory
+    along, memory, at_all = _participants.with_all(work, mask, memory, *given)
+    of_all = at_all()  # a user's strategy may move absent nodes
+    unknown = {n: of_all[n] for n, own in phase.moves.items() if not is_common(own)}
+    return along | unknown, of_all, memory
+
+
+def is_personal(phase: Any) -> bool:
+    """Return whether x moves beside a y that goes out of date at absent nodes."""
+    return phase.x is not None and declared(getattr(phase.y, "update", None)).local
 
 
 def numbered_keys(key: jax.Array, count: int) -> list[jax.Array]:

@@ -28,6 +28,7 @@ from dbojax.algorithms._phases import (
     by_node,
     check_batch,
     delayed,
+    is_personal,
     numbered_keys,
     run_phase,
 )
@@ -46,6 +47,7 @@ from dbojax.base import (
     Tree,
     Variables,
 )
+from dbojax.nodes import _participants
 from dbojax.oracles import Estimated
 from dbojax.strategies import (
     diffusion_cta,
@@ -97,7 +99,11 @@ def as_optimizer(step: Step) -> optax.GradientTransformation:
 
 def size_at(step: StepSize, count: Any) -> Any:
     """Return the value of a schedule after ``count`` steps, or a constant unchanged."""
-    return _downhill(step(count)) if callable(step) else step
+    if not callable(step):
+        return step
+    # Rounding can end a linear decay just below zero.
+    size, noise = step(count), 1e-6 * jnp.maximum(step(0 * count), 1)
+    return _downhill(jnp.where(size > -noise, jnp.maximum(size, 0), size))
 
 
 def _downhill(size: Any) -> jax.Array:
@@ -133,7 +139,14 @@ def clipped(strategy: Strategy, clip: float) -> Strategy:
 
 def local_update() -> Strategy:
     """Return a strategy without messages: each node subtracts its own direction."""
-    return diffusion_cta(channels.local(), as_optimizer(1.0))
+    plain = diffusion_cta(channels.local(), as_optimizer(1.0))
+
+    def update(key, v, direction, state, mask=None):
+        new, state, traffic = plain.update(key, v, direction, state)
+        return _trees.where(_participants.flags(mask, v), new, v), state, traffic
+
+    declare(update, local=True)
+    return _joined.marked(plain._replace(update=update), plain)
 
 
 class Phase(NamedTuple):
@@ -201,7 +214,10 @@ def compose(
         oracle: local directions of x, y and z.
         phases: each of x, y and z moves in exactly one of them.
         participants: number of workers that take part in each step, drawn at random; by
-            default all. It needs strategies over channels with a server.
+            default all. It needs strategies over channels with a server. On one device,
+            only they compute if they are at most half of all. The metrics still cover
+            all workers, so pass ``measure`` to ``run``. With ``local_steps`` or a
+            :func:`local_update` of y, they cover the participants.
         shared: a number on which the nodes agree. ``oracle.directions`` gets it as the
             keyword ``shared``.
         tie: keeps the two copies of :func:`~dbojax.oracles.penalty` together; pass 0.05
@@ -212,8 +228,8 @@ def compose(
             of its own, before one exchange. The control variates of
             :func:`dbojax.optim.local_updates` remove their drift. It needs one phase of
             :func:`~dbojax.strategies.allreduce` over ``server()`` or ``ef14``, and does
-            not run on real clients. Schedules count local steps, and ``run`` draws a
-            minibatch for each. Absent workers take them, too, but are not heard.
+            not run on real clients. Schedules count local steps, also those that a
+            worker has missed. ``run`` draws a minibatch for each.
 
     Returns:
         An algorithm on stacked trees. A batch of type ``dbo.InnerBatches`` has separate
@@ -284,7 +300,7 @@ def compose(
             _check.that(mask.mask is not None, "`mask` must name the participants.")
             _check_phases(phases, mask.count, shared)
         elif participants is not None:
-            mask = nodes.participation(key_mask, nodes.count(state.x), participants)
+            mask = _participants.drawn(key_mask, participants, state.x)
         mask = {} if mask is None else {"mask": mask}
         if shared is not None:
             state = _agree(shared, common, key_shared, state, batch)
@@ -304,8 +320,13 @@ def compose(
             traffic |= one_number(traffic, nodes.count(state.x))
         state = state._replace(step=state.step + 1)
         given = problem, Variables(*state[:3]), batch, direction, traffic, calls
+        only = mask.get("mask") if any(map(is_personal, rounds)) else None
         return state, measured(
-            *given, common=common, solution=oracle.solution, memory=state.memory
+            *given,
+            common=common,
+            solution=oracle.solution,
+            memory=state.memory,
+            only=only,
         )
 
     moves = [strategy for phase in rounds for strategy in phase.moves.values()]

@@ -1,14 +1,13 @@
 """Methods for nodes that share x, but solve separate lower levels.
 
 `fg2u` sends only scalars, the derivatives along random directions (arXiv:2406.14095).
-Receivers recompute these directions from the random key. `personal` sends x, and works
-with any estimator of a node's own hypergradient; `fg2u_plus` uses guessed directions.
+Receivers recompute these directions from the random key. `fg2u_plus` sends x, and uses
+guessed directions.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -16,33 +15,25 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _joined, channels, mixing, nodes, oracles, strategies
+from dbojax import _joined, channels, mixing, nodes, strategies
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._traits import declare, declared
+from dbojax._helpers._traits import declare
 from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
-from dbojax.algorithms.compose import (
-    Phase,
-    as_optimizer,
-    by_node,
-    compose,
-    local_update,
-)
+from dbojax.algorithms._personal import personal
+from dbojax.algorithms.compose import as_optimizer, by_node
 from dbojax.algorithms.settings import Step
-from dbojax.algorithms.single_loop import Rule
 from dbojax.base import (
     Algorithm,
     Channel,
     Compressor,
-    Hypergradient,
     InnerBatches,
     Problem,
     State,
-    Strategy,
     Tree,
     Variables,
 )
-from dbojax.hypergradients._bounds import Bounds, check_pair, clip
+from dbojax.hypergradients._bounds import Bounds, check_pair
 from dbojax.hypergradients.forward_gradient import ForwardGradient, forward_scalars
 from dbojax.hypergradients.inner import Inner, Solver, descent
 from dbojax.hypergradients.subspace import subspace
@@ -310,18 +301,14 @@ def fg2u_plus(
     _check.server(channel, "fg2u_plus")
     check_pair(bounds)
 
-    def clipped(x: Tree) -> Tree:
-        return clip(bounds, x)
-
-    def rule(channel: Channel, optimizer: optax.GradientTransformation) -> Strategy:
-        move = strategies.allreduce(channel, optimizer)
-        return move if bounds is None else strategies.projected(move, clipped)
-
-    hyper = subspace(problem, solver, windows, depth, chunk)
-    method = personal(
-        problem, channel=channel, upper_step=upper_step, hyper=hyper, upper_rule=rule
+    return personal(
+        problem,
+        channel=channel,
+        upper_step=upper_step,
+        hyper=subspace(problem, solver, windows, depth, chunk),
+        upper_rule=strategies.allreduce,
+        bounds=bounds,
     )
-    return method if bounds is None else _from_projected_start(method, clipped)
 
 
 def _uplink(compressor: Compressor | None) -> Channel:
@@ -331,18 +318,6 @@ def _uplink(compressor: Compressor | None) -> Channel:
         if compressor.delta and compressor.omega is None:
             return channels.ef14(compressor)
     return channels.server(compressor)
-
-
-def _from_projected_start(method: Algorithm, project: Callable) -> Algorithm:
-    """Return a method that projects x before its first step."""
-    project = _joined.on_trees(project)
-
-    def init(x: Tree, y: Tree) -> State:
-        x, y = _trees.start(x, y)
-        return method.init(nodes.vmap(project)(x), y)
-
-    declare(init, **vars(declared(method.init)))
-    return method._replace(init=init)
 
 
 def _solver(
@@ -356,62 +331,3 @@ def _solver(
     if lower_step is None:
         raise ValueError(f"`{name}` needs `lower_step`, the inner solver's step size.")
     return descent(problem, as_optimizer(lower_step), steps)
-
-
-def personal(
-    problem: Problem,
-    *,
-    channel: Channel,
-    upper_step: Step,
-    hyper: Hypergradient,
-    upper_rule: Rule = strategies.gradient_tracking,
-    lower_step: Step | None = None,
-) -> Algorithm:
-    r"""Optimize a shared x with any estimator of each node's own hypergradient.
-
-    .. math:: \min_x \tfrac1n \textstyle\sum_i h_i(x), \quad
-        h_i(x) = f_i(x, y_{T,i}(x))
-
-    Node i computes :math:`y_{T,i}` from its own data. Only x is sent.
-
-    Args:
-        problem: objectives of one node.
-        channel: sends x.
-        upper_step: step size of x, a schedule, or an optax transform.
-        hyper: estimator of one node's hypergradient, from ``dbo.hypergradients``.
-        upper_rule: function that makes the strategy of x from a channel and an optax
-            transform.
-        lower_step: ignored, because the estimator solves the lower level. Other methods
-            accept it.
-
-    Returns:
-        An algorithm. The inner solver starts from its last y (warm start). A batch of
-        type ``dbo.InnerBatches`` has separate samples for each inner step.
-
-    Examples:
-        >>> h = dbo.hypergradients
-        >>> p = dbo.Problem(lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2)
-        >>> inner = h.descent(p, optax.sgd(0.25), 40, start=lambda key, x, y: 0 * y)
-        >>> mix = dbo.mixing.mixer(np.full((2, 2), 0.5))
-        >>> method = personal(p, channel=dbo.channels.exact(mix), upper_step=0.2,
-        ...                   hyper=h.checkpointed(p, inner))
-        >>> state = method.init(jnp.zeros(2), jnp.zeros(2))
-        >>> state, _ = dbo.run(method, jax.random.key(0), state, jnp.array([1.0, 5.0]),
-        ...                    60)
-        >>> bool(jnp.allclose(state.x, 3.0, atol=1e-4))
-        True
-    """
-    del lower_step
-    _check.that(
-        hyper.calls.solves or not any(hyper.calls),
-        "`hyper` has no inner solver, so y would not move. Pass one, e.g. "
-        "`dbo.hypergradients.cg(problem, inner=inner)`.",
-    )
-    x = upper_rule(channel, as_optimizer(upper_step))
-    phase = Phase(x=x, y=local_update(), z=local_update())
-    method = compose(problem, oracles.from_hypergradient(hyper), phase)
-
-    def inner(key, x, y, batch):
-        return hyper.estimate(key, x, y, hyper.init(x, y), batch)[1]
-
-    return solving(method, LowerLevel(lambda _: True, inner))

@@ -98,6 +98,7 @@ def ef_soba_plus(
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The start is clipped to them.
         participants: number of workers in each step, drawn at random; by default all.
+            Only they compute, as in :func:`~dbojax.algorithms.compose`.
         upper_step: step size of x, a schedule, or an optax transform, which gets the
             mean hypergradient. It replaces the rule of x, so x neither waits for y and
             z nor stops after ``steps``. Begin a schedule with a warm-up.
@@ -121,8 +122,8 @@ def ef_soba_plus(
             workers. ``run`` and ``minimize`` draw a minibatch for each local step;
             ``step`` itself takes those of :func:`~dbojax.data.samplers.fresh_rounds`,
             or uses one batch K times. A schedule gets the number of exchanges; one
-            inside an optax transform gets the number of the worker's local steps. The
-            losses in the metrics are those before the local steps.
+            inside an optax transform gets the number of local steps, also those that a
+            worker has missed. The losses in the metrics precede the local steps.
         tie: with ``lower_step``, y takes 0.6 of each step, and this share of the way to
             z. So the copies of a network stay together, and x does not outrun them. It
             is 0.05 by default, and 0, which is off, with a given ``penalty``. It damps

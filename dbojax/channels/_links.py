@@ -30,7 +30,7 @@ from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
 from dbojax.compressors._sharded import on_shards
 from dbojax.compressors.sparse import on_vectors
-from dbojax.nodes import axis
+from dbojax.nodes import _participants, axis
 from dbojax.nodes._means import averaging
 from dbojax.nodes._summaries import is_remote, unless_equal
 
@@ -227,13 +227,15 @@ class Server(NamedTuple):
         state: ServerState,
         present: jax.Array | None,
         whole: bool = False,
+        rows: jax.Array | None = None,
     ) -> Stages[Received]:
         """Send the workers' values, and estimate their mean.
 
         With the stacked flags ``present``, only the finite messages of these workers
         count. With ``whole``, a server without a state is not cut into chunks.
         The server's control variate may be joined while v and those of the workers are
-        trees. On one device, each worker then joins only what it compresses.
+        trees. On one device, each worker then joins only what it compresses, and only
+        the workers with the numbers ``rows`` compute.
         """
         up, down, per_sender, *_ = self
         key, form = _keys(key)[0], _joined.like(state.server, v)
@@ -251,12 +253,21 @@ class Server(NamedTuple):
             }
             return (yield from _serving.uplink(up, down, key, v, state, **how))
         up = up._replace(compressor=on_shards(up.compressor, v))
-        given = up, nodes.keys(key, v), v, state, present, per_sender
+        stacked = nodes.keys(key, v), v, state.workers, present
+        keys, values, workers, present = _participants.taken(rows, stacked)
+        given = up, keys, values, state._replace(workers=workers), present, per_sender
         if alone:
             mean, share, workers = _simulate_upload(*given)
         else:  # a few numbers ride along with the chunks of other variables
             few = bool(self.chunks) and _trees.size(nodes.one(v)) <= _FEW_NUMBERS
             mean, share, workers = yield from _upload(*given, few or self.rides)
+        if rows is not None:
+            part = len(rows) / nodes.count(v)
+            mean, share = (
+                mean if per_sender else _trees.scaled(part, mean),
+                part * share,
+            )
+            workers = _participants.written(rows, state.workers, workers)
         divisor = 1.0 if per_sender else share
         mean, server = settled(mean, (mean, state.server))
         estimate, server = _codec.decode(up, mean, server, divisor)
@@ -307,7 +318,7 @@ class Server(NamedTuple):
             if mask is not None:
                 present = nodes.own(np.ones(nodes.count(v), bool), v)
                 least = (mask.least - 0.5) / nodes.count(v)
-            given = key, v, state, present, bool(serve)
+            given = key, v, state, present, bool(serve), _participants.rows_of(mask)
             arrived = yield from stages(self.uplink, *given)
             answer, like = arrived.estimate, nodes.one(v)
             if serve and arrived.own is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numbers
 from collections.abc import Callable
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,10 +17,18 @@ from dbojax.data.samplers import _mask, _take, _with_mask
 LOSS = "held_out_loss"  # its name among scores and in histories
 
 
+class _AtSome(NamedTuple):
+    """A sample of each node, of which only some are held out."""
+
+    samples: Tree
+    is_held: jax.Array  # (n,)
+
+
 def split(data: Tree, fraction: float) -> tuple[Batch, Tree]:
     """Return the data without a fraction of each node's upper samples, and those.
 
-    The choice is random, and the same in every call. Each node keeps a sample.
+    The choice is random, and the same in every call. Each node keeps a sample. If the
+    fraction rounds to no sample at every node, some of the nodes give one each.
     """
     _check.that(
         isinstance(fraction, numbers.Real) and 0 < float(fraction) < 1,
@@ -35,6 +44,8 @@ def split(data: Tree, fraction: float) -> tuple[Batch, Tree]:
     draws = np.random.default_rng(0).random(real.shape, np.float32)
     order, sizes = jnp.where(real, draws, 2).argsort(1), real.sum(1, keepdims=True)
     counts = jnp.minimum(jnp.round(fraction * sizes), sizes - 1)
+    if not counts.any():
+        counts = _of_some_nodes(sizes, fraction)
     most = int(counts.max())
     _check.that(
         most > 0,
@@ -48,14 +59,29 @@ def split(data: Tree, fraction: float) -> tuple[Batch, Tree]:
             share = held.mask.max(1).sum() / upper.mask.max(1).sum()
             held = held._replace(mask=held.mask / share)
         kept = _with_mask(upper, order.argsort(1) >= counts)
-    else:
+    elif counts.all():
         kept = jax.vmap(_take)(upper, jnp.sort(order[:, most:]))
+    else:  # without a mask, another sample of the node fills the gap
+        rows = order.at[:, :1].set(jnp.where(counts, order[:, 1:2], order[:, :1]))
+        kept = jax.vmap(_take)(upper, jnp.sort(rows))
+        held = _AtSome(held, counts[:, 0] > 0)
     return data._replace(upper=kept), held
 
 
-def loss(upper: Callable, x: Tree, y: Tree, held: Tree) -> jax.Array:
-    """Return the mean loss of one model on the samples of all nodes.
+def _of_some_nodes(sizes: jax.Array, fraction: float) -> jax.Array:
+    """Return 1 for as many random nodes as give this fraction of all samples."""
+    draws = np.random.default_rng(1).random(sizes.shape, np.float32)
+    ranks = jnp.where(sizes > 1, draws, 2).argsort(0).argsort(0)
+    return 1 * ((sizes > 1) & (ranks < jnp.round(fraction * sizes.sum())))
+
+
+def loss(
+    upper: Callable, x: Tree, y: Tree, held: Tree, personal: bool = False
+) -> jax.Array:
+    """Return the mean loss on the samples of all nodes; a ``personal`` y has rows.
 
     A node's own samples would favor models that have drifted toward its non-IID data.
     """
-    return jax.vmap(upper, (None, None, 0))(x, y, held).mean()
+    samples, counted = held if isinstance(held, _AtSome) else (held, None)
+    losses = jax.vmap(upper, (None, 0 if personal else None, 0))(x, y, samples)
+    return losses.mean(where=counted)

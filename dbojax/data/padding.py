@@ -64,12 +64,25 @@ def shards(
         f"`upper` and `lower` need the data of the same nodes; got {len(upper)} and "
         f"{len(lower)}.",
     )
-    levels = _stacked(upper, "upper"), _stacked(lower, "lower")
-    return Batch(*(weigh(level, by_size) for level in levels))
+    levels = _checked(upper, "upper"), _checked(lower, "lower")
+    return Batch(*(weigh(Shard(*pad(level)), by_size) for level in levels))
 
 
-def _stacked(nodes: Sequence[Tree], name: str) -> Shard:
-    """Check the data of all nodes, and pad them to one length."""
+def concatenated(nodes: Sequence[Tree], name: str) -> tuple[Tree, np.ndarray]:
+    """Return the rows of all nodes and a last one of zeros, and each node's number."""
+
+    def joined(*leaves: np.ndarray) -> jax.Array:
+        zeros = np.zeros((1, *leaves[0].shape[1:]), leaves[0].dtype)
+        rows = np.concatenate([*leaves, zeros])
+        return _trees.unchanged(jnp.asarray(rows), rows)
+
+    parts = _checked(nodes, name)
+    sizes = np.array([len(jax.tree.leaves(part)[0]) for part in parts])
+    return jax.tree.map(joined, *parts), sizes
+
+
+def _checked(nodes: Sequence[Tree], name: str) -> list[Tree]:
+    """Return the data of each node as arrays, after checking that they fit together."""
     read = [tables.read(data, f"{name}[{node}]") for node, data in enumerate(nodes)]
     (first, structure), samples = read[0], 0
     for node, (parts, own) in enumerate(read):
@@ -89,7 +102,7 @@ def _stacked(nodes: Sequence[Tree], name: str) -> Shard:
         samples += tables.count_rows(parts)
     _check.that(samples, f"No node has a sample in `{name}`.")
     arrays = [[part.rows(slice(None)) for part in parts] for parts, _ in read]
-    return Shard(*pad([structure.unflatten(node) for node in arrays]))
+    return [structure.unflatten(node) for node in arrays]
 
 
 def check_padding(problem: Problem, x: Tree, y: Tree, data: Tree) -> None:
@@ -228,11 +241,16 @@ def weigh(samples: Any, by_size: bool = False) -> Any:
         [[2.0, 2.0], [1.0, 0.0], [0.0, 0.0]]
     """
     mask = np.asarray(samples.mask, bool)
-    share = mask.sum(1) if by_size else mask.any(1)
-    weights = len(mask) * share / max(share.sum(), 1)
+    weights = weights_of(mask.sum(1), by_size)
     if (weights == 1).all():
         return samples
     return samples._replace(mask=jnp.asarray(mask * weights[:, None], float))
+
+
+def weights_of(sizes: np.ndarray, by_size: bool) -> np.ndarray:
+    """Return the weights of nodes with these numbers of samples; their mean is 1."""
+    share = sizes if by_size else sizes > 0
+    return len(sizes) * share / max(share.sum(), 1)
 
 
 def masked_mean(values: jax.Array, mask: jax.Array | np.ndarray) -> jax.Array:

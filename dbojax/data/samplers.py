@@ -12,6 +12,7 @@ import numpy as np
 
 from dbojax._helpers import _check, _hashing, _trees
 from dbojax.base import Batch, IndexedBatch, InnerBatches, Tree
+from dbojax.data import padding
 from dbojax.data.sparse import SparseRows
 
 __all__ = [
@@ -103,7 +104,9 @@ def _per_node(choose: Callable, n: int, rows: Tree) -> Tree:
     return jax.vmap(choose, (0, axes))(jnp.arange(n), rows)
 
 
-def minibatches(samples: Tree, batch_size: int) -> Sampler:
+def minibatches(
+    samples: Tree, batch_size: int, *, ragged: bool = False, by_size: bool = False
+) -> Sampler:
     r"""Draw without replacement: each node goes through its data epoch by epoch.
 
     Node i with :math:`m_i` samples has :math:`B_i = \lceil m_i / b \rceil` batches per
@@ -117,6 +120,11 @@ def minibatches(samples: Tree, batch_size: int) -> Sampler:
             Padding is never drawn. From data without a mask, each epoch leaves out up
             to b - 1 random samples per node, so that all batches are full.
         batch_size: b, the largest number of samples per node and batch.
+        ragged: ``samples`` is a list with the data of each node, as for
+            :func:`dbojax.shards`, or a ``Batch`` of two lists. They are stored without
+            padding, on one device, and each batch is a :class:`~dbojax.Shard`. In a
+            compiled step, only the rows of the nodes that compute are read.
+        by_size: with ``ragged``, weight the nodes by their number of samples.
 
     Returns:
         ``sampler(key, step)`` returns stacked samples of length b, with a mask if
@@ -135,17 +143,14 @@ def minibatches(samples: Tree, batch_size: int) -> Sampler:
         [0.0, 1.0, 2.0, 3.0, 4.0]
     """
     if isinstance(samples, Batch):
-        return paired(*(minibatches(level, batch_size) for level in samples))
+        options = {"ragged": ragged, "by_size": by_size}
+        return paired(*(minibatches(own, batch_size, **options) for own in samples))
+    if ragged:
+        return _unpadded(samples, batch_size, by_size)
+    _check.that(not by_size, "For stacked samples, pass `by_size` to `dbo.shards`.")
     masks = _mask(samples, batch_size)
     n, m = masks.shape
-    width = min(batch_size, m)
-
-    def schedule(step, size):
-        """Return the epoch of a step, and the positions of its batch in the order."""
-        # Without a mask all batches are full, and an epoch leaves out the rest.
-        rest = width - 1 if hasattr(samples, "mask") else 0
-        batches = jnp.maximum(1, (size + rest) // width)
-        return step // batches, step % batches + batches * jnp.arange(width)
+    schedule = partial(_schedule, min(batch_size, m), hasattr(samples, "mask"))
 
     def by_sorting(key, step, node, mask):
         epoch, positions = schedule(step, jnp.sum(mask))
@@ -153,19 +158,57 @@ def minibatches(samples: Tree, batch_size: int) -> Sampler:
         # JAX clamps indices that are out of range, so those samples are masked.
         return order[jnp.minimum(positions, m - 1)], positions < jnp.sum(mask)
 
-    def by_hashing(key, step, node, rows):
-        size = jnp.asarray(rows.size, jnp.int32)
-        epoch, positions = schedule(step, size)
-        return _permuted(key, epoch, node, rows, positions), positions < size
-
     choose, rows = by_sorting, masks
     if m > _SORTED:
-        choose, rows = by_hashing, _rows(samples, masks)
+        choose, rows = partial(_by_hashing, schedule), _rows(samples, masks)
 
     def sampler(key, step):
         chosen, valid = _per_node(partial(choose, _trees.threefry(key), step), n, rows)
         drawn = jax.vmap(_take)(samples, chosen)
         return _with_mask(drawn, valid)
+
+    return sampler
+
+
+def _schedule(
+    width: int, has_mask: bool, step: Any, size: Any
+) -> tuple[Any, jax.Array]:
+    """Return the epoch of a step, and the positions of its batch in the order."""
+    # Without a mask all batches are full, and an epoch leaves out the rest.
+    rest = width - 1 if has_mask else 0
+    batches = jnp.maximum(1, (size + rest) // width)
+    return step // batches, step % batches + batches * jnp.arange(width)
+
+
+def _by_hashing(
+    schedule: Callable, key: jax.Array, step: Any, node: Any, rows: _Rows
+) -> tuple[jax.Array, jax.Array]:
+    """Return the rows of one node's minibatch, and which of them count."""
+    size = jnp.asarray(rows.size, jnp.int32)
+    epoch, positions = schedule(step, size)
+    return _permuted(key, epoch, node, rows, positions), positions < size
+
+
+def _unpadded(sites: Any, batch_size: int, by_size: bool) -> Sampler:
+    """Return `minibatches` of nodes whose rows follow each other in one table."""
+    _check.count(batch_size, "batch_size", "samples")
+    _check.that(
+        type(sites) in (list, tuple) and len(sites) > 0,
+        "`ragged=True` needs a list with the data of each node, or a `dbo.Batch` of "
+        f"two lists; got {type(sites).__name__}.",
+    )
+    table, sizes = padding.concatenated(sites, "samples")
+    rows, starts = _Rows(jnp.asarray(sizes), None), jnp.asarray(sizes.cumsum() - sizes)
+    weights = padding.weights_of(sizes, by_size)
+    weights = jnp.asarray(weights, bool if (weights == 1).all() else float)
+    schedule = partial(_schedule, min(batch_size, int(sizes.max())), True)
+
+    def sampler(key: jax.Array, step: Any) -> padding.Shard:
+        choose = partial(_by_hashing, schedule, _trees.threefry(key), step)
+        chosen, valid = _per_node(choose, len(sizes), rows)
+        # XLA fuses this gather with a later one of the participants.
+        drawn = _take(table, jnp.where(valid, starts[:, None] + chosen, -1))
+        return padding.Shard(drawn, valid * weights[:, None])
 
     return sampler
 

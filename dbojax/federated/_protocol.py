@@ -69,7 +69,9 @@ def protocol(
             variants such as ``c_soba`` and ``ef_soba_plus``, or ``single_loop`` with
             ``allreduce``.
         x: initial upper variable, without a node axis.
-        y: initial lower variable, without a node axis.
+        y: initial lower variable, likewise. A client with a sub-model needs only the
+            shapes of the shared variables, e.g. from ``jax.eval_shape``, and then never
+            builds the whole model.
         clients: number of clients, which the methods of ``dbo.algorithms`` need.
 
     Returns:
@@ -89,18 +91,29 @@ def protocol(
         >>> [message.submodels["x"].shape for message in messages.values()]
         [(8,), (2,)]
     """
-    x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
+    x, y = (
+        v if _trees.is_abstract(v) else _trees.floating(v, n)
+        for v, n in ((x, "x"), (y, "y"))
+    )
     functions = [getattr(method, name, None) for name in Algorithm._fields]
     if step := for_clients("`method`", *functions).server_step:
         if clients is None:
             raise ValueError("`method` needs the number of clients. Pass `clients=n`.")
         _check.count(clients, "clients", "clients")
+        _require_values((x, y), "A method of `dbo.algorithms`", "`x` and `y`")
         return of_exchange(exchange_of(step, clients), clients, (x, y))
-    x, y = jax.jit(one_row)((x, y))  # one program, not one for each shape
+    rows = jax.jit(one_row)  # one program, not one for each shape
+    x, y = (rows.eval_shape(v) if _trees.is_abstract(v) else rows(v) for v in (x, y))
     stages = _checked(for_clients("`method`", *functions).stages, x, y)
     n = stages.channel.fleet.clients
     _check.that(clients in (None, n), f"`clients` is {clients}, but `method` has {n}.")
     return _with_submodels(stages, x, y)
+
+
+def _require_values(tree: Tree, who: str, names: str) -> None:
+    _check.that(
+        not _trees.is_abstract(tree), f"{who} needs the values of {names}, not shapes."
+    )
 
 
 def _with_submodels(stages: _stages.Method, x: Tree, y: Tree) -> RoundProtocol:
@@ -114,13 +127,20 @@ def _with_submodels(stages: _stages.Method, x: Tree, y: Tree) -> RoundProtocol:
 
     like = jax.eval_shape(begin, x, y)
 
-    own_start = traces.jit("start", lambda x, y: begin(x, y)[1:])
+    def personal_start(known: Tree, y: Tree) -> Tree:
+        return begin(optax.tree.zeros_like(x) if known is None else known, y)[1:]
+
+    own_start = traces.jit("start", personal_start)
 
     def init_server() -> _Server:
+        _require_values((x, y), "The server", "`x` and `y`")
         return _Server(_stages.begin(stages, begin(x, y)), jnp.zeros((), jnp.int32))
 
     def init_client() -> Tree:
-        return own_start(x, y) if stages.personal else ()
+        if not stages.personal:
+            return ()
+        _require_values(y, "A client with a personal y", "`y`")
+        return own_start(None if _trees.is_abstract(x) else x, y)
 
     def opened(key, values: dict[str, Tree]) -> Round:
         server = jax.tree.map(jnp.zeros_like, like)._replace(**values)

@@ -17,6 +17,10 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+import jax
+
+from dbojax.base import Tree
+
 __all__ = ["WHOLE", "Axis", "parse"]
 
 WHOLE = "_"  # label of an axis that is never cut
@@ -54,3 +58,14 @@ def parse(label: str) -> list[Axis]:
         return Axis(group, int(repeats) if repeats else None, int(span or 1))
 
     return [axis(word) for word in label.split()]
+
+
+def rows_as_units(x: Tree, y: Tree) -> tuple[Tree, Tree]:
+    """Label variables that are no networks: clients hold rows of each leaf."""
+
+    def named(name: str, variable: Tree) -> Tree:
+        leaves, structure = jax.tree.flatten(variable)
+        axes = ([f"{name}{i}", *WHOLE * a.ndim][: a.ndim] for i, a in enumerate(leaves))
+        return structure.unflatten(map(" ".join, axes))
+
+    return named("x", x), named("y", y)

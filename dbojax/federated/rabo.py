@@ -33,6 +33,7 @@ from dbojax.base import (
 )
 from dbojax.federated import submodels
 from dbojax.federated._local_steps import WithLowerStep
+from dbojax.federated.labels import rows_as_units
 from dbojax.federated.rounds import federated
 from dbojax.federated.rules import Rule
 from dbojax.federated.settings import Rabo, Rafbo
@@ -89,7 +90,7 @@ def rafbo(
         labels: the groups of units in x and in y, e.g. from
             :meth:`dbojax.models.Model.labels`; see
             :func:`~dbojax.federated.submodels.layout`. Clients compute on arrays of
-            their own width. Without labels, x and y must be vectors. Each entry is then
+            their own width. Without labels, only vectors can be cut. Each entry is then
             a unit, each vector is cut independently of the others, and clients compute
             at full width.
         participants: number of clients in a round; by default all.
@@ -154,7 +155,9 @@ def rafbo(
     settings.setdefault("extracted", labels is not None)
 
     def for_shapes(x: Tree, y: Tree) -> Algorithm:
-        fleet = submodels.fleet(_layout(x, y, labels), capacities, rule, participants)
+        fleet = submodels.fleet(
+            _layout(x, y, labels, capacities), capacities, rule, participants
+        )
         return method(channel=submodels.channel(fleet, compressor), **settings)
 
     def step(key, state, batch, **mask):
@@ -174,18 +177,23 @@ def rafbo(
     return any_shapes.with_solution(solution_of(oracle(problem)))
 
 
-def _layout(x: Tree, y: Tree, labels: tuple[Tree, Tree] | None) -> submodels.Layout:
+def _layout(
+    x: Tree, y: Tree, labels: tuple[Tree, Tree] | None, capacities: Any
+) -> submodels.Layout:
     """Return the groups of units of stacked variables."""
-    x, y = nodes.one(_trees.floating(x, "x")), nodes.one(_trees.floating(y, "y"))
+    if not _trees.is_abstract((x, y)):
+        x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
+    x, y = nodes.one((x, y))
     x, y = _joined.split((x, y))
     if labels is not None:
         return submodels.layout(x, y, labels)
     _check.that(
-        all(len(leaf.shape) == 1 for leaf in jax.tree.leaves((x, y))),
-        "Variables other than vectors need `labels`. For a flax model as x, write "
-        "`labels=(model.labels(), None)`.",
+        np.all(np.equal(capacities, 1))
+        or all(a.ndim == 1 for a in jax.tree.leaves((x, y))),
+        "Variables other than vectors need `labels`, which say where to cut them. For "
+        "a flax model as x, write `labels=(model.labels(), None)`; as y, swap the two.",
     )
-    return submodels.coordinates(x, y)
+    return submodels.layout(x, y, rows_as_units(x, y))
 
 
 def rabo(

@@ -465,7 +465,9 @@ def _shares(sizes, participants, minimum) -> dict[float, int]:
     if shares.get(1.0, 0) < minimum:
         raise ValueError(
             f"A round needs {minimum=} clients of capacity 1; got "
-            f"{shares.get(1.0, 0)}. Pass `minimum=0` if entries may have no holder."
+            f"{shares.get(1.0, 0)}. If entries may have no holder, pass "
+            "`channel=dbo.federated.channel(dbo.federated.fleet(..., minimum=0))` to "
+            "`rabo` or `rafbo`. Or shrink the model to the largest client."
         )
     return shares
 

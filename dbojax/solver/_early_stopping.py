@@ -106,6 +106,5 @@ class EarlyStopping:
 
 
 def _loss(upper: Callable, y0: Tree, x: Tree, y: Tree, held: Tree) -> jax.Array:
-    if jax.tree.leaves(y)[0].ndim > jax.tree.leaves(y0)[0].ndim:  # personal
-        return jax.vmap(upper, (None, 0, 0))(x, y, held).mean()
-    return _holdout.loss(upper, x, y, held)
+    personal = jax.tree.leaves(y)[0].ndim > jax.tree.leaves(y0)[0].ndim
+    return _holdout.loss(upper, x, y, held, personal)

@@ -9,22 +9,24 @@ import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from dbojax.hypergradients._local import (
+    NOT_FINITE,
+    NOT_SMOOTH,
+    RUNAWAY,
+    SADDLE,
+    SOLVED,
+    UNBOUNDED,
+    UNCONVERGED,
+    Accuracy,
+    sufficient,
+)
 from dbojax.solver import _linear
 from dbojax.solver._lbfgs import dot, norm
 from dbojax.solver._linear import Linear
 from dbojax.solver._node import Values, Vector
 from dbojax.solver._questions import Question
 
-# Phases in which a solve has ended.
-SOLVED = "solved"
-NOT_FINITE = "not finite"
-UNBOUNDED = "unbounded"  # `evidence` is the last g
-NOT_SMOOTH = "not smooth"  # `evidence` is the secant curvature over that of H
-UNCONVERGED = "unconverged"  # `evidence` is the Newton decrement
-
 _EQUILIBRATIONS = 4  # rounds before the first products
-SADDLE = -1e-3  # curvature of the equilibrated Hessian, below which y is no minimum
-RUNAWAY = 30  # full Newton steps in a row whose decrement does not shrink
 # Relative residuals of the step and of z, and the most rounds that they may take.
 _TIGHT = (1e-2, 1e-3), 100
 _LOOSE = (0.3, 0.1), 20
@@ -38,17 +40,8 @@ class Settings(NamedTuple):
 
     @property
     def tight(self) -> tuple[tuple[float, float], int]:
-        """What `Accuracy.exact` asks of the linear systems."""
+        """The tolerances of the linear systems with `Accuracy.exact`."""
         return _TIGHT
-
-
-class Accuracy(NamedTuple):
-    """When a solve ends."""
-
-    absolute: float  # error of f
-    relative: float = 0.0  # the same, as a fraction of the change of f in this solve
-    exact: bool = False  # whether the linear systems are solved tightly
-    iterations: int = 100  # Newton steps, at most
 
 
 class Lower(NamedTuple):
@@ -209,13 +202,6 @@ def _rounding(settings: Settings, state: Lower) -> float:
     """Return the change of g that may be due to rounding g and y."""
     moved = 100 * settings.eps * norm(state.y / state.linear.scale)
     return 10 * settings.eps * abs(state.values.g) + moved * moved
-
-
-def sufficient(fall: Any, turn: Any, size: Any, decrement: Any, noise: Any) -> Any:
-    """Return whether a step of y has lowered g enough; also for traced numbers."""
-    # Where rounding hides the decrease of g, its directional derivative still shows it.
-    hidden = (size * decrement <= noise) & ((turn < 1.8) | (decrement <= noise))
-    return (fall >= 0.1 * size * decrement) | (hidden & (fall >= -noise))
 
 
 def _search(settings: Settings, state: Lower, new: Values) -> Lower:

@@ -52,6 +52,17 @@ def runaway(settings: Settings, x: Vector, like: Tree) -> str:
     return f"F still falls where `{name}` has reached a magnitude of {size:.2g}."
 
 
+def run_off(x: Vector, entry: int, like: Tree) -> str:
+    """Name an entry of x that is on its way to infinity."""
+    spans = _by_leaf(range(x.size), like)
+    name = next(name for name, entries in spans.items() if entry in entries)
+    return (
+        f"But x is no minimum: an entry of `{name}` has run off to "
+        f"{float(x[entry]):.3g}, where F has become flat. Such an x may overfit; pass "
+        "`bounds` or `hold_out`."
+    )
+
+
 def active_bounds(settings: Settings, x: Vector, like: Tree) -> str:
     """Count the entries of each leaf that lie on a bound."""
     active = _by_leaf((x <= settings.low) | (x >= settings.high), like)

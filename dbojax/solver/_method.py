@@ -85,7 +85,9 @@ def prepared(
     _check.that(
         personal in (None, own),
         f"`personal={personal}` does not fit this `method`, which has "
-        f"{'a y for each node' if own else 'one y for all nodes'}.",
+        f"{'a y for each node' if own else 'one y for all nodes'}."
+        + " Omit `method` for Newton's method, or take `dbo.algorithms.personal`."
+        * (not own),
     )
     data = own_data(data) if own else data
     sampler = _sampler(build, data, batch_size, bool(keyed))
@@ -153,8 +155,8 @@ def with_bounds(build: Callable, bounds: Bounds | None) -> Callable:
         return build
     _check.that(
         "bounds" in inspect.signature(build).parameters,
-        "`bounds` cannot be used with this `method`. Newton's method, `rabo`, `rafbo` "
-        'and the "+" forms take them.',
+        "`bounds` cannot be used with this `method`. Newton's method, `personal`, "
+        '`rabo`, `rafbo` and the "+" forms take them.',
     )
     return functools.partial(build, bounds=bounds)
 

@@ -175,7 +175,12 @@ def _judge(settings: Settings, state: State) -> State:
         largest = max(expected, state.obstacle.expected)
         obstacle = Obstacle(lower.x, lower.phase, lower.evidence, largest)
         return _backtrack(settings, state._replace(obstacle=obstacle))
-    gain = point.value - lower.value
+    # The correction of f by z holds only while it is small. Where g is nearly flat, a
+    # solve can end at the rounding of g with a correction of any size.
+    is_unsure = lower.seen - lower.value > MUCH * max(
+        expected, point.error, point.rounding
+    )
+    gain = point.value - (lower.seen if is_unsure else lower.value)
     # Below the rounding of F, only its gradient can guide the steps.
     hidden = max(expected, -gain) <= point.rounding
     # A step without curvature pairs has a guessed length, and may end on a plateau.

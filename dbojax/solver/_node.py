@@ -12,11 +12,11 @@ import numpy as np
 
 from dbojax._helpers import _derivatives, _trees
 from dbojax.base import Problem, Tree, by_level, has_lower
+from dbojax.hypergradients._local import row_norms
 
 # A flat vector at the server: short ones in NumPy's float64, long ones on the devices.
 Vector = Any
 
-_PROBES = 8  # one for each bit of a byte
 _ENTRIES = 2**19  # of the intermediate values of all columns that are computed at once
 
 
@@ -68,19 +68,6 @@ class Node(NamedTuple):
         """Return the gradient in x of f - z · ∇g."""
         _, (mixed, _) = _derivatives.products(self.g, x, y, batch, z)
         return jax.grad(self.f)(x, y, batch) - mixed
-
-
-def row_norms(product: Callable, scale: jax.Array) -> jax.Array:
-    """Estimate the row norms of S H S from its products with random signs."""
-    bits = np.random.default_rng(0).integers(256, size=scale.size, dtype="u1")
-    bits = jnp.asarray(bits)
-
-    def add(norms, bit):
-        probe = jnp.where(bits & bit, scale, -scale)
-        return norms + abs(scale * product(probe)) / _PROBES, None
-
-    each = 2 ** np.arange(_PROBES, dtype="u1")
-    return jax.lax.scan(add, jnp.zeros_like(scale), each)[0]
 
 
 def _triangle(product: Callable, y: jax.Array, entries: int) -> jax.Array:

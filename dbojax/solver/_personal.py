@@ -13,11 +13,11 @@ import numpy as np
 from dbojax import nodes
 from dbojax._helpers import _precision, _trees
 from dbojax._tracing import cache as programs
-from dbojax.base import Batch, Tree, by_level
+from dbojax.base import Batch, Problem, Tree, by_level
 from dbojax.data.datasets import unweighted
+from dbojax.hypergradients import _local
+from dbojax.hypergradients._local import Report
 from dbojax.runner.batches import replicated_like
-from dbojax.solver import _local
-from dbojax.solver._local import Report
 from dbojax.solver._lower import Accuracy, Settings
 from dbojax.solver._node import Node, Vector
 from dbojax.solver._questions import Nodes, Question, flat, held, in_turn
@@ -126,7 +126,8 @@ class PersonalNodes(Nodes):
 
 
 def _solve(node: Node, own: tuple, message: tuple) -> tuple[Report, tuple]:
-    reports, kept = in_turn(functools.partial(_local.solve, node), own, message)
+    solve = functools.partial(_local.solve, Problem(node.f, node.g))
+    reports, kept = in_turn(solve, own, message)
     failed, flattest = reports.phase.argmax(), reports.curvature.argmin()
     report = jax.tree.map(lambda a: a.mean(), reports)._replace(
         curvature=reports.curvature[flattest],
@@ -145,7 +146,7 @@ def _hypergradient(node: Node, own: tuple, message: tuple) -> tuple[jax.Array, t
 
 
 def _curvature(node: Node, own: tuple, message: tuple) -> tuple[jax.Array, tuple]:
-    return in_turn(functools.partial(_local.curvature, node), own, message).min(), ()
+    return in_turn(functools.partial(_local.curvature, node.g), own, message).min(), ()
 
 
 _ANSWERS = {"solve": _solve, "hypergradient": _hypergradient, "curvature": _curvature}

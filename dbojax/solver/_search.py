@@ -22,6 +22,8 @@ ROUNDINGS = 10  # changes of F within this many rounding errors do not count
 _STEPS = 10, 100  # of a descent, at least and at most
 _PERTURBATION = 0.01  # in units of x
 _TINY = 0.01  # a smaller unit may be due to a start next to zero
+_FAR = 10  # beyond this, an exponential or a sigmoid has saturated
+_CANDIDATES = 4  # entries of x that may have run off
 _LONG_STEPS = 0.03, 0.1, 0.3, 1, 2, 2, 2, 2, 2, 2, 2
 _GROWING_STEPS = 2 * 4.0 ** np.arange(1, 63)  # across the range of float32
 
@@ -193,6 +195,36 @@ class Search:
             if size >= 1 and left < 0.1 * self.tolerance.far:
                 signs = signs * ~fading
             y, gradient = point.y, point.gradient
+
+    def run_off(self, like: Tree) -> int | None:
+        """Return an entry of x that has gone far, and only stops because F flattens.
+
+        At a minimum, a quarter of its way back would cost a sixteenth of the whole way.
+        The two extreme entries of each leaf are the candidates.
+        """
+        settings, x = self.settings, self.start.x
+        inside = (x > settings.low) & (x < settings.high)
+        way = np.asarray(inside * (x - settings.origin))
+        relative = way / np.asarray(abs(settings.origin) / _FAR + 1)
+        leaves = [(a, relative[a:b]) for a, b in _trees.spans(like) if a < b]
+        ends = {a + int(i) for a, own in leaves for i in (own.argmin(), own.argmax())}
+        far = [i for i in ends if abs(relative[i]) > _FAR and abs(x[i]) > _FAR]
+        small = max(0.01 * self.tolerance.far, ROUNDINGS * self.start.rounding)
+        for i in sorted(far, key=lambda i: -abs(relative[i]))[:_CANDIDATES]:
+            back = held(way * (np.arange(way.size) == i))
+            rise = self._rise(x - back / 4, small)
+            if rise <= small and 100 * rise < self._rise(x - back, small) > small:
+                return i
+        return None
+
+    def _rise(self, x: Vector, visible: float) -> float:
+        """Return the rise of F from the start to a point; NaN if unknown."""
+        accuracy = Accuracy(visible / 10, iterations=25)
+        lower = self.lower.restart(x, self.start.y, accuracy)
+        lower = finished(self.settings, lower, self.ask)
+        return (
+            lower.value - self.start.value if lower.phase == _lower.SOLVED else np.nan
+        )
 
     def _note(self, point: Point, lower: Solve) -> None:
         """Keep a point if F is smaller there, even with the error of its solve."""

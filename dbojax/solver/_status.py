@@ -134,7 +134,18 @@ class Check:
             return self._unfinished(wrong_y)
         if wrong_y:
             return LOWER, wrong_y
-        return SUCCESS, "", _messages.active_bounds(settings, x, self.like)
+        active = _messages.active_bounds(settings, x, self.like)
+        return SUCCESS, "", active, self._run_off(search)
+
+    def _run_off(self, search: Search) -> str:
+        """Say if F has its infimum at infinity, provided that rounds are left."""
+        try:
+            entry = search.run_off(self.like)
+        except OutOfRounds:
+            return ""
+        return (
+            "" if entry is None else _messages.run_off(search.start.x, entry, self.like)
+        )
 
     def _ask(self, question: Question) -> Any:
         if self.traffic.rounds >= self.budget:

@@ -95,7 +95,7 @@ def test_missing_and_conflicting_arguments(method, arguments, message):
 
 
 def test_matrices_need_labels():
-    method = F.rabo(TASK.problem, capacities=[1.0], **STEPS)
+    method = F.rabo(TASK.problem, capacities=[1.0, 0.5], **STEPS)
     with pytest.raises(ValueError, match="need `labels`"):
         method.init(jnp.ones((1, 2, 2)), jnp.ones((1, 2)))
 

@@ -264,3 +264,27 @@ def test_every_step_node_and_level_gets_a_key_of_its_own():
         jax.eval_shape(
             samplers.with_keys(samplers.indexed(samples, 2)), jax.random.key(0), 0
         )
+
+
+@pytest.mark.parametrize("by_size", [False, True])
+def test_ragged_sites_give_the_batches_of_padded_ones_without_the_padding(by_size, key):
+    rng = np.random.default_rng(0)
+    sites = [(rng.normal(size=(m, 3)), np.arange(m)) for m in (300, 0, 2, 17)]
+    padded = samplers.minibatches(dbo.shards(sites, sites, by_size), 8)
+    ragged = samplers.minibatches(
+        dbo.Batch(sites, sites), 8, ragged=True, by_size=by_size
+    )
+    found = (
+        jax.jit(jax.vmap(s, (None, 0)))(key, np.arange(50)) for s in (ragged, padded)
+    )
+    for ours, theirs in zip(*jax.device_get(list(found)), strict=True):
+        np.testing.assert_array_equal(ours.mask, theirs.mask)
+        for a, b in zip(ours.data, theirs.data, strict=True):
+            np.testing.assert_array_equal(a[ours.mask > 0], b[ours.mask > 0])
+            assert not a[ours.mask == 0].any()
+    held = sum(a.nbytes for a in jax.make_jaxpr(ragged)(key, 0).consts)
+    assert held < 1.1 * 2 * sum(a.nbytes for a in jax.tree.leaves(sites))
+    with pytest.raises(ValueError, match="a list with the data of each node"):
+        samplers.minibatches(dbo.shards(sites, sites), 8, ragged=True)
+    with pytest.raises(ValueError, match=r"pass `by_size` to `dbo\.shards`"):
+        samplers.minibatches(sites[0], 8, by_size=True)

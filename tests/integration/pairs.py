@@ -52,6 +52,7 @@ def noisy(objective, x, y, batch):
 
 PROBLEM = dbo.Problem(upper, lower)
 KEYED = dbo.Problem(*(functools.partial(noisy, objective) for objective in PROBLEM))
+INNER = dbo.hypergradients.descent(PROBLEM, optax.sgd(0.1), 12)
 OWN = K.from_vectors(
     lambda key, v: v.astype(jnp.bfloat16),
     lambda v, like: v.astype(like.dtype),
@@ -72,6 +73,7 @@ FORMS = {
         extracted=False,
         **SIZES,
     ),
+    "personal": functools.partial(A.personal, channel=C.server(), upper_step=0.1),
 }
 _ALL = {"data": [*DATA], "bounds": [(None, HIGH)], "upper_step": [optax.adam(DECAY)]}
 _RULE = _ALL | {"steps": [600], "compressor": [None, OWN], "reach": [2.0]}
@@ -107,8 +109,19 @@ OPTIONS = {
         "windows": [2],
         "depth": [2],
         "chunk": [2],
-        "inner": [dbo.hypergradients.descent(PROBLEM, optax.sgd(0.1), 12)],
+        "inner": [INNER],
         "channel": [C.ef21(K.top_k(0.5))],
+    },
+    "personal": _ALL
+    | {
+        "channel": [
+            C.ef14(OWN, OWN),
+            C.exact(dbo.mixing.mixer(dbo.topology.metropolis(RING))),
+        ],
+        "participants": [2],
+        "hyper": [dbo.hypergradients.cg(PROBLEM, inner=INNER)],
+        "upper_rule": [dbo.strategies.gradient_tracking_atc],
+        "lower_step": [0.2],
     },
     "rafbo_plus": _ALL
     | {

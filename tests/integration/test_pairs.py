@@ -15,6 +15,8 @@ from tests.integration import pairs
 PAIRS, ALL = pairs.pairs(), os.environ.get("DBOJAX_PAIRS") == "all"
 SAMPLE = [name for function in pairs.OPTIONS for name in pairs.sample(function, 1)]
 SAMPLE += [
+    "personal-bounds-participants",
+    "minimize-method4-hold_out",
     "minimize-key-hold_out",
     "rafbo_plus-bounds-estimator",
     "minimize-method3-bounds",

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _joined
-from dbojax._helpers import _trees
+from dbojax._helpers import _schedules, _trees
 from dbojax.algorithms._plus import measurements, upper
 from dbojax.algorithms._plus.measurements import Curvatures, Numbers, Values
 from dbojax.algorithms._plus.rule import Rule
@@ -126,6 +126,7 @@ class LocalSteps(NamedTuple):
 
         variables = Variables(*(start[name] for name in "xyz"))
         rule = node.rule._replace(log_norms=start.get("probe", ()))
+        rule = _schedules.caught_up(rule, done * count, rule.monitor.age < done * count)
         zeros = optax.tree.zeros_like((dict(corrections), _trees.wide(variables)))
         replica, trial = Replica(variables, done * count, rule), (jnp.zeros(()),) * 2
         given = jnp.arange(count), jax.random.split(key, count), inner

@@ -36,7 +36,7 @@ from dbojax.channels._codec import DENSE, Link
 from dbojax.channels._links import Server
 from dbojax.channels._tree import over_tree
 from dbojax.compressors.direct import in_units
-from dbojax.nodes import axis
+from dbojax.nodes import _participants, axis
 from dbojax.nodes._spanning import SpanningTree
 
 SHIFT = 0.1  # rate of the control variates of the links
@@ -170,14 +170,20 @@ class Ended(NamedTuple):
     replica: Replica
     point: Variables  # stacked
     batch: Tree
-    signals: Signals  # stacked
+    signals: Callable[[], Signals]  # stacked, with those of absent workers
     means: Signals
     traffic: Traffic
 
 
 def _metrics(update: Update, ended: Ended) -> Metrics:
     (variables, done, state), (plan, rule) = ended.replica, update
-    given = ended.point, ended.batch, ended.signals["x"], ended.traffic, update.calls()
+    given = (
+        ended.point,
+        ended.batch,
+        ended.signals()["x"],
+        ended.traffic,
+        update.calls(),
+    )
     metrics = measured(
         rule.problem, *given, common="xyz", solution=rule.oracle.solution
     )
@@ -203,11 +209,12 @@ def simulated(
         return over_tree(tree, channel) if tree else channel
 
     @nodes.on_blocks
-    def work(y: Tree, power: Tree, batch: Tree, *, key: jax.Array, replica: Replica):
+    def work(power, y, workers, batch, *, key: jax.Array, replica: Replica):
+        del y  # it names the mesh
+
         def at_worker(worker, power, batch):
             return sides.work(key, worker, replica, power, batch)
 
-        workers = nodes.own(jnp.arange(nodes.count(y)), y)
         return _trees.by_row(at_worker, workers, power, batch)
 
     @jax.jit
@@ -232,12 +239,14 @@ def simulated(
             samples = by_node(batch) if plan.local_steps else batch.outer
         keys, (rule, before) = sides.keys(key), state.memory
         replica = Replica(axis.first(Variables(*state[:3])), state.step, rule)
-        signals, power = work(state.y, before, samples, key=key, replica=replica)
         n = nodes.count(state.y)
         if mask is None and sides.participants is not None:
-            mask = nodes.participation(keys["participants"], n, sides.participants)
-        if mask is not None:
-            power = _trees.where(nodes.own(mask.mask, state.y), power, before)
+            mask = _participants.drawn(
+                keys["participants"], sides.participants, state.y
+            )
+        at_workers = functools.partial(work, key=key, replica=replica)
+        stacked = before, state.y, nodes.own(jnp.arange(n), state.y), samples
+        signals, power, of_all = _participants.with_all(at_workers, mask, *stacked)
         means, links, traffic = {}, {}, Traffic()
         exchanges = {
             n: stages(
@@ -260,7 +269,7 @@ def simulated(
         variables, done, rule = replica = sides.move(*given)
         point = Variables(*axis.repeated(state.y, value=variables))
         state = BilevelState(*point, _Memory(rule, power), links, done)
-        return state, metrics(Ended(replica, point, batch, signals, given[1], traffic))
+        return state, metrics(Ended(replica, point, batch, of_all, given[1], traffic))
 
     method = states.checking(*_joined.algorithm(init, step, large=True), _Memory)
     method = method.with_solution(solution_of(update.rule.oracle))

@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from dbojax import federated, nodes, oracles
+from dbojax._tracing import jaxprs
 from dbojax.bench import statistics
 from dbojax.bench._outcomes import in_cpu_time
 from dbojax.bench.experiment import Experiment
@@ -159,12 +160,9 @@ def client_costs(**setting: Any) -> list[dict[str, Any]]:
             sent.append(metrics.traffic.total)  # a Python number, known from shapes
             return state
 
-        # XLA counts the body of a loop once, which is right for one local step.
-        lowered = jax.jit(step).lower(state, batch)
-        # Some back ends count only after compiling.
-        analysis: Any = lowered.cost_analysis() or lowered.compile().cost_analysis()
+        operations = jaxprs.operations(jax.make_jaxpr(step)(state, batch).jaxpr)
         client = {"method": name, "capacity": capacity}
-        return client | {"bytes": int(sent[0]), "operations": analysis["flops"]}
+        return client | {"bytes": int(sent[0]), "operations": operations}
 
     levels = sorted(set(experiment.capacities), reverse=True)
     return [costs(name, capacity) for name in _NAMES for capacity in levels]
@@ -269,8 +267,8 @@ def _savings(rows: list[dict[str, Any]]) -> Claim:
         "A small client sends and computes a fraction of what a full one does",
         max(sent, computed) < 50 if min(sent, computed) > 0 else None,
         f"In {_NAMES[row['method']]}, capacity {row['capacity']:g} takes {sent:.0f} % "
-        f"of the bytes and {computed:.0f} % of the operations that XLA counts in a "
-        "round of few-shot learning. Required: below 50 %.",
+        f"of the bytes and {computed:.0f} % of the operations of matrix products in "
+        "a round of few-shot learning. Required: below 50 %.",
     )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal
 
-import jax
 import numpy as np
 import optax
 
@@ -13,9 +12,9 @@ from dbojax import federated
 from dbojax._helpers import _check
 from dbojax.base import (
     Algorithm,
-    Tree,
 )
 from dbojax.bench._method import Method, Setting
+from dbojax.federated.labels import rows_as_units
 
 _LOCAL_STEPS = 5
 _RULES = "staggered", "static", "random_units", "magnitude"
@@ -29,15 +28,6 @@ def _rule(given: Any) -> Any:
     return getattr(federated, given)()
 
 
-def _rows_as_units(name: str, variable: Tree) -> Tree:
-    """Label a variable that is no network: clients hold rows of each leaf."""
-    leaves, structure = jax.tree.flatten(variable)
-    axes = (
-        [f"{name}{i}", *"_" * leaf.ndim][: leaf.ndim] for i, leaf in enumerate(leaves)
-    )
-    return structure.unflatten(map(" ".join, axes))
-
-
 def _federated(
     label: str,
     factory: Callable[..., Algorithm],
@@ -47,7 +37,7 @@ def _federated(
 
     def build(s: Setting, **keywords: Any) -> Algorithm:
         x, y = optax.tree.zeros_like(s.shapes[:2])
-        labels = s.labels or (_rows_as_units("x", x), _rows_as_units("y", y))
+        labels = s.labels or rows_as_units(x, y)
         capacities = np.ones(s.nodes) if small == "full size" else s.capacities
         capable = {1.0: int(np.sum(capacities == 1))} if small == "left out" else None
         defaults = {

@@ -1,4 +1,4 @@
-"""Methods that unroll each node's own lower level."""
+"""Methods that unroll or solve each node's own lower level."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dbojax.base import (
     Hypergradient,
     Problem,
 )
-from dbojax.bench._method import Method, Setting
+from dbojax.bench._method import Method, Setting, contraction
 from dbojax.hypergradients.inner import Inner
 
 
@@ -90,6 +90,23 @@ def personal(label: str, estimator: Callable[..., Hypergradient]) -> Method:
     )
 
 
+def _solved(
+    s: Setting,
+    participants: int | None = None,
+    lowest: float = -math.inf,
+    highest: float = math.inf,
+) -> Algorithm:
+    channel = channels.server()
+    if s.compressor is not None:
+        channel = channels.ef14(contraction(s.compressor), contraction(s.compressor))
+    return algorithms.personal(
+        s.problem,
+        channel=channel,
+        upper_step=_adam(s, lowest, highest),
+        participants=participants,
+    )
+
+
 def _truncated(problem: Problem, inner: Inner, last: int = 6) -> Hypergradient:
     return hypergradients.truncated(problem, inner, last)
 
@@ -100,6 +117,15 @@ METHODS: dict[str, Method] = {
     ),
     "fg2u_plus": Method(
         "(FG)²U+", _fg2u_plus, "server", None, adam=True, personal=True
+    ),
+    "personal": Method(
+        "personal, Newton-CG",
+        _solved,
+        "server",
+        None,
+        adam=True,
+        personal=True,
+        tuned=("upper_step",),
     ),
     "fg2u_zo": personal("(FG)²U-ZO", hypergradients.zeroth_order),
     "unrolled": personal("exact unrolled gradient", hypergradients.reverse),

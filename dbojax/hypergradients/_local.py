@@ -10,21 +10,31 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax._helpers import _derivatives, _trees
-from dbojax.base import Tree
-from dbojax.solver import _lower
-from dbojax.solver._node import Node, row_norms
+from dbojax.base import Problem, Tree
 
-# How a solve can end. The server hears of the last one that occurs at any node.
-PHASES = (
-    _lower.SOLVED,
-    _lower.UNCONVERGED,
-    _lower.NOT_SMOOTH,
-    _lower.UNBOUNDED,
-    _lower.NOT_FINITE,
-)
+# Phases in which a solve has ended.
+SOLVED = "solved"
+NOT_FINITE = "not finite"
+UNBOUNDED = "unbounded"  # `evidence` is the last g
+NOT_SMOOTH = "not smooth"  # `evidence` is the secant curvature over that of H
+UNCONVERGED = "unconverged"  # `evidence` is the Newton decrement
+# The server hears of the last of these that occurs at any node.
+PHASES = SOLVED, UNCONVERGED, NOT_SMOOTH, UNBOUNDED, NOT_FINITE
 _SOLVED, _UNCONVERGED, _NOT_SMOOTH, _UNBOUNDED, _NOT_FINITE = range(len(PHASES))
 _RUNNING = -1
+SADDLE = -1e-3  # curvature of the equilibrated Hessian, below which y is no minimum
+RUNAWAY = 30  # full Newton steps in a row whose decrement does not shrink
+_PROBES = 8  # one for each bit of a byte
 _PRODUCTS = 1000  # of one linear system, at most
+
+
+class Accuracy(NamedTuple):
+    """When a solve ends."""
+
+    absolute: float  # error of f
+    relative: float = 0.0  # the same, as a fraction of the change of f in this solve
+    exact: bool = False  # whether the linear systems are solved tightly
+    iterations: int = 100  # Newton steps, at most
 
 
 class Report(NamedTuple):
@@ -62,12 +72,22 @@ class _Iterate(NamedTuple):
 
 
 def solve(
-    node: Node, batch: Tree, y: jax.Array, scale: jax.Array, x: jax.Array, wanted: Any
+    problem: Problem,
+    batch: Tree,
+    y: jax.Array,
+    scale: jax.Array,
+    x: Tree,
+    wanted: Any,
+    guess: jax.Array | None = None,
 ) -> tuple[Report, tuple]:
-    """Return the report, and y, z and the scale; ``wanted`` is a flat `Accuracy`."""
-    accuracy = _lower.Accuracy(*wanted)
+    """Return the report, and y, z and the scale.
+
+    Both objectives take a flat y and the whole batch. ``wanted`` has the fields of an
+    `Accuracy`, and ``guess`` is an earlier z.
+    """
+    accuracy = Accuracy(*wanted)
     # Jitted, so that each derivative is traced once.
-    f, g = (jax.jit(lambda *a, h=h: h(*a).astype(y.dtype)) for h in (node.f, node.g))
+    f, g = (jax.jit(lambda *a, h=h: h(*a).astype(y.dtype)) for h in problem)
     upper, lower = (jax.value_and_grad(lambda y, h=h: h(x, y, batch)) for h in (f, g))
 
     def hessian(y):
@@ -80,7 +100,8 @@ def solve(
     )
     y, scale = end.y, end.scale
     (value, f_y), (_, g_y) = upper(y), lower(y)
-    z = _conjugate(hessian(y), scale, f_y, jnp.where(accuracy.exact, 1e-4, 1e-2))
+    system = hessian(y), scale, f_y, jnp.where(accuracy.exact, 1e-4, 1e-2)
+    z = _conjugate(*system) if guess is None else _improved(guess, *system)
     broken = (end.phase == _SOLVED) & ~_trees.finite((value, z.solution))
     report = Report(
         value - z.solution @ g_y,
@@ -97,19 +118,39 @@ def solve(
 
 
 def curvature(
-    node: Node, batch: Tree, y: jax.Array, scale: jax.Array, x: jax.Array
+    g: Callable, batch: Tree, y: jax.Array, scale: jax.Array, x: jax.Array
 ) -> jax.Array:
     """Return the smallest Rayleigh quotient of S H S found from a random vector.
 
     The shift keeps conjugate gradients going until it is that of a saddle point.
     """
-    product = _derivatives.hessian_in_y(node.g, x, y, batch)
+    product = _derivatives.hessian_in_y(g, x, y, batch)
     noise = jnp.asarray(np.random.default_rng(0).normal(size=y.size), y.dtype)
 
     def shifted(v):
-        return product(v) - 2 * _lower.SADDLE * v / scale / scale
+        return product(v) - 2 * SADDLE * v / scale / scale
 
-    return _conjugate(shifted, scale, noise / scale, 1e-4).curvature + 2 * _lower.SADDLE
+    return _conjugate(shifted, scale, noise / scale, 1e-4).curvature + 2 * SADDLE
+
+
+def sufficient(fall: Any, turn: Any, size: Any, decrement: Any, noise: Any) -> Any:
+    """Return whether a step of y has lowered g enough; also for traced numbers."""
+    # Where rounding hides the decrease of g, its directional derivative still shows it.
+    hidden = (size * decrement <= noise) & ((turn < 1.8) | (decrement <= noise))
+    return (fall >= 0.1 * size * decrement) | (hidden & (fall >= -noise))
+
+
+def row_norms(product: Callable, scale: jax.Array) -> jax.Array:
+    """Estimate the row norms of S H S from its products with random signs."""
+    bits = np.random.default_rng(0).integers(256, size=scale.size, dtype="u1")
+    bits = jnp.asarray(bits)
+
+    def add(norms, bit):
+        probe = jnp.where(bits & bit, scale, -scale)
+        return norms + abs(scale * product(probe)) / _PROBES, None
+
+    each = 2 ** np.arange(_PROBES, dtype="u1")
+    return jax.lax.scan(add, jnp.zeros_like(scale), each)[0]
 
 
 def _strong(tree: Tree, dtype: Any) -> Tree:
@@ -143,6 +184,19 @@ def _conjugate(product: Callable, scale: jax.Array, b: jax.Array, rtol: Any) -> 
     return end._replace(solution=size * length * scale * end.solution)
 
 
+def _improved(
+    guess: jax.Array, product: Callable, scale: jax.Array, b: jax.Array, rtol: Any
+) -> _Krylov:
+    """Solve H v = b from a guess, unless zero has a smaller residual."""
+    rest = b - product(guess)
+    share = _trees.norm(scale * rest) / _trees.norm(scale * b)
+    guess, rest, share = _trees.select(
+        share < 1, (guess, rest, share), (0 * b, b, jnp.ones_like(share))
+    )
+    end = _conjugate(product, scale, rest, rtol)
+    return end._replace(solution=guess + end.solution, residual=share * end.residual)
+
+
 def _equilibrated(product: Callable, scale: jax.Array) -> jax.Array:
     """Take one step of Ruiz's equilibration."""
     norms = row_norms(product, scale)
@@ -153,7 +207,7 @@ def _newton_step(
     upper: Callable,
     lower: Callable,
     product: Callable,
-    accuracy: _lower.Accuracy,
+    accuracy: Accuracy,
     old: _Iterate,
 ) -> _Iterate:
     """Take a damped Newton step, and decide whether the solve has ended."""
@@ -175,7 +229,7 @@ def _newton_step(
     steady = (size == 1) & (decrement > 0.9 * old.decrement)
     runaway, iteration = jnp.where(steady, old.runaway + 1, 0), old.iteration + 1
     ends = (
-        ((new_g == -np.inf) | (runaway >= _lower.RUNAWAY), _UNBOUNDED, g),
+        ((new_g == -np.inf) | (runaway >= RUNAWAY), _UNBOUNDED, g),
         (~_trees.finite((f, g, decrement, new_g)), _NOT_FINITE, g),
         ((converging & accurate) | (rounded & (old.runaway < 3)), _SOLVED, g),
         (~accepted, _NOT_SMOOTH, turn / size),
@@ -204,7 +258,7 @@ def _backtrack(
         size = trial[0] / 4
         new, slope = lower(y - size * step)
         turn = 1 - slope @ step / decrement
-        good = _lower.sufficient(g - new, turn, size, decrement, noise)
+        good = sufficient(g - new, turn, size, decrement, noise)
         return size, good & jnp.isfinite(new + turn), new, turn
 
     return jax.lax.while_loop(running, shorter, _strong((4.0, False, g, g), y.dtype))

@@ -1,0 +1,1 @@
+"""Real sites and sources, many clients, and fleets with skewed labels."""

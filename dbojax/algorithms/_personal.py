@@ -1,0 +1,130 @@
+"""A shared x for nodes that each have their own y."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+from dbojax import _joined, nodes, oracles, strategies
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declare, declared
+from dbojax.algorithms._lower_level import LowerLevel, solving
+from dbojax.algorithms.compose import Phase, as_optimizer, compose, local_update
+from dbojax.algorithms.settings import Step
+from dbojax.algorithms.single_loop import Rule
+from dbojax.base import (
+    Algorithm,
+    Channel,
+    Hypergradient,
+    Problem,
+    State,
+    Tree,
+    has_lower,
+)
+from dbojax.hypergradients._bounds import Bounds, check_pair, clip
+from dbojax.hypergradients._solved import solved
+
+
+def personal(
+    problem: Problem,
+    *,
+    channel: Channel,
+    upper_step: Step,
+    hyper: Hypergradient | None = None,
+    upper_rule: Rule | None = None,
+    lower_step: Step | None = None,
+    bounds: Bounds | None = None,
+    participants: int | None = None,
+) -> Algorithm:
+    r"""Optimize a shared x for nodes that each fit their own y, e.g. a head.
+
+    .. math:: \min_x \tfrac1n \textstyle\sum_i f_i(x, y_i^*(x)), \quad
+        y_i^*(x) = \arg\min_y g_i(x, y)
+
+    In each step, a node finds its y and its hypergradient with the Newton-CG solver of
+    :func:`dbojax.minimize`, in at most ten Newton steps from its last solution. So g
+    must be smooth and strongly convex in y. Only x or its direction is sent.
+
+    y minimizes g on the step's batch. If x is a network, draw a new episode in each
+    step. If x is a prior or a regularization strength, pass all lower rows: minibatches
+    would tune it for smaller sites.
+
+    Args:
+        problem: objectives of one node.
+        channel: sends x, with a server or over a graph.
+        upper_step: step size of x, a schedule, or an optax transform.
+        hyper: replaces the solver, e.g. if y is a network: any estimator of
+            ``dbo.hypergradients`` that has an inner solver.
+        upper_rule: function that makes the strategy of x from a channel and an optax
+            transform. By default it is ``gradient_tracking``; with a server it is
+            ``allreduce``, unless you pass ``hyper`` without ``participants``.
+        lower_step: ignored. Other methods accept it.
+        bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
+            x. The start is clipped to them.
+        participants: number of nodes in each step, drawn at random; it needs a server.
+            The others keep their y, and the losses are those of the participants.
+
+    Returns:
+        An algorithm whose ``y`` has a row for each node. That belongs to the x and the
+        batch of the node's last step. To fit it to other data, take a few steps with
+        ``upper_step=optax.set_to_zero()``. ``calls`` counts the solver as one solve.
+        With ``hyper``, a ``dbo.InnerBatches`` has samples for each inner step.
+
+    Examples:
+        >>> p = dbo.Problem(lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2)
+        >>> method = personal(p, channel=dbo.channels.server(), upper_step=0.2)
+        >>> state = method.init(jnp.zeros(2), jnp.zeros(2))
+        >>> state, _ = dbo.run(method, jax.random.key(0), state, jnp.array([1.0, 5.0]),
+        ...                    60)
+        >>> bool(jnp.allclose(state.x, 3.0, atol=1e-4))
+        True
+    """
+    del lower_step
+    _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    check_pair(bounds)
+    is_served = getattr(channel, "kind", None) == "server"
+    _check.that(
+        is_served or participants is None,
+        "`participants` needs a `channel` with a server, e.g. `dbo.channels.server()`.",
+    )
+    if upper_rule is None:
+        averages = is_served and (hyper is None or participants is not None)
+        upper_rule = strategies.allreduce if averages else strategies.gradient_tracking
+    x, project = (
+        upper_rule(channel, as_optimizer(upper_step)),
+        functools.partial(clip, bounds),
+    )
+    if bounds is not None:
+        x = strategies.projected(x, project)
+    level = LowerLevel(lambda _: True, _inner_of(problem, hyper))
+    oracle = oracles.from_hypergradient(hyper or solved(problem))
+    phase = Phase(x=x, y=local_update(), z=local_update())
+    method = solving(compose(problem, oracle, phase, participants=participants), level)
+    return method if bounds is None else _from_projected_start(method, project)
+
+
+def _inner_of(problem: Problem, hyper: Hypergradient | None) -> Callable | None:
+    """Return the inner solver of a user's estimator, or None if g defines y."""
+    if hyper is None:
+        _check.that(has_lower(problem), "`personal` needs `problem.lower` or `hyper`.")
+        return None
+    _check.that(
+        hyper.calls.solves or not any(hyper.calls),
+        "`hyper` has no inner solver, so y would not move. Omit `hyper`, or pass e.g. "
+        "`dbo.hypergradients.cg(problem, inner=inner)`.",
+    )
+    return lambda key, x, y, batch: hyper.estimate(key, x, y, hyper.init(x, y), batch)[
+        1
+    ]
+
+
+def _from_projected_start(method: Algorithm, project: Callable) -> Algorithm:
+    """Return a method that projects x before its first step."""
+    project = _joined.on_trees(project)
+
+    def init(x: Tree, y: Tree) -> State:
+        x, y = _trees.start(x, y)
+        return method.init(nodes.vmap(project)(x), y)
+
+    declare(init, **vars(declared(method.init)))
+    return method._replace(init=init)
