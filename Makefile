@@ -52,6 +52,8 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.network.wire results/link
 	$(RUN) benchmarks.performance.network.controls results/link
 	$(RUN) benchmarks.performance.network.race results/link
+	$(RUN) benchmarks.performance.network.headline results/link
+	$(RUN) benchmarks.sites --save
 	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save

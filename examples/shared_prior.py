@@ -32,7 +32,7 @@ def fit(sites: Sequence[tuple], loss: Callable, **options: Any) -> dbo.Solution:
         return losses(y, batch, True)
 
     def lower(x: dict, y: jax.Array, batch: dbo.Shard) -> jax.Array:
-        prior = jnp.sum(jnp.exp(x["log_strength"]) * (y - x["mean"]) ** 2) / 2
+        prior = jnp.sum((y - x["mean"][None]) ** 2 @ jnp.exp(x["log_strength"])) / 2
         return losses(y, batch, False) + prior / batch.mask.sum().clip(1)
 
     rows = [

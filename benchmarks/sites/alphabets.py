@@ -42,7 +42,7 @@ def through(head: Callable) -> dict[str, Any]:
 
     def estimate(key: jax.Array, x: Any, y: Any, state: Any, batch: dbo.Batch) -> tuple:
         (value, y), slope = jax.value_and_grad(loss, has_aux=True)(x, batch)
-        return slope, y, state, dbo.Info(value, jnp.isfinite(value), None)
+        return slope, y, state, dbo.base.Info(value, jnp.isfinite(value), None)
 
     return {"hyper": dbo.Hypergradient(lambda x, y: (), estimate)}
 
@@ -64,7 +64,7 @@ def one_level(steps: int, rate: Any) -> dict[str, Any]:
 
         y, state = jax.lax.fori_loop(0, steps, step, (y, state))
         value, slope = jax.value_and_grad(loss)(a, y)
-        return *pull(slope), y, state, dbo.Info(value, jnp.isfinite(value), None)
+        return *pull(slope), y, state, dbo.base.Info(value, jnp.isfinite(value), None)
 
     return {"hyper": dbo.Hypergradient(lambda x, y: adam.init(y), estimate)}
 

@@ -2,11 +2,12 @@
 
 from typing import TYPE_CHECKING
 
+from dbojax.algorithms._personal import personal
 from dbojax.algorithms.adaptive import adaptive
 from dbojax.algorithms.c2dfb import c2dfb
 from dbojax.algorithms.compose import Phase, Shared, compose
 from dbojax.algorithms.dsbo import dsbo, gdsbo, ma_dsbo, mdbo
-from dbojax.algorithms.fg2u import fg2u, fg2u_plus, personal
+from dbojax.algorithms.fg2u import fg2u, fg2u_plus
 from dbojax.algorithms.plus import c2dfb_plus, ef_soba_plus
 from dbojax.algorithms.single_level import single_level
 from dbojax.algorithms.single_loop import d_soba, single_loop, sparkle

@@ -331,6 +331,7 @@ def _refuse(method: str, **options: Any) -> None:
 
 
 def checked_variable(tree: Tree, name: str) -> Tree:
+    """Return a start as arrays, after checking that the solver can take it."""
     tree = _trees.floating(tree, name)
     _check.that(_trees.size(tree), f"`{name}` must have at least one entry.")
     _check.that(
@@ -344,6 +345,7 @@ def checked_variable(tree: Tree, name: str) -> Tree:
 def settings_of(
     x0: Tree, y0: Tree, low: Tree, high: Tree, rtol: float, hessian: bool | None
 ) -> _newton.Settings:
+    """Return the settings of Newton's method, which the check also uses."""
     size = _trees.size(y0)
     hessian = size <= _SMALL if hessian is None else bool(hessian)
     message = f"`hessian=True` needs at most {_LARGEST} entries in y, got {size}."

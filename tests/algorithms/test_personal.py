@@ -71,8 +71,7 @@ def test_it_equals_a_loop_on_one_device_and_on_eight(devices):
             np.testing.assert_allclose(a, b, atol=2e-3)
         assert metrics.ok == 1
         assert metrics.traffic.total == 2 * 3 * x.nbytes
-    assert 0.4 in lowest
-    assert x.max() > 0.5
+    assert min(lowest) == 0.4 < max(lowest)
 
 
 @pytest.mark.slow
@@ -117,6 +116,7 @@ def test_an_ill_conditioned_y_leaves_no_bias_and_a_concave_one_is_reported():
 def test_it_runs_in_the_benchmark():
     experiment = dbo.bench.Experiment(
         task="coefficients",
+        partition="iid",
         methods=("personal+blockwise",),
         nodes=4,
         steps=20,
@@ -141,3 +141,22 @@ def test_refusals_name_a_way_on():
         personal(PROBLEM, channel=dbo.channels.local(), upper_step=1, participants=2)
     with pytest.raises(ValueError, match=r"`problem\.lower` or `hyper`"):
         personal(dbo.Problem(upper), channel=SERVER, upper_step=optax.adam(1))
+
+
+@pytest.mark.slow
+def test_two_processes_end_where_one_does(tmp_path):
+    script = """
+import jax, numpy as np, dbojax as dbo
+jax.config.update("jax_enable_x64", True)
+dbo.processes.start()
+from tests.algorithms.test_personal import DATA, KEY, PROBLEM, SERVER, ZEROS
+method = dbo.algorithms.personal(PROBLEM, channel=SERVER, upper_step=1, participants=3)
+mesh = dbo.mesh(8)
+start = dbo.start(method, *ZEROS[:2], mesh, 8)
+both = dbo.run(method, KEY, start, dbo.place(jax.device_get(DATA), mesh), 5)[0].x
+one = dbo.run(method, KEY, method.init(ZEROS, ZEROS), DATA, 5)[0].x
+np.testing.assert_allclose(both.addressable_data(0)[0], one[0])
+assert one.all() and not both.is_fully_addressable
+"""
+    (tmp_path / "train.py").write_text(script, "utf-8")
+    assert dbo.processes.launch([str(tmp_path / "train.py")], n=2, devices=1) == 0

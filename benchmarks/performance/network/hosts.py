@@ -21,6 +21,7 @@ LINK = "DBOJAX_BENCHMARK_LINK"  # names the interface, and is set only in a name
 # Each packet has its own headers, as on Ethernet.
 LOOPBACK = f"ip link set lo up mtu 1500 gso_max_segs 1; export {LINK}=lo"
 # Packets leave through one tap, wait in `wirefilter`, and come back through another.
+# A hub connects them, since the pipes of `dpipe` can damage packets.
 DETOUR = f"""
 for tap in out back; do
     ip tuntap add $tap mode tap
@@ -29,8 +30,11 @@ for tap in out back; do
         echo 1 > /proc/sys/net/ipv4/conf/$tap/$option
     done
 done
-chrt --rr 2 dpipe vde_plug tap://out \
-    = wirefilter -d {{delay}} = vde_plug tap://back >&2 &
+hub=$(mktemp -d)/hub
+chrt --rr 2 vde_switch --daemon --hub --tap out --sock $hub </dev/null >&2
+sleep infinity 2>/dev/null |
+    chrt --rr 2 wirefilter -v $hub:tap://back -d {{delay}} >&2 &
+sleep 2
 ip route add 127.0.0.0/8 dev out src 127.0.0.1 table 100
 ip rule add pref 1 iif lo lookup 100
 ip rule add pref 2 lookup local

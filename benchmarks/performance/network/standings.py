@@ -139,7 +139,8 @@ def write(
     if best := [100 * max(run["accuracy"]) for run in frozen]:
         row = {"control": f"{OURS}, x frozen", "best test accuracy, %": spread(best)}
         record.write("frozen", [row])
-    record.write("fast", list(results(fast)))
+    # The trials' estimates are those of the slow link.
+    record.write("fast", [dict([*row.items()][:-1]) for row in results(fast)])
     for part, rows in ("settings", settings), ("estimates", estimates):
         record.write(part, [row for each in found.items() for row in rows(*each)])
     draw(found)

@@ -150,13 +150,13 @@ def _report(results: Mapping[str, Any]) -> Iterator[Reported]:
         "are ours. C²DFB is scored at z, since its y also trains on the validation "
         "data. MDBO mixes with the weight 1 unless a row says 0.1, its paper's value."
     )
-    if races.PARTS.keys() <= results.keys():
-        yield from races.report(results)
     yield Figure(
         "c2dfb",
         "Accuracy of the nodes' own models: median and range of the seeds.",
         [functools.partial(figures.draw, each) for each in (mnist, *posts)],
     )
+    if races.PARTS.keys() <= results.keys():
+        yield from races.report(results)
     for name, target in _TARGETS.items():
         yield from _fewer_bytes(results[name], target) if name in results else ()
     remark = (

@@ -292,12 +292,14 @@ def _draw_memory(used: Mapping[str, Any], ax: Any) -> None:
 
 
 def _draw_images(comparison: Comparison, ax: Any) -> None:
-    """Draw the images of the first seed, one row for each estimator."""
+    """Draw five images of the first seed, one row for each estimator."""
     outcomes, side = comparison.outcomes, comparison.experiment.side or 28
     rows = (np.reshape(o.curves[0]["examples"][-1], (-1, side, side)) for o in outcomes)
-    ax.imshow(np.vstack([np.hstack(list(row)) for row in rows]), "gray", vmin=0, vmax=1)
+    ax.imshow(
+        np.vstack([np.hstack(list(row[:5])) for row in rows]), "gray", vmin=0, vmax=1
+    )
     middles = side * (np.arange(len(outcomes)) + 0.5)
-    ax.set_yticks(middles, [each.title for each in outcomes])
+    ax.set_yticks(middles, [each.title.partition(",")[0] for each in outcomes])
     ax.set(title="Condensed MNIST", xticks=[])
 
 
