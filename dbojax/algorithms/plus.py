@@ -224,7 +224,8 @@ def c2dfb_plus(
         local_steps: K, the number of steps that each node takes alone, as in
             :func:`ef_soba_plus`. A step of the method is then one round of gossip, in
             which control variates replace gradient tracking.
-        tie: keeps the two copies together, as in :func:`ef_soba_plus`.
+        tie: keeps the two copies together, as in :func:`ef_soba_plus`. Without
+            ``local_steps``, the default is 0.015 in place of 0.05.
 
     Returns:
         An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes
@@ -267,7 +268,7 @@ def c2dfb_plus(
     if isinstance(inner_steps, _Omitted):
         inner_steps = int(inner_steps) if lower_step is None else 1
     ours = automatic.Automatic(problem, automatic.differences(problem), automatic.GRAPH)
-    rule = _rule(ours, lower_step, inner_steps, penalty, tie)
+    rule = _rule(ours, lower_step, inner_steps, penalty, tie, penalized.TRACKING_TIE)
     mix = mix_of(graph, "c2dfb_plus")
     _check.that(
         compressor is None or mix.is_fixed() or mix.is_symmetric(),
@@ -311,7 +312,12 @@ def _transform(step: Step, times: int) -> optax.GradientTransformation:
 
 
 def _rule(
-    ours: Rule, step: Step | None, rounds: int, penalty: float | None, tie: float | None
+    ours: Rule,
+    step: Step | None,
+    rounds: int,
+    penalty: float | None,
+    tie: float | None,
+    default_tie: float = penalized.TIE,
 ) -> Rule:
     """Return our rule, or that of a user's step with ``rounds`` updates per step."""
     if step is None:
@@ -321,7 +327,7 @@ def _rule(
     if penalty is not None:
         _check.positive(penalty, "penalty")
     if tie is None:
-        tie = penalized.TIE if penalty is None else 0.0
+        tie = default_tie if penalty is None else 0.0
     given = _transform(step, rounds), penalty, _tie.checked(tie)
     return penalized.Penalized(ours.problem, *given)
 
