@@ -42,7 +42,7 @@ CORE = (
         "federated/test_rabo.py",
         "methods_equal_their_twins[rabo]",
         "methods_equal_their_twins[rafbo]",
-        "rafbo_plus_is_rafbo_with_a_smaller_step_of_z_and_static_groups_of_y",
+        "rafbo_plus_is_rafbo_with_a_smaller_step_of_z",
         "error_feedback_delays_moves_and_loses_none",
     ),
     *_in(

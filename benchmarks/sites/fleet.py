@@ -24,8 +24,8 @@ IMAGES, LABELS = load_digits(return_X_y=True)
 IMAGES = np.float32(IMAGES / 16 - 0.3)
 # The capacities, the network's share of the width, and whether the windows roll.
 FLEETS = {
-    "static windows, the default": (MIXED, 1, False),
-    "rolling windows": (MIXED, 1, True),
+    "static windows": (MIXED, 1, False),
+    "rolling windows, the default": (MIXED, 1, True),
     "everybody smallest": ((1,) * 10, 0.25, False),
     "small clients dropped": ((1, 1), 1, False),
 }
@@ -53,7 +53,7 @@ def train(capacities: tuple, rolls: bool, step_size: Any, y: list, data: Any) ->
         labels=(None, ["_ hidden", "hidden _"]),
         upper_step=0.1,
         lower_step=step_size,
-        rule=dbo.federated.staggered() if rolls else None,
+        rule=None if rolls else dbo.federated.static(),
     )
 
     def step(t: jax.Array, state: Any) -> Any:
@@ -85,10 +85,9 @@ def long_tail() -> list[dict[str, str]]:
     """Tune both rules on the long-tailed task of `dbojax reproduce plus`."""
     [experiment] = rafbo.parts("default").values()
     grid = {"upper_step": (0.1, 0.316), "lower_step": (0.316, 1.0)}
-    methods = "rafbo_plus", variant("rafbo_plus", "rolling", rule="staggered")
+    methods = variant("rafbo_plus", "static", rule="static"), "rafbo_plus"
     changes = {
         "methods": methods,
-        "seeds": 3,
         "step_sizes": {},
         "grid": grid,
         "jobs": 1,

@@ -225,7 +225,7 @@ def c2dfb_plus(
             :func:`ef_soba_plus`. A step of the method is then one round of gossip, in
             which control variates replace gradient tracking.
         tie: keeps the two copies together, as in :func:`ef_soba_plus`. Without
-            ``local_steps``, the default is 0.015 in place of 0.05.
+            ``local_steps``, the default is 0.02 in place of 0.05.
 
     Returns:
         An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes

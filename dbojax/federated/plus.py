@@ -6,14 +6,11 @@ import warnings
 from collections.abc import Sequence
 from typing import Unpack
 
-import jax
 import numpy as np
 
 from dbojax._helpers import _check
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Algorithm, Compressor, Problem, Tree
-from dbojax.federated import rules
-from dbojax.federated.labels import parse
 from dbojax.federated.rabo import rafbo
 from dbojax.federated.settings import RafboPlus
 from dbojax.hypergradients._bounds import Bounds
@@ -33,18 +30,18 @@ def rafbo_plus(
     bounds: Bounds | None = None,
     **settings: Unpack[RafboPlus],
 ) -> Algorithm:
-    r"""RAFBO+: :func:`rafbo` with a smaller step of z and static sub-models of y.
+    r"""RAFBO+: :func:`rafbo` with a smaller step of z and error feedback.
 
     This form is ours, not the paper's. It is for problems where y is the network, and
-    changes three defaults:
+    changes two defaults:
 
     - z takes 0.3 times the step of y. It is clipped only at the server, so with the
       full step it overshoots within a round, and x jumps. With
       ``estimator="perturbed"``, z is a second lower solution, and keeps the step of y.
-    - In groups of units that occur only in y, a client holds the first units in every
-      round. Groups that occur in x keep their rolling windows, as do vectors without
-      ``labels``.
     - A ``compressor`` that is a biased contraction gets error feedback.
+
+    The sub-models roll, so that every unit sees every client's classes. If the clients'
+    data are IID, ``rule=dbo.federated.static()`` may be more accurate.
 
     Args:
         problem: objectives of one client.
@@ -55,7 +52,7 @@ def rafbo_plus(
             optax transform, which the server applies to the mean hypergradient.
         lower_step: local step size of y, or a schedule.
         bounds: ``(low, high)`` of x, as in :func:`~dbojax.federated.rounds.federated`.
-        settings: further arguments of :func:`rafbo`. ``linear_step``, ``rule`` and
+        settings: further arguments of :func:`rafbo`. ``linear_step`` and
             ``error_feedback`` replace the defaults. ``participants={1.0: k}`` leaves
             out all but k clients of full capacity.
 
@@ -78,16 +75,14 @@ def rafbo_plus(
         True
 
     References:
-        Our variant of arXiv:2512.24667. Static sub-models: Diao, Ding and Tarokh
-        (2021), arXiv:2010.01264.
+        Our variant of arXiv:2512.24667.
     """
     _check.positive(lower_step, "lower_step")
     if settings.get("linear_step") is None and settings.get("estimator") != "perturbed":
         settings["linear_step"] = _scaled(_LINEAR, lower_step)
-    if settings.get("rule") is None and labels is not None:
+    if labels is not None:
         is_pair = isinstance(labels, tuple | list) and len(labels) == 2
         _check.that(is_pair, "`labels` must be a pair: those of x, and those of y.")
-        settings["rule"] = _static_outside(labels[0])
     given = settings.get("compressor")
     if isinstance(given, Compressor) and given.omega is None and given.delta:
         settings.setdefault("error_feedback", True)
@@ -113,14 +108,3 @@ def rafbo_plus(
 
 def _scaled(factor: float, size: StepSize) -> StepSize:
     return (lambda count: factor * size(count)) if callable(size) else factor * size
-
-
-def _static_outside(labels: Tree) -> rules.Rule:
-    """Return a rule that rolls the groups in ``labels``, and no others."""
-    rolling = {axis.group for axis in parse(" ".join(jax.tree.leaves(labels)))}
-
-    def order(q, client, group, scores):
-        rule = rules.staggered() if group.name in rolling else rules.static()
-        return rule(q, client, group, scores)
-
-    return order

@@ -243,7 +243,7 @@ def test_separate_groups_of_x_and_y_have_the_documented_bias():
 
 
 @pytest.mark.slow
-def test_rafbo_plus_is_rafbo_with_a_smaller_step_of_z_and_static_groups_of_y():
+def test_rafbo_plus_is_rafbo_with_a_smaller_step_of_z():
     def lower(x, y, batch):
         fit = jnp.sum((y["shared"] - x) ** 2) + jnp.sum((y["own"] - x.mean()) ** 2)
         return fit + y["own"].sum() * y["shared"].sum() / 20
@@ -254,10 +254,6 @@ def test_rafbo_plus_is_rafbo_with_a_smaller_step_of_z_and_static_groups_of_y():
     given = {"capacities": [1.0, 0.5, 0.5], "labels": labels, "extracted": False}
     given |= {"upper_step": 0.1, "lower_step": lambda q: 0.2 / (1 + q)}
 
-    def by_hand(q, client, group, scores):
-        rule = {"a": F.staggered(), "b": F.static()}[group.name]
-        return rule(q, client, group, scores)
-
     def end(method):
         state, batch = method.init(*dbo.replicate((x, y), 1)), jnp.ones((3, 4))
         state, _ = dbo.run(method, jax.random.key(0), state, batch, 4)
@@ -265,7 +261,9 @@ def test_rafbo_plus_is_rafbo_with_a_smaller_step_of_z_and_static_groups_of_y():
 
     given_z = given | {"linear_step": lambda q: 0.06 / (1 + q)}
     ours = end(F.rafbo_plus(problem, **given))
-    np.testing.assert_allclose(ours, end(F.rafbo(problem, rule=by_hand, **given_z)))
+    np.testing.assert_allclose(
+        ours, end(F.rafbo(problem, rule=F.staggered(), **given_z))
+    )
     assert not np.allclose(ours, end(F.rafbo_plus(problem, rule=F.static(), **given)))
 
 

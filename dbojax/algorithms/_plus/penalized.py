@@ -22,7 +22,7 @@ from dbojax.channels import _drift
 WEIGHT = 0.5  # the default penalty, in units of the ratio of f's and g's smoothness
 TIE = 0.05  # the default tie with that penalty
 # With gradient tracking, a tie as strong as that leaves x too faint a signal.
-TRACKING_TIE = 0.015
+TRACKING_TIE = 0.02
 
 
 def _typical(log_squares: Tree, d_y: Tree, d_z: Tree, step: jax.Array) -> Tree:

@@ -15,7 +15,7 @@ __all__ = ["parts", "report"]
 
 _PART = "rafbo-loss_tuning"
 _STEP_SIZES = {
-    "rafbo_plus": (0.1, 1.0),
+    "rafbo_plus": (0.316, 1.0),
     "rafbo_plus_capable": (0.1, 1.0),
     "rafbo": (0.316, 0.316),
     "rafbo_capable": (0.1, 0.316),
@@ -50,6 +50,6 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
     yield Table(
         "RAFBO+",
         f"{summary.caption([comparison])} {fleet_in_words(comparison)} Tuning of each "
-        f"column: {comparison.tuning}. RAFBO has its default masks and step of z.",
+        f"column: {comparison.tuning}. RAFBO has its default step of z.",
         summary.cells([comparison], header),
     )
