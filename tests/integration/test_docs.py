@@ -85,8 +85,15 @@ def run_example(number, old="", new=""):
 
 
 @pytest.mark.slow
-def test_the_first_example_of_the_readme_succeeds():
-    assert run_example(0)["result"].status == "success"
+def test_the_first_example_of_the_readme_succeeds(capsys):
+    names = run_example(0)
+    assert f"It prints `{capsys.readouterr().out.strip()}`" in README
+    frozen = run_example(0, "sgd(1.0)", "sgd(0.0)")["history"]["upper"][-1]
+    assert f"the loss is {frozen:.2f}." in README
+    with jax.enable_x64(False):
+        result = eval(re.search(r"`(dbo\.minimize\(.*?\))`", README)[1], names)
+    assert result.status == "success"
+    assert abs(result.loss - names["history"]["upper"][-1]) < 0.01
 
 
 @pytest.mark.slow
@@ -109,6 +116,9 @@ def test_the_second_example_of_the_readme_needs_its_upper_level():
     )
     alone = run_example(1, images, trusted)
     assert alone["accuracy"] < names["accuracy"]
+    said = list(map(int, re.findall(r"(?:prints|gives) about (\d+) %", README)))
+    found = [100 * run["accuracy"] for run in (names, frozen, alone)]
+    np.testing.assert_allclose(found, said, atol=3)
 
 
 def cells(line):
