@@ -137,44 +137,38 @@ def test_the_manual_has_the_verdict_of_every_claim():
 
 
 def test_the_table_of_the_readme_is_that_of_the_result_pages():
-    def of_rows(page, heading, labels, score, sent):
-        frozen, ours, baseline = (measured(page, heading, label) for label in labels)
-        ratio = float(baseline[sent]) / float(ours[sent])
-        return [frozen[score], ours[score], baseline[score], f"{ratio:.0f} ×"]
+    def row(page, heading, score, sent, *labels):
+        found = [measured(page, heading, label) for label in labels]
+        ratio = (
+            [f"{float(found[-1][sent]) / float(found[-2][sent]):.0f} ×"] if sent else []
+        )
+        return [own[score] for own in found] + ratio
 
-    plain, server = "plain training", "EF-SOBA+ |"
-    gossip = "C²DFB, top 20 %, x frozen", "C²DFB+", "C²DFB, dense"
-    unrolled = "(FG)²U, x frozen", "(FG)²U+", "exact"
-    small = measured("plus", "RAFBO+", "loss tuning")
-    frozen, full = (
-        measured("rabo", "Loss tuning", f"RAFBO, {n}")
-        for n in ("x frozen", "full size")
-    )
-    dense, _, single, _, _, ratio = measured("plus", "CD-Adam+", "MLP")
+    sources = "plain training", "EF-SOBA+ |", "the filter"
     wanted = [
-        of_rows("networks", "Adapters", (plain, server, "RAFBO+"), 1, 3),
-        of_rows("networks", "A convolutional", (plain, server, "the filter"), 1, 3),
-        of_rows("demo", "C²DFB", gossip, 0, 4),
-        of_rows("demo", "(FG)²U", unrolled, 0, 4),
-        [
-            frozen[0],
-            small[0],
-            full[0],
-            f"{float(full[1]) / float(small[4].split()[0]):.0f} ×",
-        ],
-        [single, dense, f"{float(ratio):.0f} ×"],
+        row("sites", "Alphabets", 0, 4, "x frozen", "`personal`", "prototypical"),
+        row("sites", "Small tables", 3, 0, "x frozen", "the recipe", "Ditto"),
+        row("sites", "Real", 1, 0, "x frozen", "EF-SOBA+", "weights by agreement, f"),
+        row("networks", "Adapters", 1, 3, *sources),
+        row("networks", "A convolutional", 1, 3, *sources),
+        row("demo", "C²DFB", 0, 4, "C²DFB, top 20 %, x", "C²DFB+", "C²DFB, dense"),
+        row("demo", "(FG)²U", 0, 4, "(FG)²U, x frozen", "(FG)²U+", "exact"),
+        row("demo", "RABO", 0, 4, "RAFBO+", "RAFBO, full size"),
+        row("demo", "CD-Adam", 0, 3, "CD-Adam+", "AMSGrad"),
     ]
     rows = re.findall(r"^\| .*±.*", README, re.M)
     assert [re.findall(r"[\d.]+ (?:± [\d.]+|×)", row) for row in rows] == wanted
-    without, ours = (round(float(cell.split()[0])) for cell in wanted[0][:2])
-    assert f"{ours} % accuracy instead of {without} %" in README
 
 
 def test_the_race_of_the_readme_is_that_of_its_page():
-    ratio = "EF-SOBA+, local steps / FedBiO, bfloat16"
-    races = [measured("link", race, ratio) for race in ("Race 1", "Race 2")]
-    for column in 0, 1:
-        assert "{} and {}".format(*(race[column] for race in races)) in README
+    assert "two to three times as fast" in README
+    for race in "features", "sources":
+        ours, theirs = (
+            [float(cell.split()[0]) for cell in measured("link", "EF", f"{race}: {n}")]
+            for n in ("EF-SOBA+", "FedBiO")
+        )
+        assert 2 <= theirs[1] / ours[1] <= 3
+        assert ours[3] > theirs[3]
 
 
 @pytest.mark.slow
