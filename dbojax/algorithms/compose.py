@@ -216,8 +216,8 @@ def compose(
         participants: number of workers that take part in each step, drawn at random; by
             default all. It needs strategies over channels with a server. On one device,
             only they compute if they are at most half of all. The metrics still cover
-            all workers, so pass ``measure`` to ``run``. With ``local_steps`` or a
-            :func:`local_update` of y, they cover the participants.
+            all workers, so pass ``measure`` to ``run``. With ``local_steps`` and in
+            :func:`personal`, they cover the participants.
         shared: a number on which the nodes agree. ``oracle.directions`` gets it as the
             keyword ``shared``.
         tie: keeps the two copies of :func:`~dbojax.oracles.penalty` together; pass 0.05

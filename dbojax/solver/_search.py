@@ -213,7 +213,7 @@ class Search:
         for i in sorted(far, key=lambda i: -abs(relative[i]))[:_CANDIDATES]:
             back = held(way * (np.arange(way.size) == i))
             rise = self._rise(x - back / 4, small)
-            if rise <= small and 100 * rise < self._rise(x - back, small) > small:
+            if rise <= small and self._rise(x - back, small) > max(100 * rise, small):
                 return i
         return None
 
