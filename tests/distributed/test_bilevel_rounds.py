@@ -13,6 +13,7 @@ import pytest
 import dbojax as dbo
 from dbojax._helpers._traits import declared
 from dbojax.distributed import rounds
+from dbojax.nodes import _participants
 
 A, C, CH, F = dbo.algorithms, dbo.compressors, dbo.channels, dbo.federated
 KEY, ROUNDS, CLIENTS = jax.random.key(3), 50, range(3)
@@ -114,7 +115,7 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
             drawn.append(draw(*args).mask & replied)
             return dbo.Participation(drawn[0], 1)
 
-        with mock.patch.object(dbo.nodes, "participation", counted):
+        with mock.patch.object(_participants, "participation", counted):
             mask = {} if some else {"mask": dbo.Participation(replied, 1)}
             return method.step(key, state, batch, **mask)[0], (*drawn, replied)[0]
 

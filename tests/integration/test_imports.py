@@ -30,6 +30,7 @@ LAYERS = (
         "_hashing",
         "_graphs",
         "_precision",
+        "_schedules",
     ),
     *("_trees", "_memory", "_progress", "_tracing", "nodes", "_joined", "_vectors"),
     *("data", "topology"),
