@@ -152,20 +152,14 @@ def operations(program: Jaxpr) -> float:
     def of(equation: Any) -> float:
         name, params = equation.primitive.name, equation.params
         if name == "dot_general":
-            shape, axes = (
-                equation.invars[0].aval.shape,
-                params["dimension_numbers"][0][0],
-            )
+            shape = equation.invars[0].aval.shape
+            axes = params["dimension_numbers"][0][0]
         elif name == "conv_general_dilated":
-            shape, axes = (
-                equation.invars[1].aval.shape,
-                params["dimension_numbers"].rhs_spec[1:],
-            )
+            shape = equation.invars[1].aval.shape
+            axes = params["dimension_numbers"].rhs_spec[1:]
         else:
-            parts = list(map(operations, jaxprs_in_params(params)))
-            return (
-                sum(parts) * params.get("length", 1) / len(params.get("branches", [1]))
-            )
+            turns = params.get("length", 1) / len(params.get("branches", [1]))
+            return turns * sum(map(operations, jaxprs_in_params(params)))
         return 2 * equation.outvars[0].aval.size * math.prod(shape[i] for i in axes)
 
     needed, _ = dce_jaxpr(program, [True] * len(program.outvars))

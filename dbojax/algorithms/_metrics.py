@@ -69,9 +69,8 @@ def measured(
     )
     losses, norm = nodes.node_mean(losses), _trees.norm(nodes.node_mean(direction))
     if only is not None:
-        losses, norm = _trees.scaled(
-            1 / jnp.asarray(only.mask, float).mean(), (losses, norm)
-        )
+        share = jnp.asarray(only.mask, float).mean()
+        losses, norm = _trees.scaled(1 / share, (losses, norm))
     metrics = Metrics(
         losses["y"],
         norm,

@@ -263,10 +263,9 @@ class Server(NamedTuple):
             mean, share, workers = yield from _upload(*given, few or self.rides)
         if rows is not None:
             part = len(rows) / nodes.count(v)
-            mean, share = (
-                mean if per_sender else _trees.scaled(part, mean),
-                part * share,
-            )
+            share = part * share
+            if not per_sender:  # which has divided by the senders
+                mean = _trees.scaled(part, mean)
             workers = _participants.written(rows, state.workers, workers)
         divisor = 1.0 if per_sender else share
         mean, server = settled(mean, (mean, state.server))

@@ -127,7 +127,7 @@ def from_problem(
 
 
 def check_untested(score: str, argument: str) -> None:
-    """Refuse to tune by a score whose name says that it reads the test data."""
+    """Refuse to tune by a test score, judging by its name."""
     _check.that(
         "test" not in score.split("_"),
         f"`{argument}` must name a score on validation data, got {score!r}.",
