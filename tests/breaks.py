@@ -146,6 +146,18 @@ OTHERS = [
         "np.isfinite(new)",
         "distributed/test_guards.py",
     ),
+    Break(
+        "nodes/_participants.py",
+        ".at[rows].set(new)",
+        ".at[rows[::-1]].set(new)",
+        "algorithms/test_participants.py",
+    ),
+    Break(
+        "hypergradients/_solved.py",
+        "products(g, x, v, (), z)",
+        "products(g, x, v, (), old.z)",
+        "algorithms/test_personal.py",
+    ),
 ]
 
 

@@ -6,6 +6,7 @@ import re
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import dbojax as dbo
@@ -139,6 +140,10 @@ def test_the_advised_method_moves_x_if_y_is_a_relu_network():
     assert re.search(r"At x, .* f\(x, y\) is \d.*held-out", result.message)
     assert jax.nn.softmax(result.x)[0] < 0.15
     assert result.loss < first.loss / 2
+    method = functools.partial(dbo.algorithms.ef_soba_plus, lower_step=optax.adam(1e-3))
+    advised = run(method=method, steps=1000)
+    assert jax.nn.softmax(advised.x)[0] < 0.15
+    assert advised.loss < first.loss / 2
 
 
 def test_the_advised_method_adapts_a_personal_relu_network():
