@@ -45,7 +45,7 @@ def test_the_command_reports_what_it_read_and_the_worst_node(file, tmp_path, cap
     flags += " --methods amsgrad:lower_step=0.1 --seeds 1 --steps 20"
     cli.main(["bench", "--data", file, "--out", str(tmp_path / "out"), *flags.split()])
     lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
-    assert lines[0] == "Read t.csv: 55 rows of 1 features."
+    assert lines[:2] == ["Devices: 8 × cpu.", "Read t.csv: 55 rows of 1 features."]
     assert {"a 30 100 0 6 100", "c<1> 10 0 100 2 0", "worst node c<1>"} <= set(lines)
     assert "<td>c&lt;1&gt;</td>" in (tmp_path / "out/report.html").read_text("utf-8")
     assert "| worst node |" in (tmp_path / "out/summary.md").read_text("utf-8")
