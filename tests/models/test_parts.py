@@ -1,5 +1,7 @@
 """Only the named parameters of a model are variables."""
 
+import contextlib
+
 import chex
 import flax.linen as nn
 import jax
@@ -41,7 +43,9 @@ def test_frozen_parameters_are_neither_trained_nor_sent(kind, key):
     chex.assert_trees_all_equal(
         model.apply((x, y), INPUTS), whole.apply(whole.params, INPUTS)
     )
-    chex.assert_trees_all_equal_structs(model.labels(), model.params)
+    fixed_rank = pytest.warns(UserWarning, match="No units can be pruned.*lora_a")
+    with fixed_rank if kind == "nnx" else contextlib.nullcontext():
+        chex.assert_trees_all_equal_structs(model.labels(), model.params)
 
     def loss(x, y, inputs):
         return jnp.mean(model.apply(y, inputs) ** 2)
