@@ -94,6 +94,9 @@ METHODS = pairs.FORMS | {
     "cd_adam_plus": _trainer(
         lambda c: dbo.optim.cd_adam_plus(optax.adam(0.1), c, c, nodes=4)
     ),
+    "personal": lambda problem, compressor: pairs.FORMS["personal"](
+        problem, channel=dbo.channels.ef14(compressor)
+    ),
 }
 
 
