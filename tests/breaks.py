@@ -34,7 +34,7 @@ SYSTEMS = [
         "algorithms/_plus/penalized.py",
         "return 0",
         "return exchanges / 100",
-        "reference/test_local_steps.py::test_with_a_lower_step[ef_soba_plus-None]",
+        "reference/test_local_steps.py::test_with_a_lower_step[ef_soba_plus-3.0]",
     ),
     Break(
         "algorithms/_plus/gossip.py",
