@@ -1,6 +1,6 @@
 """Decentralized bilevel optimization with compressed communication, in JAX."""
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 from typing import TYPE_CHECKING
 
@@ -34,6 +34,7 @@ from dbojax._helpers._citing import cite
 from dbojax.base import (
     Algorithm,
     Batch,
+    BiasWarning,
     Calls,
     Channel,
     Compressor,
@@ -100,6 +101,7 @@ if TYPE_CHECKING:  # `_legacy.paths` loads these on demand
 __all__ = [
     "Algorithm",
     "Batch",
+    "BiasWarning",
     "Calls",
     "Channel",
     "Compressor",

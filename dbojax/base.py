@@ -24,6 +24,7 @@ from dbojax._helpers._traits import Traits, copy_with, declared
 __all__ = [
     "Algorithm",
     "Batch",
+    "BiasWarning",
     "Calls",
     "Channel",
     "Compressor",
@@ -51,6 +52,14 @@ __all__ = [
 Tree = Any  # any pytree of arrays
 State = Any  # carried between calls of a channel, strategy, oracle or method
 Payload = Any  # arrays of a message, in the dtypes in which they are sent
+
+
+class BiasWarning(UserWarning):
+    """A combination of parts converges to another point than the solution.
+
+    The message has the cause and a remedy. To run a biased baseline on purpose, write
+    ``warnings.filterwarnings("ignore", category=dbo.BiasWarning)``.
+    """
 
 
 def _no_lower(x: Tree, y: Tree, batch: Tree) -> jax.Array:
@@ -266,10 +275,12 @@ class Channel(NamedTuple):
     # (key, v, state) -> (result, state, Traffic). Between neighbors, the result is the
     # change of v, e.g. W v - v, which sums to zero over the nodes. With a server, it is
     # the mean of v, repeated in every row. All nodes share `key`;
-    # `nodes.keys(key, v)` derives a separate key for each node.
+    # `nodes.keys(key, v)` derives a separate key for each node. With a server, it
+    # also takes a keyword `mask`, a `Participation`, and then averages only those rows.
     exchange: Callable[..., tuple[Tree, State, Traffic]]
     # "symmetric", "compressed" (symmetric weights, but only approximate copies of the
-    # neighbors' v), "directed" or "server". Strategies check that the kind suits them.
+    # neighbors' v), "directed", "server", or "local" (nothing is sent). Strategies
+    # check that the kind suits them.
     kind: str = "symmetric"
 
     @staged

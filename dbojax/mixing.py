@@ -133,8 +133,9 @@ class Mix(NamedTuple):
         leaves = jax.tree.leaves(message)
         size = sum(leaf.size // leaf.shape[0] * leaf.dtype.itemsize for leaf in leaves)
         links = self.neighbours[:, 1:].size
-        if isinstance(self.weights, np.ndarray):
-            links = int(np.count_nonzero(self.weights[:, :, 1:], axis=(1, 2)).max())
+        if not isinstance(self.weights, Tracer):
+            weights = np.asarray(self.weights)[:, :, 1:]
+            links = int(np.count_nonzero(weights, axis=(1, 2)).max())
         return Traffic(size, size * links, rounds=1)
 
 
@@ -227,7 +228,9 @@ def _union(matrices: Sequence[_graphs.Csr]) -> _graphs.Csr:
 def dense(w: np.ndarray | jax.Array) -> Mix:
     """Prepare a mixing matrix that may be traced, e.g. under ``vmap`` over graphs.
 
-    The result works on one device only. A traced matrix is not checked.
+    The result works on one device only. A traced matrix is not checked, and its
+    ``Traffic`` counts the links of a complete graph. To compare graphs by their total
+    bytes, pass concrete matrices.
 
     Args:
         w: ``(n, n)``, symmetric and doubly stochastic.
@@ -241,7 +244,8 @@ def dense(w: np.ndarray | jax.Array) -> Mix:
         _checked([w])
     n = len(w)
     neighbours = (np.arange(n)[:, None] + np.arange(n)) % n  # slot 0 is the node
-    return Mix(neighbours, jnp.take_along_axis(jnp.asarray(w), neighbours, 1)[None])
+    with jax.ensure_compile_time_eval():  # a concrete matrix stays one inside `jit`
+        return Mix(neighbours, jnp.take_along_axis(jnp.asarray(w), neighbours, 1)[None])
 
 
 class Public(NamedTuple):

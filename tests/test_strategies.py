@@ -10,6 +10,7 @@ import pytest
 
 import dbojax as dbo
 from benchmarks.own_channel import naive_compressed
+from dbojax._strategies.tracking import _push
 from tests.helpers import toys
 from tests.reference import decentralized as twins
 from tests.reference.gossip import top_k_bytes
@@ -211,7 +212,7 @@ def test_push_sum_keeps_its_sums_whatever_is_lost():
     @jax.jit
     def run(v):
         def push(held, key):
-            return (S._push(mix, key, held, 0),) * 2
+            return (_push(mix, key, held, 0),) * 2
 
         held = v, jnp.ones(N)
         at = jax.vmap(lambda key: mix.at(key, jnp.array(0)))(keys)
@@ -249,6 +250,7 @@ def test_averages_start_where_a_worker_comes_in():
     np.testing.assert_array_equal(average(jax.random.key(0)), [[6, 4], [1.5, 1]])
 
 
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_any_transform_fits_and_no_setting_changes_a_type():
     """Schedules in float64, on trees in float32; messages and rounds."""
     rate = optax.exponential_decay(np.float64(0.1), 10, 0.9)

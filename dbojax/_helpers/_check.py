@@ -143,6 +143,18 @@ def server(channel: Channel, name: str) -> None:
     that(good, f"`{name}` needs a channel with a server, e.g. `dbo.channels.server()`.")
 
 
+def takes_mask(channel: Channel, name: str) -> None:
+    """Check that a channel can leave workers out."""
+    try:
+        inspect.signature(channel.exchange).bind_partial(mask=None)
+    except TypeError:
+        raise ValueError(
+            f"`{name}` tells its channel the participants, so `exchange` needs a "
+            "keyword `mask`. A wrapper passes it on: "
+            "`inner.exchange(key, v, state, mask=mask)`."
+        ) from None
+
+
 def stacked(tree: Tree, name: str, n: int | None = None, axis: int = 0) -> int:
     """Check that all leaves have ``n`` nodes, or the same number; return it."""
     shapes = jax.tree.map(jnp.shape, tree)

@@ -74,6 +74,7 @@ class Declared(Traits):
     generator: Callable | None = None  # see `_staging`
     chunking: Any = None  # the `Chunking` of a compressor
     links: Any = None  # the two of a server, for a spanning tree
+    codecs: Any = None  # the same two, also inside our wrappers; they replace a probe
     common: bool = False  # a strategy keeps all nodes equal, so one row stands for all
     local: bool = False  # a strategy sends nothing, and absent nodes do not move
     rows: Any = None  # the participants of a mask, see `nodes._participants`
@@ -93,9 +94,14 @@ _FACTS = (
     "upgraded",
     "shares_state",
     "local_steps",
+    "projection",
 )
 _FOR_CLIENTS = "ends", "sides", "server_step", "stages", "wrapped"
 _NOTHING = Declared()
+_IN_PLACE_OF_WRAPPERS = (
+    "Change directions in an oracle, payloads in a compressor, and means in the "
+    "optimizer, which is an optax transform."
+)
 
 
 def _functions(component: Any) -> tuple[Callable, ...]:
@@ -139,6 +145,20 @@ def copy_with(function: Callable, **traits: Any) -> Callable:
     return copy
 
 
+def refuse_wrappers(option: str, argument: str, component: Any) -> None:
+    """Name a function of a component that ``option`` would skip, if it is a user's."""
+    for field, function in zip(component._fields, _functions(component), strict=False):
+        while isinstance(function, functools.partial):
+            function = function.func
+        is_ours = str(getattr(function, "__module__", "")).startswith("dbojax.")
+        if declared(function).wrapped or not is_ours:
+            name = getattr(function, "__name__", type(function).__name__)
+            raise ValueError(
+                f"`{field}` of {argument} was wrapped or replaced by `{name}`, and "
+                f"{option} would run without this change. {_IN_PLACE_OF_WRAPPERS}"
+            )
+
+
 def for_clients(argument: str, *functions: Any) -> Declared:
     """Return the traits of some functions, whose substitutes real clients may run.
 
@@ -150,7 +170,6 @@ def for_clients(argument: str, *functions: Any) -> Declared:
     if first.wrapped or any(a is not b for a, b in pairs):
         raise ValueError(
             f"A function of {argument} was wrapped or replaced, and real clients would "
-            "run without this change. Make it part of an optax transform that you "
-            "pass, e.g. as the step size."
+            f"run without this change. {_IN_PLACE_OF_WRAPPERS}"
         )
     return first

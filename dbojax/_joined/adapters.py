@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -11,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax._helpers import _trees
+from dbojax._helpers import _pairings, _trees
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare, declared
 from dbojax._joined.variables import (
@@ -21,6 +22,7 @@ from dbojax._joined.variables import (
     laid_out,
     layout_of,
     like,
+    shapes,
     split,
 )
 from dbojax.base import Algorithm, Oracle, State, Tree
@@ -69,8 +71,11 @@ def on_trees(f: Callable[[Tree], Tree]) -> Callable[[Tree], Tree]:
 
 def transform(tx: optax.GradientTransformation) -> Any:
     """Adapt an optax transform, whose state then holds trees."""
+    check = _pairings.checker(functools.partial(_pairings.of_optimizer, tx))
 
     def init(params: Tree) -> State:
+        if all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(params)):
+            check(shapes(params), 1, _trees.is_traced(params))  # no placeholder
         return tx.init(split(params))
 
     def update(updates: Tree, state: State, params: Tree = None, **extra: Any) -> Any:
@@ -105,8 +110,8 @@ def _like_at_node(v: Tree, change: Tree) -> Tree:
     """Join a change of v, whose leaves only need to broadcast against those of v."""
     if not is_joined(v):
         return change
-    structure, shapes, _ = v.layout
-    leaves = map(jnp.broadcast_to, structure.flatten_up_to(change), shapes)
+    structure, sizes, _ = v.layout
+    leaves = map(jnp.broadcast_to, structure.flatten_up_to(change), sizes)
     return like(v, structure.unflatten(leaves))
 
 

@@ -216,6 +216,14 @@ class Jitted:
         with _thread_pool.own_program():
             return self._compiled.lower(program, read, *args)
 
+    def now(self, *args: Tree) -> Tree:
+        """Compute the results of a pure function, also while the caller is traced."""
+        program, read = self._trace(args)
+        is_pure = not (program.jaxpr.effects or callbacks.of(program.jaxpr))
+        _check.that(is_pure, "The function has effects, or calls the host.")
+        _check.that(not _trees.is_traced(read), "The function reads traced values.")
+        return self.lower(*args).compile()(read, *args)
+
     def read(self, *args: Tree) -> list:
         """Return the arrays that the function reads from elsewhere.
 

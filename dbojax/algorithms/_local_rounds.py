@@ -11,15 +11,15 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import nodes
-from dbojax._helpers import _check, _schedules, _trees
+from dbojax._helpers import _check, _pairings, _schedules, _trees
 from dbojax._helpers._staging import Stages, staged, stages, together
-from dbojax._helpers._traits import declare
+from dbojax._helpers._traits import declare, refuse_wrappers
+from dbojax._strategies.parts import Sides, checked, projection_of, sides_of
 from dbojax.algorithms import _tie
 from dbojax.algorithms._phases import run_phase
 from dbojax.base import Channel, InnerBatches, State, Strategy, Traffic, Tree
 from dbojax.channels import _corrections, _drift
 from dbojax.nodes import _participants, axis
-from dbojax.strategies import Sides, projection_of, sides_of
 
 
 class _State(NamedTuple):
@@ -63,6 +63,12 @@ class _Variable(NamedTuple):
         return v, _State(state.corrections._replace(workers=workers), *own), Traffic()
 
     declare(update, local=True)
+
+    def alone(self, name: str) -> Strategy:
+        """Return the strategy of the local steps."""
+        rule = functools.partial(_pairings.of_local_projection, name, self.project)
+        init = checked(self.init, rule) if self.project else self.init
+        return Strategy(init, self.update)
 
     def unforced(self, v: Tree, state: _State) -> Tree:
         """Return each node's move without any direction."""
@@ -108,6 +114,8 @@ class LocalRounds:
         _check.count(count, "local_steps", "steps")
         moves: Mapping[str, Strategy] = phases[0].moves
         sides: dict[str, Any] = {name: sides_of(own) for name, own in moves.items()}
+        for name in (name for name in moves if not sides[name]):
+            refuse_wrappers("`local_steps`", f"the strategy of {name}", moves[name])
         _check.that(
             sum(phase.times for phase in phases) == 1 and all(sides.values()),
             "`local_steps` needs one `Phase` of one round, whose strategies are "
@@ -123,7 +131,7 @@ class LocalRounds:
             )
             for name, own in sides.items()
         }
-        alone = {n: Strategy(v.init, v.update) for n, v in self.variables.items()}
+        alone = {n: v.alone(n) for n, v in self.variables.items()}
         self.phase = phases[0]._replace(**alone, times=count, restart=False)
 
     @staged

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-import jax
-
 from dbojax._helpers._traits import declare, declared
-from dbojax.base import Algorithm, Strategy, Tree
+from dbojax.base import Algorithm, Tree
 
 
 class LowerLevel(NamedTuple):
@@ -19,15 +17,7 @@ class LowerLevel(NamedTuple):
     # (key, x, y, batch) -> y after the inner solver of one node, if there is one.
     inner: Callable[..., Tree] | None = None
     other: str = ""  # what the method does, if it does not solve the given problem
-
-
-def moved_by(strategy: Strategy) -> LowerLevel:
-    """Return the lower level of a y that is personal if its strategy sends nothing."""
-
-    def traffic(y):
-        return strategy.update(jax.random.key(0), y, y, strategy.init(y))[2]
-
-    return LowerLevel(lambda y: not any(jax.eval_shape(traffic, y)))
+    rounds: int = 1  # of a step, each of which needs a minibatch of its own
 
 
 def solving(method: Algorithm, level: LowerLevel) -> Algorithm:

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _trees
-from dbojax.algorithms.compose import size_at
+from dbojax.algorithms._step_sizes import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Tree
 

@@ -12,6 +12,7 @@ from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import Stages, finish, staged, stages, together
 from dbojax._helpers._traits import declared
+from dbojax._strategies.parts import is_common
 from dbojax.algorithms import _tie
 from dbojax.base import (
     InnerBatches,
@@ -29,7 +30,6 @@ from dbojax.nodes import _participants
 from dbojax.nodes._summaries import sketch
 from dbojax.nodes.axis import repeated
 from dbojax.oracles import Estimated
-from dbojax.strategies import is_common
 
 
 def at_all_nodes(local: Callable, common: Sequence[str]) -> Callable:
@@ -158,11 +158,20 @@ def numbered_keys(key: jax.Array, count: int) -> list[jax.Array]:
     return [jax.random.fold_in(key, index) for index in range(count)]
 
 
-def _restarted(memory):
-    """Reset the trackers of a strategy to zero, but keep its channels' states."""
-    names = {"tracker", "direction"} & set(getattr(memory, "_fields", ()))
-    zeros = {name: nodes.zeros(getattr(memory, name)) for name in names}
-    return memory._replace(**zeros) if zeros else memory
+def _restarted(memory: State) -> State:
+    """Reset the trackers of a strategy, and of those that it wraps, to zero."""
+
+    def names(part: State) -> set[str]:
+        return {"tracker", "direction"} & set(getattr(part, "_fields", ()))
+
+    def tracks(part: State) -> bool:
+        return part is not memory and len(names(part)) == 2
+
+    new = jax.tree.map(
+        lambda a: _restarted(a) if tracks(a) else a, memory, is_leaf=tracks
+    )
+    zeros = {name: nodes.zeros(getattr(new, name)) for name in names(new)}
+    return new._replace(**zeros) if zeros else new
 
 
 def delayed(queue: jax.Array, newest: jax.Array, step: jax.Array) -> jax.Array:

@@ -12,7 +12,7 @@ import numpy as np
 from dbojax import channels, mixing, oracles, topology
 from dbojax._helpers import _check
 from dbojax.algorithms.adaptive import under_rule
-from dbojax.algorithms.compose import Phase, as_optimizers, clipped
+from dbojax.algorithms.compose import Phase, as_optimizers, clipped, inner_phase
 from dbojax.algorithms.settings import Step
 from dbojax.algorithms.step_rule import AdaptiveSteps
 from dbojax.base import Algorithm, Channel, Compressor, Oracle, Problem
@@ -92,7 +92,9 @@ def c2dfb(
         clip: largest norm of z at a node; a longer z is scaled down.
         participants: must be None, because all nodes take part in each step.
         penalty: lambda. The bias of the hypergradient is proportional to 1 / lambda.
-        inner_steps: K, the number of rounds of y and z per step.
+        inner_steps: K, the number of rounds of y and z per step. Wrap a sampler in
+            :func:`~dbojax.data.samplers.fresh_rounds`. Otherwise all rounds share one
+            minibatch, which biases x; over ten such rounds give a ``dbo.BiasWarning``.
         lower_tracker_channel: sends the trackers of y and z; by default
             ``lower_channel``.
         step_rule: :class:`AdaptiveSteps`, which changes the units of the step sizes. It
@@ -136,7 +138,7 @@ def c2dfb(
         problem,
         oracles.penalty(problem, penalty) if oracle is None else oracle,
         Phase(x=gradient_tracking(channel, x_opt)),
-        Phase(y=y, z=clipped(z, clip), times=inner_steps),
+        inner_phase(inner_steps, y=y, z=clipped(z, clip)),
         participants=participants,
     )
 

@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-import inspect
+import functools
 import math
-import numbers
-import warnings
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
-import optax
 from jax.core import Tracer
 
 from dbojax import _joined, channels, nodes
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _pairings, _trees
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare
-from dbojax.algorithms import _tie
+from dbojax._strategies.parts import has_replicas, is_common, is_silent, sides_of
+from dbojax.algorithms import _on_clients, _tie
 from dbojax.algorithms._local_rounds import LocalRounds
-from dbojax.algorithms._lower_level import moved_by, solving
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import (
     at_all_nodes,
@@ -32,8 +29,10 @@ from dbojax.algorithms._phases import (
     numbered_keys,
     run_phase,
 )
-from dbojax.algorithms._server_step import ServerStep, with_server_step
-from dbojax.algorithms.settings import Step, StepSize
+from dbojax.algorithms._requirements import check_oracle, check_phases, sharing
+from dbojax.algorithms._server_step import with_server_step
+from dbojax.algorithms._step_sizes import as_optimizer, as_optimizers
+from dbojax.algorithms.settings import Step as Step
 from dbojax.base import (
     Algorithm,
     Calls,
@@ -48,14 +47,7 @@ from dbojax.base import (
     Variables,
 )
 from dbojax.nodes import _participants
-from dbojax.oracles import Estimated
-from dbojax.strategies import (
-    diffusion_cta,
-    is_common,
-    projected,
-    projection_of,
-    sides_of,
-)
+from dbojax.strategies import diffusion_cta, projected
 
 __all__ = [
     "BilevelState",
@@ -69,65 +61,7 @@ __all__ = [
     "local_update",
 ]
 
-_VARIABLES = ("x", "y", "z")
-
-
-def is_transform(step: Any) -> bool:
-    """Return whether a step is an optax transform, and no number or schedule."""
-    return hasattr(step, "init")
-
-
-def as_optimizer(step: Step) -> optax.GradientTransformation:
-    """Turn a step size or schedule into ``optax.sgd``; return a transform unchanged."""
-    if is_transform(step):
-        return _check.optimizer(step)
-    step = cast(StepSize, step)
-    first = step(np.int32(0)) if callable(step) else step
-    if not isinstance(first, numbers.Real | np.ndarray | jax.Array):
-        raise TypeError(
-            "A step size is a number, a schedule or an optax transform, e.g. `0.1` or "
-            f"`optax.adam(1e-3)`; got {step!r}."
-        )
-    if callable(step):
-        sgd = optax.sgd(lambda count: size_at(step, count))
-    else:
-        _check.positive(step, "step size")
-        sgd = optax.sgd(_downhill(step) if isinstance(step, Tracer) else step)
-    # An array of step sizes broadcasts against each leaf.
-    return sgd if jnp.ndim(first) else _joined.marked(sgd)
-
-
-def size_at(step: StepSize, count: Any) -> Any:
-    """Return the value of a schedule after ``count`` steps, or a constant unchanged."""
-    if not callable(step):
-        return step
-    # Rounding can end a linear decay just below zero.
-    size, noise = step(count), 1e-6 * jnp.maximum(step(0 * count), 1)
-    return _downhill(jnp.where(size > -noise, jnp.maximum(size, 0), size))
-
-
-def _downhill(size: Any) -> jax.Array:
-    # A negative step size leads uphill; NaN stops the run.
-    return jnp.where(size < 0, jnp.nan, size)
-
-
-def as_optimizers(upper: Step, lower: Step, linear: Step | None, *rounds: int) -> list:
-    """Return the transforms of x, y and z; by default z has that of y.
-
-    If y and z are updated in several inner rounds per step, ``rounds`` are their two
-    numbers of rounds. A schedule gets the number of outer steps, not of inner rounds.
-    """
-
-    def by_outer_step(step: Any, times: int) -> Any:
-        return (lambda count: step(count // times)) if callable(step) else step
-
-    step_y: Any = lower
-    step_z: Any = lower if linear is None else linear
-    if rounds:
-        rounds_y, rounds_z = rounds
-        step_y = by_outer_step(step_y, rounds_y)
-        step_z = by_outer_step(step_z, rounds_z)
-    return [as_optimizer(upper), as_optimizer(step_y), as_optimizer(step_z)]
+_Replica = _on_clients._Replica  # pickled states look for it here
 
 
 def clipped(strategy: Strategy, clip: float) -> Strategy:
@@ -166,6 +100,16 @@ class Phase(NamedTuple):
         """Strategies by the name of their variable."""
         strategies = {"x": self.x, "y": self.y, "z": self.z}
         return {name: s for name, s in strategies.items() if s is not None}
+
+
+class Published(Phase):
+    """A phase of a named method whose docstring states its bias, so nothing warns."""
+
+
+def inner_phase(rounds: int, **fields: Any) -> Phase:
+    """Return the inner rounds of a named method; its default ten may share a batch."""
+    _check.count(rounds, "Phase.times", "rounds")
+    return (Published if rounds <= 10 else Phase)(times=rounds, **fields)
 
 
 class Shared(NamedTuple):
@@ -243,6 +187,10 @@ def compose(
             nodes. ``init`` and ``step`` raise it if the shapes of variables or batches
             do not fit together.
 
+    Warns:
+        BiasWarning: in ``init``, if the parts do not converge to the solution together.
+            ``run`` gives it if the rounds of a repeated phase share one minibatch.
+
     Examples:
         >>> task, s = dbo.tasks.quadratic(n=4, dx=3, dy=5), dbo.strategies
         >>> w = dbo.topology.metropolis(dbo.topology.ring(4))
@@ -258,12 +206,15 @@ def compose(
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     _check.kind(oracle, Oracle, "oracle", "dbo.oracles.soba(problem)")
-    _check_phases(phases, participants, shared)
-    common = [n for phase in phases for n, s in phase.moves.items() if is_common(s)]
+    check_phases(phases, participants, shared)
+    moves = {name: own for phase in phases for name, own in phase.moves.items()}
+    common = [name for name, own in moves.items() if is_common(own)]
     oracle, tied = _joined.oracle(oracle), _tie.checked(tie)
-    _check_oracle(oracle, phases, tied)
+    check_oracle(oracle, moves, tied)
     local = None if local_steps is None else LocalRounds(phases, shared, local_steps)
     rounds = [local.phase] if local else phases
+    judged = [phase for phase in phases if not isinstance(phase, Published)]
+    check_sharing = _pairings.checker(functools.partial(sharing, oracle, moves))
 
     def init(x, y):
         x, y = _trees.start(x, y)
@@ -274,6 +225,9 @@ def compose(
             for phase in rounds
             for name, strategy in phase.moves.items()
         }
+        if judged:
+            shapes = jax.eval_shape(lambda: starts)
+            check_sharing(shapes, nodes.count(starts), _trees.is_traced(starts))
         state = BilevelState(x, y, z, memory, strategies, jnp.zeros((), jnp.int32))
         if shared is not None:
             delay = nodes.count(x) if shared.delay is None else shared.delay
@@ -298,7 +252,7 @@ def compose(
         if mask is not None:
             _check.kind(mask, Participation, "mask", "dbo.Participation(present, 2)")
             _check.that(mask.mask is not None, "`mask` must name the participants.")
-            _check_phases(phases, mask.count, shared)
+            check_phases(phases, mask.count, shared)
         elif participants is not None:
             mask = _participants.drawn(key_mask, participants, state.x)
         mask = {} if mask is None else {"mask": mask}
@@ -314,7 +268,7 @@ def compose(
             )
             traffic += sent if local else sent * phase.times
             for name in phase.moves:
-                calls += oracle.calls[_VARIABLES.index(name)] * phase.times
+                calls += oracle.calls[Variables._fields.index(name)] * phase.times
             direction = direction if along is None else along
         if shared is not None:
             traffic |= one_number(traffic, nodes.count(state.x))
@@ -329,83 +283,23 @@ def compose(
             only=only,
         )
 
-    moves = [strategy for phase in rounds for strategy in phase.moves.values()]
-    joins = shared is None and _joined.accepted(*moves)
+    used = [strategy for phase in rounds for strategy in phase.moves.values()]
+    joins = shared is None and _joined.accepted(*used)
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     method = method.with_solution(solution_of(oracle))
-    declare(*method, replicas=tuple(common), local_steps=local_steps)
-    method = solving(method, moved_by(next(p.y for p in phases if p.y)))
+    replicas = tuple(name for name, own in moves.items() if has_replicas(own))
+    declare(*method, replicas=replicas, local_steps=local_steps)
+    inner = max((p.times for p in judged if p.y or p.z), default=1)
+    level = LowerLevel(functools.partial(is_silent, moves["y"]), rounds=inner)
+    method = solving(method, level)
     sides = {
         name: sides_of(strategy) for p in rounds for name, strategy in p.moves.items()
     }
     if sum(p.times for p in phases) > 1 or shared or not all(sides.values()):
+        declare(*method, stages=functools.partial(_on_clients.refuse, moves))
         return method
-    return with_server_step(method, _server_step(oracle, sides, participants, tied))
-
-
-class _Replica(NamedTuple):
-    """The part of a `BilevelState` that is equal at all workers."""
-
-    x: Tree
-    y: Tree
-    z: Tree
-    strategies: dict[str, State]
-
-
-def _server_step(
-    oracle: Oracle, sides: dict, participants: int | None, tie: Any
-) -> ServerStep:
-    """Return a step that is one exchange with a server, for real clients."""
-
-    def variables(replica):
-        return Variables(replica.x, replica.y, replica.z)
-
-    def each(function: str, *arguments) -> tuple[dict, dict]:
-        """Call a function of each strategy; return the first and the second results."""
-        pairs = {
-            n: getattr(s, function)(*(a[n] for a in arguments))
-            for n, s in sides.items()
-        }
-        return {n: p[0] for n, p in pairs.items()}, {n: p[1] for n, p in pairs.items()}
-
-    def init(x, y):
-        z, memory = oracle.init(x, y)
-        common, own = each("init", Variables(x, y, z)._asdict())
-        return _Replica(x, y, z, common), (memory, own)
-
-    def keys(key):
-        key_phase, key_mask = numbered_keys(key, 2)
-        moves = zip(("oracle", *sides), numbered_keys(key_phase, 4), strict=True)
-        return dict(moves, participants=key_mask)
-
-    def work(key, worker, replica, state, batch):
-        key, (memory, own) = _trees.threefry(keys(key)["oracle"]), state
-        if isinstance(batch, InnerBatches) and not Estimated.within(memory):
-            batch = batch.outer
-        key = jax.random.fold_in(key, worker)
-        directions, memory = oracle.directions(key, *variables(replica), memory, batch)
-        return send(Variables(*directions)._asdict(), (memory, own))
-
-    def send(directions, state):
-        signals, own = each("send", directions, state[1])
-        return signals, (state[0], own)
-
-    def move(replica, means):
-        moved, common = each("move", means, replica.strategies, replica._asdict())
-        moved["y"] = _tie.moved(tie, moved["y"], replica.y, replica.z)
-        return _Replica(**moved, strategies=common)
-
-    return ServerStep(
-        {name: side.channel for name, side in sides.items()},
-        participants,
-        init,
-        keys,
-        work,
-        move,
-        variables,
-        needs=variables,
-        rehearse=send,
-    )
+    on_clients = _on_clients.server_step_of(oracle, sides, participants, tied)
+    return with_server_step(method, on_clients)
 
 
 def solution_of(oracle: Oracle) -> Callable[[State], tuple[Tree, Tree]]:
@@ -432,48 +326,3 @@ def one_number(traffic: Traffic, n: int) -> Traffic:
     if not links:
         return Traffic()
     return Traffic(size, size * links)
-
-
-def _check_oracle(oracle: Oracle, phases: tuple[Phase, ...], tie: Any) -> None:
-    """Check that the oracle suits the strategies of y and z."""
-    moves = {name: own for phase in phases for name, own in phase.moves.items()}
-    y, z, is_copy = moves["y"], moves["z"], oracle.solution == "z"
-    if projection_of(y) and not (is_copy and projection_of(z)):
-        warnings.warn(
-            "y is projected, but z ignores that constraint, so the hypergradient is "
-            "wrong wherever it is active. Take `dbo.oracles.penalty(problem, 100.0)` "
-            "as the oracle, and give z the same projection as y.",
-            stacklevel=3,
-        )
-    if tie is not None:
-        _check.that(
-            is_copy,
-            "`tie` needs an oracle whose z is a copy of y, e.g. `dbo.oracles.penalty`.",
-        )
-        _check.that(
-            is_common(z) or not is_common(y),
-            "With `tie`, z needs `dbo.strategies.allreduce` if y has it.",
-        )
-
-
-def _check_phases(phases, participants, shared):
-    moved = [name for phase in phases for name in phase.moves]
-    if sorted(moved) != list(_VARIABLES):
-        raise ValueError(
-            "Each of x, y and z needs a strategy in exactly one phase; these phases "
-            f"move {moved}."
-        )
-    if participants is not None:
-        _check.count(participants, "participants", "workers")
-        _check.that(shared is None, "`shared` needs all nodes. Omit `participants`.")
-    for phase in phases:
-        _check.count(phase.times, "Phase.times", "rounds")
-        for name, strategy in phase.moves.items():
-            example = "dbo.strategies.diffusion_cta(channel, optax.sgd(0.1))"
-            _check.kind(strategy, Strategy, f"Phase.{name}", example)
-            accepts = "mask" in inspect.signature(strategy.update).parameters
-            if participants is not None and not accepts:
-                raise ValueError(
-                    f"The strategy of {name} needs all nodes in every round. Leave out "
-                    "`participants`, or use `dbo.strategies.allreduce`."
-                )

@@ -11,7 +11,14 @@ import optax
 from dbojax import nodes, oracles
 from dbojax._helpers import _check, _trees
 from dbojax.algorithms.adaptive import under_rule
-from dbojax.algorithms.compose import Phase, as_optimizers, clipped, local_update
+from dbojax.algorithms.compose import (
+    Phase,
+    Published,
+    as_optimizers,
+    clipped,
+    inner_phase,
+    local_update,
+)
 from dbojax.algorithms.settings import LocalInverse, Step
 from dbojax.algorithms.single_loop import Rule
 from dbojax.algorithms.step_rule import AdaptiveSteps
@@ -61,7 +68,9 @@ def ma_dsbo(
         oracle: local directions; by default ``dbo.oracles.soba(problem)``.
         clip: largest norm of z at a node; a longer z is scaled down.
         participants: must be None, because all nodes take part in each step.
-        inner_steps: K, the number of rounds of y per step.
+        inner_steps: K, the number of rounds of y per step. Wrap a sampler in
+            :func:`~dbojax.data.samplers.fresh_rounds`. Otherwise all rounds share one
+            minibatch, which biases x; over ten such rounds give a ``dbo.BiasWarning``.
         linear_steps: N, the number of rounds of z per step.
         average: theta in (0, 1].
         track_lower: use gradient tracking for y as well (the -GT variant).
@@ -89,8 +98,8 @@ def ma_dsbo(
     return compose(
         problem,
         oracles.soba(problem) if oracle is None else oracle,
-        Phase(y=y, times=inner_steps),
-        Phase(z=z, times=linear_steps, restart=not carry_linear),
+        inner_phase(inner_steps, y=y),
+        inner_phase(linear_steps, z=z, restart=not carry_linear),
         Phase(x=x),
         participants=participants,
     )
@@ -163,7 +172,7 @@ def dsbo(
         "z is not sent here, so `oracle` must work without it. Write "
         "`oracle=dbo.oracles.neumann(problem, terms)`.",
     )
-    phase = Phase(x=x, y=y, z=local_update())
+    phase = Published(x=x, y=y, z=local_update())
     return compose(problem, oracle, phase, participants=participants)
 
 

@@ -141,7 +141,6 @@ def fg2u(
     _check.kind(hyper, ForwardGradient, "hyper", example)
     _check_means(channel, shared)
     optimizer = as_optimizer(upper_step)
-    strategies._check_optimizer(optimizer)
     optimizer = _joined.transform(optimizer)
     average = _along_shared if shared else _along_own
 

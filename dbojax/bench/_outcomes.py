@@ -14,6 +14,7 @@ from dbojax.bench import _names, statistics
 from dbojax.bench._link import Link
 from dbojax.bench._predictor import Fitted
 from dbojax.bench.experiment import Experiment
+from dbojax.solver import _truth
 
 StepSizes = tuple[float, float]  # upper, lower
 # The columns of one run, with a row per evaluation. A score may be a nested list.
@@ -263,4 +264,5 @@ class Tables:
                     names = [n for n in curve if not np.ndim(curve[n][0])]
                     for values in zip(*map(curve.__getitem__, names), strict=True):
                         row = dict(zip(names, values, strict=True))
-                        yield who | {"seed": seed} | row | dict(comparison.swept)
+                        last = {n: row.pop(n) for n in names if n == _truth.LOWER}
+                        yield who | {"seed": seed} | row | dict(comparison.swept) | last

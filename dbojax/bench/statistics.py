@@ -35,7 +35,7 @@ __all__ = [
 _MARGIN = 0.02
 _MAXIMIZED = re.compile(r"(^|_)(accuracy|auc|f1|precision|r2|recall|recovery)$")
 # The untrained model would look converged in these, or hide a failed solve.
-_UNREPLACED = *_truth.NAMES, "consensus_x", "consensus_y"
+_UNREPLACED = *_truth.NAMES, _truth.LOWER, "consensus_x", "consensus_y"
 _UNITS = {
     "total_megabytes": "MB over all links",
     "megabytes": "MB from a node",

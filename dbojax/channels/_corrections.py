@@ -11,7 +11,7 @@ import optax
 from dbojax import nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._staging import Stages, staged, stages, together
-from dbojax._helpers._traits import declared
+from dbojax._helpers._traits import declared, refuse_wrappers
 from dbojax.base import Channel, State, Tree
 from dbojax.channels import _drift
 from dbojax.channels._codec import DENSE, Link
@@ -40,6 +40,8 @@ def _loses_nothing(link: Link) -> bool:
 def channel_of(given: Channel, option: str) -> Channel:
     """Return the channel of a pair: a signal and its uncompressed sizes."""
     links = declared(given.exchange).links
+    if links is None:
+        refuse_wrappers(f"`{option}`", "the channel", given)
     _check.that(
         links and declared(given.exchange).ends and all(map(_loses_nothing, links)),
         f"`{option}` needs a `channel` that loses nothing: `server()`, or "

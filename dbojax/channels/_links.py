@@ -333,7 +333,7 @@ class Server(NamedTuple):
             return rows, state, _traffic(down, *sizes, nodes.count(v), mask)
 
         links = None if per_sender else (up, down)
-        declare(exchange, ends=_ends(up, down, per_sender), links=links)
+        declare(exchange, ends=_ends(up, down, per_sender), links=links, codecs=links)
         return _joined.marked(Channel(partial(Server.init, self), exchange, "server"))
 
 

@@ -12,7 +12,7 @@ import optax
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _graphs, _trees
 from dbojax._helpers._staging import Parcel, staged
-from dbojax._helpers._traits import declared
+from dbojax._helpers._traits import declare, declared, refuse_wrappers
 from dbojax.base import Channel, Compressor, Participation, Traffic, Tree
 from dbojax.channels import _codec, _links
 from dbojax.channels._codec import Link
@@ -88,6 +88,8 @@ def spanning_tree(
 def over_tree(tree: SpanningTree, channel: Channel) -> Channel:
     """Return :func:`spanning_tree`; channels of one ``tree`` share collectives."""
     links = declared(channel.exchange).links
+    if links is None:
+        refuse_wrappers("a spanning tree", "`channel`", channel)
     _check.that(
         links is not None,
         "`channel` must be from `server`, `ef14`, `ef21`, `diana` or `over_server`, "
@@ -135,6 +137,7 @@ def over_tree(tree: SpanningTree, channel: Channel) -> Channel:
         return optax.tree.cast_like(mean, v), new, sent
 
     # `_replace` keeps the type, by which others recognize error feedback.
+    declare(exchange, codecs=links)
     return _joined.marked(channel._replace(init=init, exchange=exchange))
 
 

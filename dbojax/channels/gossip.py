@@ -304,6 +304,15 @@ def _for_links(mix: Mix, v: Tree) -> Tree:
     return jax.tree.map(lambda a: jnp.repeat(a[:, None], links, 1), v)
 
 
+def has_copies(state: Tree) -> bool:
+    """Return whether a state holds that of compressed gossip, in any wrapper."""
+
+    def is_copy(part: Tree) -> bool:
+        return isinstance(part, mixing.Public | _LinkCopies)
+
+    return any(map(is_copy, jax.tree.leaves(state, is_leaf=is_copy)))
+
+
 def link_ends(mix: Mix, state: mixing.Public | _LinkCopies) -> tuple[Tree, Tree]:
     """Return the copies of a node and of its neighbor on each link, (n, K - 1, ...)."""
     if isinstance(state, _LinkCopies):

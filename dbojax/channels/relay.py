@@ -6,6 +6,7 @@ import numpy as np
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _graphs
+from dbojax._helpers._traits import declare, declared
 from dbojax.base import Channel, Compressor
 from dbojax.channels.server import ef14, server
 from dbojax.mixing import Mix
@@ -61,10 +62,12 @@ def relay(
 
     def exchange(key, v, state, mask=None):
         plan.check(nodes.count(v))
+        _check.takes_mask(uplink, "relay")
         with forwarding(plan):
             mean, state, sent = uplink.exchange(key, v, state, mask=mask)
         return mean, state, plan.traffic(sent.message)
 
+    declare(exchange, codecs=declared(uplink.exchange).codecs)
     # `_replace` keeps the type, by which others recognize error feedback.
     return _joined.marked(uplink._replace(init=init, exchange=exchange), uplink)
 

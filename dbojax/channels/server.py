@@ -55,7 +55,7 @@ def server(
     :math:`\omega / n` times the mean of :math:`\|v_i\|^2`.
 
     With a biased compressor, e.g. :func:`dbojax.compressors.top_k`, methods miss the
-    solution. Use :func:`ef21` instead.
+    solution, and give a ``dbo.BiasWarning``. Use :func:`ef21` instead.
 
     Args:
         uplink: compressor of the workers; None sends everything.
@@ -81,9 +81,11 @@ def server(
         plain = Compressing(*plain)
     if not chunks:
         return plain
-    if uplink or downlink:
-        return plain._replace(exchange=exchange_in_chunks(up, down))
-    return plain._replace(exchange=exchange_dense_chunks)
+    exchange = (
+        exchange_in_chunks(up, down) if uplink or downlink else exchange_dense_chunks
+    )
+    declare(exchange, codecs=declared(plain.exchange).codecs)
+    return plain._replace(exchange=exchange)
 
 
 def ef14(
@@ -293,6 +295,7 @@ def smoothed(channel: Channel, weight: float | jax.Array) -> Channel:
         average = smooth(state.average, state.started, v)
         present, options = jnp.ones_like(state.started), {}
         if mask is not None:
+            _check.takes_mask(channel, "smoothed")
             by_nan, options = mask.mask is None, {"mask": mask}
             finite = nodes.vmap(_trees.finite)
             present = finite(v) if by_nan else nodes.present(mask.mask, v)
@@ -303,8 +306,9 @@ def smoothed(channel: Channel, weight: float | jax.Array) -> Channel:
         )
         return mean, SmoothedState(average, state.started | present, memory), traffic
 
-    declare(exchange, shares_state=declared(channel.exchange).shares_state)
-    if ends := declared(channel.exchange).ends:
+    inner = declared(channel.exchange)
+    declare(exchange, shares_state=inner.shares_state, codecs=inner.codecs)
+    if ends := inner.ends:
         declare(exchange, ends=_smoothed_ends(ends, weight))
     return _joined.marked(Channel(init, exchange, "server"), channel)
 

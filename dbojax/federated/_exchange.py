@@ -146,12 +146,12 @@ def part_bytes(round_: Round, name: str, dense: bool = False) -> np.ndarray:
     """Return the bytes of one client's part of a variable, for each level.
 
     By default the part is compressed, as clients send it. With ``dense`` it is not, as
-    the server sends it.
+    the server sends it; under ``keep``, that is the whole variable.
     """
     compressor = round_.channel.compressor
 
     def message(kept, key):
-        part = submodel(round_, name, kept)
+        part = submodel(round_, name, {} if dense and round_.local.keep else kept)
         if dense or compressor is None:
             return part
         return for_joined(compressor).compress(key, part)

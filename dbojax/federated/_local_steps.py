@@ -11,7 +11,7 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _derivatives, _trees
-from dbojax.algorithms.compose import size_at
+from dbojax.algorithms._step_sizes import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Oracle, Problem, State, Tree, Variables, by_level
 from dbojax.federated._clients import Client

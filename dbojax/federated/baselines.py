@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _check, _trees
-from dbojax.algorithms.compose import size_at
+from dbojax.algorithms._step_sizes import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Algorithm, Calls, Channel, Problem, Tree, by_level
 from dbojax.federated._clients import Local, Round, at_clients, collect

@@ -13,14 +13,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax import _joined, nodes
-from dbojax._helpers import _check, _trees
+from dbojax import _joined, channels, nodes
+from dbojax._helpers import _check, _pairings, _trees
 from dbojax._helpers._traits import declare
 from dbojax.algorithms._lower_level import LowerLevel, solving
-from dbojax.algorithms.compose import as_optimizer, is_transform, size_at, solution_of
+from dbojax.algorithms._step_sizes import as_optimizer, is_transform, size_at
+from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
     Algorithm,
+    BiasWarning,
     Calls,
     Channel,
     Metrics,
@@ -265,6 +267,17 @@ def _per_level(local_steps: int | Sequence[int], levels: int) -> tuple[int, ...]
     return steps
 
 
+def _bias(
+    channel: FederatedChannel, feeds_back: bool, like: Tree, n: int
+) -> str | None:
+    """Judge the uplink, which averages the clients' moves."""
+    if isinstance(channel.uplink, Channel):
+        return _pairings.of_directions("federated", channel.uplink, like, n)
+    if feeds_back or channel.compressor is None:
+        return None
+    return _pairings.of_moves(channels.server(channel.compressor), like, n)
+
+
 def federated(
     problem: Problem,
     *,
@@ -330,7 +343,7 @@ def federated(
             time and memory, but the objectives must work at all widths. False computes
             at full width, with zeros outside the sub-model.
         keep: for comparison, use the server's values outside the sub-model instead of
-            zeros. This computes at full width and saves no memory.
+            zeros. Clients then receive the whole model, and save no memory.
         by_coverage: divide by :math:`|N_j|`, as above. False divides by the number of
             participants, so that entries with few holders move less.
         normalise: multiply :math:`D_i` by :math:`\bar K / K_i`, where :math:`K_i` is
@@ -402,8 +415,13 @@ def federated(
         bounds,
     )
 
+    check = _pairings.checker(functools.partial(_bias, channel, error_feedback))
+
     def init(x, y):
         state = start(channel, whole_model, x, y, personal)
+        for name in sent:
+            like = nodes.one(_joined.shapes(getattr(state, name)))
+            check(like, fleet.clients, _trees.is_traced(state))
         first = Variables(*map(first_row, (state.x, state.y, state.z)))
         shared = _stages.begin(method, first)
         if error_feedback:
@@ -429,6 +447,7 @@ def federated(
             warnings.warn(
                 "Clients on separate hosts keep no error feedback, so a biased "
                 "compressor leaves an error in x. Use an unbiased one, e.g. `qsgd`.",
+                BiasWarning,
                 stacklevel=2,
             )
         return method

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check, _derivatives, _trees
+from dbojax._helpers import _check, _derivatives, _pairings, _trees
 from dbojax._tracing import rules
 from dbojax.base import Calls, Cost, Info, Problem, State, Tree
 from dbojax.hypergradients import linear
@@ -63,7 +63,7 @@ def differentiable(problem: Problem, inner: Solver) -> Callable:
 
 
 def check_solver(inner: Solver, key: jax.Array, x: Tree, y: Tree, batch: Tree) -> None:
-    """Check that a user's solver has a useful derivative in x."""
+    """Warn if a user's solver may have no useful derivative in x."""
     if getattr(inner, "reverse_step", None):  # `descent` checks its optimizer
         return
     try:
@@ -71,12 +71,18 @@ def check_solver(inner: Solver, key: jax.Array, x: Tree, y: Tree, batch: Tree) -
     except jax.errors.JAXTypeError as error:
         error.add_note("For a solver outside JAX, see `dbo.hypergradients.black_box`.")
         raise
-    _check.that(
-        not is_rounded,
-        "The solver compresses values that depend on x, and rounding has no useful "
-        "derivative. Pass it straight through, `v + jax.lax.stop_gradient(sent - v)`, "
-        "or use `dbo.hypergradients.zeroth_order` with a long `step`.",
-    )
+    if is_rounded:
+        _pairings.warn(_pairings.ROUNDED_SOLVER)
+
+
+def stores_x(inner: Inner, x: Tree, y: Tree) -> bool:
+    """Return whether the optimizer stores x when it starts."""
+
+    def start(x):
+        return inner.start(jax.random.key(0), x, y)
+
+    still = not rules.moves(lambda x: inner.read(start(x)), x)
+    return still and rules.moves(lambda x: _derivatives.split(start(x))[0], x)
 
 
 def check_memory(inner: Inner, x: Tree, y: Tree) -> None:
@@ -84,18 +90,12 @@ def check_memory(inner: Inner, x: Tree, y: Tree) -> None:
 
     No derivative passes through the start, so a stored x would count as a constant.
     """
-
-    def start(x):
-        return inner.start(jax.random.key(0), x, y)
-
-    still = not rules.moves(lambda x: inner.read(start(x)), x)
-    stored = still and rules.moves(lambda x: _derivatives.split(start(x))[0], x)
     message = (
         "The optimizer stores x at initialization, so it would ignore new values and "
         "have no derivative. Use `lambda x: optax.sgd(x)`, without "
         "`inject_hyperparams`."
     )
-    _check.that(not stored, message)
+    _check.that(not stores_x(inner, x, y), message)
 
 
 def check_state(state: State, init: Callable, x: Tree, y: Tree) -> None:

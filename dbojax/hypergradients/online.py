@@ -10,7 +10,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _pairings, _trees
 from dbojax._helpers._derivatives import split
 from dbojax.base import Hypergradient, Problem, State
 from dbojax.hypergradients import _common
@@ -97,8 +97,8 @@ def online_forward_gradient(
         key = _trees.threefry(key)
         x, start = _common.prepare(problem, x, y, batch)
         _common.check_state(state, init, x, start)
-        if episode > 1:
-            _common.check_memory(inner, x, start)
+        if episode > 1 and _common.stores_x(inner, x, start):
+            _pairings.warn(_pairings.STORED_X)
         fresh = jax.random.bits(sampling.direction_key(key), (), jnp.uint32)
         seed = jnp.where(state.age == 0, fresh, state.seed)
         draw = sampling.drawn(law, jax.random.key(seed), x, directions)

@@ -84,10 +84,9 @@ def with_all(
 ) -> tuple[Tree, State, Callable[[], Tree]]:
     """Like `at_present`, but also return a function that has the results of all nodes.
 
-    The compiler drops them in the steps whose metrics are not recorded. In the first
-    result, the rows of absent nodes are arbitrary.
+    The compiler drops them in the steps whose metrics are not recorded.
     """
     if rows_of(mask) is not None:
         return *at_present(f, mask, state, *args), lambda: f(state, *args)[0]
-    results, new = f(state, *args)
-    return results, _trees.where(flags(mask, args), new, state), lambda: results
+    of_all = f(state, *args)
+    return *at_present(lambda *_: of_all, mask, state, *args), lambda: of_all[0]

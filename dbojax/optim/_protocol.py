@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._traits import for_clients
+from dbojax._helpers._traits import declared, refuse_wrappers
 from dbojax._tracing import kept
 from dbojax.base import Channel, Payload, RoundProtocol, State, Tree
 from dbojax.channels._links import Ends, ServerState
@@ -138,7 +138,8 @@ def protocol(
 
 def ends_of(channel: Channel, argument: str) -> Ends:
     """Return the ends of a channel, or raise if it cannot be split."""
-    ends = for_clients(f"the channel of {argument}", channel.exchange).ends
+    if not (ends := declared(channel.exchange).ends):
+        refuse_wrappers("real clients", f"the channel of {argument}", channel)
     _check.that(
         ends,
         f"{argument} needs one of the channels `server` (without `chunks`), `ef14`, "

@@ -14,8 +14,9 @@ import optax
 
 from dbojax import _joined
 from dbojax import nodes as node_axis
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _pairings, _trees
 from dbojax._helpers._memory import needs_buckets
+from dbojax._strategies.parts import checked
 from dbojax.base import Channel, State, Traffic, Tree
 from dbojax.channels import ServerState
 from dbojax.optim._places import find_mesh, is_apart, leave_out
@@ -54,7 +55,8 @@ def communicate(
     With a server channel, all workers share the parameters. ``update`` takes one update
     per worker, ``(n, ...)``, and returns their mean. Over a graph, each node has its
     own parameters, and ``update`` returns one mixed update per node. Then wrap the
-    transforms that follow in :func:`per_node`.
+    transforms that follow in :func:`per_node`. Nothing mixes these parameters, so on
+    non-IID data they drift apart, and ``init`` gives a ``dbo.BiasWarning``.
 
     An update that is not finite is excluded from the mean, and ``skipped`` in the state
     counts it. The states of its worker do not change. If no update is finite, the
@@ -62,7 +64,7 @@ def communicate(
     such steps. Over a graph, zeros are sent instead of values that are not finite.
 
     Biased compressors, e.g. ``top_k`` and ``sign``, need error feedback: use the
-    channels ``ef14`` or ``ef21``.
+    channels ``ef14`` or ``ef21``. Without it, ``init`` gives a ``dbo.BiasWarning``.
 
     How to combine it with other transforms:
 
@@ -105,6 +107,8 @@ def communicate(
         del extra
         rows, mask = leave_out(rows, finite, mask, shared)
         options: dict[str, Any] = {"mask": mask} if shared else {}
+        if shared:
+            _check.takes_mask(channel, "communicate")
         if serve is not None:  # see `over_server`
             options["serve"] = _joined.on_trees(serve)
         received, memory, _ = channel.send(key, rows, memory, **options)
@@ -112,7 +116,8 @@ def communicate(
 
     if place is None:
         place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
-    return sending(channel, send, place)
+    rule = functools.partial(_pairings.of_updates, channel)
+    return sending(channel._replace(init=checked(channel.init, rule)), send, place)
 
 
 def sending(

@@ -14,10 +14,10 @@ import optax
 from jax.core import Tracer
 
 from dbojax import nodes as node_axis
-from dbojax import strategies
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import declared
-from dbojax.base import Channel, Traffic, Tree
+from dbojax._strategies.parts import optimizer_states
+from dbojax.base import BiasWarning, Channel, Traffic, Tree
 from dbojax.channels import _corrections
 from dbojax.channels.server import ErrorFeedback
 from dbojax.optim import _exchanges
@@ -304,7 +304,7 @@ def _start(inner, rule, key, parts, params):
     finite = node_axis.vmap(_trees.finite)(node_axis.zeros(wide))
     return _LocalState(
         step=jnp.int32(0),
-        inner=strategies._start(inner, params),
+        inner=optimizer_states(inner, params),
         anchor=anchor,
         outer=tuple(rule.outer.init(part.take(anchor)) for part in parts),
         channel=tuple(memories),
@@ -325,6 +325,7 @@ def _warn_of_losses(channel, values, memory, traffic):
             f"Each message holds {100 * traffic.message / whole:.2g} % of the bytes of "
             "the changes, and the workers forget the rest. Write "
             "`dbo.channels.ef14(compressor)`, which adds it to the next message.",
+            BiasWarning,
             stacklevel=4,
         )
 

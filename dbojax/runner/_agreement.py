@@ -10,13 +10,12 @@ from importlib import import_module
 from typing import Any
 
 import jax
-import numpy as np
 
 from dbojax._helpers import _check
 from dbojax._tracing import cache, constants, fingerprint
-from dbojax.base import Algorithm, State, Traffic, Tree
+from dbojax.base import Algorithm, State, Traffic
 from dbojax.nodes import _sites
-from dbojax.runner.batches import Source
+from dbojax.runner.batches import Source, batch_types
 
 ADVICE = "Run the same script with the same arguments and versions in all processes."
 _KEY, _STEP = "`key`", "The traced step"
@@ -37,7 +36,7 @@ def require(
 
     Return whether the callbacks of any process are ``changing`` what the step reads.
     """
-    batch = _batch_types(source, key)
+    batch = batch_types(source, key)
     program, arrays = cache.trace(lambda s, b, key: step(key, s, b), state, batch, key)
     results = program.results.unflatten([0] * program.results.num_leaves)
     parts = jax.tree.leaves(results, lambda part: isinstance(part, Traffic))
@@ -88,16 +87,6 @@ def drift(method: Any, state: State) -> str:
     )
     warnings.warn(message, stacklevel=3)
     return message
-
-
-def _batch_types(source: Source, key: jax.Array) -> Tree:
-    def first(data: Tree) -> Tree:
-        if source.sampler:
-            return source.sampler(key, np.int32(0))
-        return jax.tree.map(lambda rows: rows[0], data[1]) if source.on_host else data
-
-    program, shapes = jax.make_jaxpr(first, return_shape=True)(source.fetch(0, 1))
-    return jax.tree.unflatten(jax.tree.structure(shapes), program.out_avals)
 
 
 def _copies(method: Any, state: State) -> dict[str, Any]:

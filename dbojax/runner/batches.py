@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import checkify
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _pairings, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import InnerBatches, State, Tree
 from dbojax.data.samplers import fresh_rounds
@@ -100,6 +100,25 @@ def source(batches: Tree | Callable, key: jax.Array, replicated, last: int) -> S
         return Source(lambda *_: data, data)
     _, data = traced_sampler(batches, key, last)
     return Source(lambda *_: (), data, batches)
+
+
+def batch_types(source: Source, key: jax.Array) -> Tree:
+    """Return the shapes and dtypes of a step's batch."""
+
+    def first(data: Tree) -> Tree:
+        if source.sampler:
+            return source.sampler(key, np.int32(0))
+        return jax.tree.map(lambda rows: rows[0], data[1]) if source.on_host else data
+
+    program, shapes = jax.make_jaxpr(first, return_shape=True)(source.fetch(0, 1))
+    return jax.tree.unflatten(jax.tree.structure(shapes), program.out_avals)
+
+
+def check_rounds(source: Source, key: jax.Array, rounds: int) -> None:
+    """Warn if the inner rounds of a step would share a minibatch."""
+    is_drawn = rounds > 1 and (source.sampler or source.on_host)
+    if is_drawn and not isinstance(batch_types(source, key), InnerBatches):
+        _pairings.warn(_pairings.of_repeated_batch(rounds))
 
 
 def traced_sampler(

@@ -12,6 +12,7 @@ from jax.experimental import multihost_utils
 
 from dbojax._tracing.fingerprint import named
 from dbojax.base import Metrics, State, Tree
+from dbojax.channels.gossip import has_copies
 from dbojax.runner.history import History
 
 _STEP_SIZES = {
@@ -23,6 +24,10 @@ _UNDER_RULE = (
     "Choose `bounds` within which, ends included, both objectives have finite "
     "derivatives and the lower one is strongly convex in y. If you passed "
     "`upper_step`, lower it."
+)
+_OF_GOSSIP = (
+    " Compressed gossip diverges at any step size if its `gamma` is too large, so "
+    "halve `gamma` first."
 )
 # Small, since a term such as exp(x) soon makes all variables overflow in the same step.
 _GROWN = 100
@@ -139,7 +144,8 @@ class Growth:
             return None
         names, sizes = " and ".join(first), " and ".join(_STEP_SIZES[n] for n in first)
         grew = f"{names} grew first, {_GROWN}-fold by step {steps[row]}."
-        return f"{grew} Lower {sizes}." if has_steps else grew
+        lower = f"Lower {sizes}, or in `compose` the learning rate of {names}."
+        return f"{grew} {lower}" if has_steps else grew
 
 
 def _onset(sizes: np.ndarray) -> tuple[int, float] | None:
@@ -193,6 +199,7 @@ def diverged(
     else:
         advice = growth.advice(step)
         advice = advice or "Lower the step sizes. A schedule below 0 gives NaN."
+        advice += _OF_GOSSIP * (step > 1 and has_copies(state))
     if step == 1:
         advice = (
             "Check the start and the batches: a derivative of an objective may not be "

@@ -14,6 +14,8 @@ from dbojax._helpers import _check, _text
 from dbojax.base import Calls, Traffic, Tree
 from dbojax.runner.diagnostics import problems_of
 
+EXTRA_BYTES = "extra_bytes"  # the metric of `single_level` for a warm-up
+
 
 class Stop(Exception):
     """Exception that ends a run when a callback raises it."""
@@ -28,7 +30,8 @@ class History(Mapping[str, np.ndarray]):
     directed links), ``down_bytes`` (sent by a server to one worker), ``rounds``,
     ``gradients``, ``products``, ``tangents`` and ``solves`` (of one node). ``seconds``
     is the time in the compiled program, without compiling, callbacks and checkpoints.
-    Scores from callbacks are in the last row of each chunk; other rows are NaN.
+    Scores from callbacks are in the last row of each chunk; other rows are NaN. The
+    totals include the ``extra_bytes`` of an uncompressed warm-up.
 
     Args:
         columns: arrays of one length, by name.
@@ -224,7 +227,31 @@ def columns_of(
         len(set(seen)) == len(seen), f"Metrics need different names, got {seen}."
     )
     last = {name: history[name][-1] for name in per_step if name in history}
-    return rows | {name: last.get(name, 0) + count * n for name, n in per_step.items()}
+    rows |= {name: last.get(name, 0) + count * n for name, n in per_step.items()}
+    if has_extra_bytes(metrics):
+        for name, more in _extra_bytes(metrics).items():
+            rows[name] += np.rint(more).astype(np.int64).cumsum()
+    return rows
+
+
+def has_extra_bytes(metrics: Tree) -> bool:
+    """Return whether metrics hold bytes beyond their `Traffic`, which vary by step."""
+    return (
+        isinstance(metrics, dict)
+        and isinstance(metrics.get("traffic"), Traffic)
+        and np.shape(metrics.get(EXTRA_BYTES, ()))[-1:] == (2,)
+    )
+
+
+def _extra_bytes(metrics: dict[str, Any]) -> dict[str, np.ndarray]:
+    """Return these bytes by column; of several runs, the largest."""
+    extra, usual = np.asarray(metrics[EXTRA_BYTES], float), metrics["traffic"]
+    message, total = extra.reshape(len(extra), -1, 2).max(1).T
+    more = {"message_bytes": message, "total_bytes": total}
+    if usual.down and usual.total:  # each worker sends one message, and gets one
+        workers = usual.total / (usual.message + usual.down)
+        more["down_bytes"] = total / workers - message
+    return more
 
 
 def name_of(path: Any) -> str:

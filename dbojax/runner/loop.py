@@ -34,8 +34,8 @@ from dbojax.runner.divergence import (
     magnitudes,
     over_own_rows,
 )
-from dbojax.runner.history import History, columns_of
-from dbojax.runner.sweeps import SweepStep
+from dbojax.runner.history import EXTRA_BYTES, History, columns_of, has_extra_bytes
+from dbojax.runner.sweeps import SweepStep, batches_of
 
 # Steps per chunk if nothing runs between chunks. Each chunk costs the host about a
 # millisecond; in longer ones, a run that diverges would stop later.
@@ -134,7 +134,8 @@ def run(
     """
     _check_inputs(key, state, batches, num_steps, every, measure)
     key = key if _trees.is_key(key) else jax.random.wrap_key_data(key)
-    step, batches = _sources(method, batches)
+    local_steps, rounds = batches_of(method)
+    step, batches = _sources(method, batches, local_steps)
     runs = step.runs if isinstance(step, SweepStep) else None
     state = _trees.arrays(state, "state")
     state = (declared(step).upgraded or (lambda state: state))(state)  # from a pickle
@@ -145,6 +146,7 @@ def run(
     own = batching.adopted if donate else batching.copied
     state = own(_joined.joined_state(step, state), replicated)
     source = batching.source(batches, key, replicated, num_steps - 1)
+    batching.check_rounds(source, key, rounds)
     if checkpoint is None and not callbacks and not source.on_host:
         every = max(every, _LONGEST)
     # Callbacks of the user may change what the step reads, e.g. a learning rate.
@@ -233,15 +235,15 @@ def _check_inputs(key, state, batches, num_steps, every, measure):
     _check.key(key)
 
 
-def _sources(method: Any, batches: Any) -> tuple[Any, Any]:
+def _sources(method: Any, batches: Any, local_steps: int | None) -> tuple[Any, Any]:
     """Return the step function, and the batches; a sweep gets a batch for each run."""
     step = getattr(method, "step", method)
     advice = "Methods are in `dbo.algorithms`, e.g. `soba(problem, ...)`."
     _check.function(step, "method", "key", "state", "batch", advice=advice)
     if not isinstance(step, SweepStep):
-        return step, batching.for_local_steps(batches, declared(step).local_steps)
+        return step, batching.for_local_steps(batches, local_steps)
     axis = int(step.batch_axis == 0)
-    batches = batching.for_local_steps(batches, step.local_steps(), axis)
+    batches = batching.for_local_steps(batches, local_steps, axis)
     return step.drawing(batches) if callable(batches) else (step, batches)
 
 
@@ -406,8 +408,11 @@ def _chunk(
 
     def bare(state, t):
         # The compiler then removes the computation of the metrics.
-        state, metrics = measured(state, t)
-        return state, jax.tree.map(jnp.zeros_like, metrics)
+        state, row = measured(state, t)
+        metrics, sizes = jax.tree.map(jnp.zeros_like, row)
+        if has_extra_bytes(metrics):  # totals count every step
+            metrics[EXTRA_BYTES] = row[0][EXTRA_BYTES]
+        return state, (metrics, sizes)
 
     @jax.jit(inline=True)  # one trace for the shapes and for the loop
     def body(state, t):

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import declared
+from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, State, Tree
 
 
@@ -59,6 +60,15 @@ def sweep(
     return Algorithm(init, step).with_solution(step.solution)._replace(step=step)
 
 
+def batches_of(method: Algorithm | Callable) -> tuple[int | None, int]:
+    """Return the numbers of local steps and inner rounds of a method, or of a step."""
+    step = getattr(method, "step", method)
+    if isinstance(step, SweepStep):
+        return step.batches()
+    level = lower_level(Algorithm(getattr(method, "init", step), step))
+    return declared(step).local_steps, level.rounds
+
+
 class SweepStep(NamedTuple):
     """A step of one method with many configurations."""
 
@@ -85,12 +95,12 @@ class SweepStep(NamedTuple):
         each = jax.vmap(lambda row, state: self.build(row).solution(state))
         return each(self.settings, state)
 
-    def local_steps(self) -> int | None:
-        """Return the number of local steps, which all runs share."""
+    def batches(self) -> tuple[int | None, int]:
+        """Return the numbers of local steps and inner rounds, which all runs share."""
         found = []
         row = jax.tree.map(lambda a: jnp.asarray(a)[0], self.settings)
-        jax.eval_shape(lambda row: found.append(self.build(row).step), row)
-        return declared(found[0]).local_steps
+        jax.eval_shape(lambda row: found.append(self.build(row)), row)
+        return batches_of(found[0])
 
     def drawing(self, sampler: Callable) -> tuple[SweepStep, Callable]:
         """Return the step, and a sampler that draws a batch for each run."""

@@ -22,6 +22,7 @@ from dbojax.solver._personal import PersonalNodes, own_data
 from dbojax.solver._questions import Question, flat
 
 LOSS, NORM = NAMES = "true_loss", "true_hypergradient_norm"
+LOWER = "true_lower_error"  # no score to tune by: it is least where x does not move
 _RESIDUAL = 1e-3  # of z, beyond which the hypergradient is not known
 
 
@@ -34,16 +35,17 @@ class _Tight(_lower.Settings):
 
 
 class Measurement(NamedTuple):
-    """F and the norm of its gradient, or the reason for which they are unknown."""
+    """F, the norm of its gradient and the error of y, or why they are unknown."""
 
     loss: float = math.nan
     norm: float = math.nan
+    lower_error: float = math.nan
     fault: str = ""
 
     @property
     def scores(self) -> dict[str, float]:
-        """Both numbers by the names of their columns."""
-        return {LOSS: self.loss, NORM: self.norm}
+        """The numbers by the names of their columns."""
+        return {LOSS: self.loss, NORM: self.norm, LOWER: self.lower_error}
 
 
 class Truth:
@@ -92,7 +94,8 @@ class Truth:
             return Measurement(fault="the hypergradient is not finite.")
         slack = 4 * self.settings.lower.eps * abs(x)  # the mean may round off a bound
         is_free = ~blocked(x, gradient, low + slack, high - slack)
-        return Measurement(float(end.value), norm(gradient * is_free))
+        error = norm(y - end.y) / (max(norm(y), norm(end.y)) or 1.0)
+        return Measurement(float(end.value), norm(gradient * is_free), error)
 
     def _ask(self, question: Question) -> Any:
         return self.nodes.ask(question)[0]
@@ -133,10 +136,13 @@ def true_scores(
         bounds: ``(low, high)`` of x. The norm leaves out the entries that they block.
 
     Returns:
-        A function from a state to ``true_loss``, :math:`F(x)`, and
-        ``true_hypergradient_norm``, :math:`\|\nabla F(x)\|`. If the lower level cannot
-        be solved, both are NaN, and a warning gives the cause. In float32, the norm
-        has a floor of about 1e-7 of its terms, times the condition of g.
+        A function from a state to ``true_loss``, :math:`F(x)`,
+        ``true_hypergradient_norm``, :math:`\|\nabla F(x)\|`, and ``true_lower_error``,
+        :math:`\|y - y^\star(x)\| / \max(\|y\|, \|y^\star(x)\|)`. Here y is the nodes'
+        mean in ``method.solution``, or all its rows if y is personal. If the lower
+        level cannot be solved, all three are NaN, and a warning gives the cause. In
+        float32, the norm has a floor of about 1e-7 of its terms, times the condition
+        of g.
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, t: (y - t) ** 2, lambda x, y, t: (y - x) ** 2)

@@ -9,7 +9,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax.algorithms import Phase, compose
-from dbojax.algorithms.compose import size_at
+from dbojax.algorithms._step_sizes import size_at
 from dbojax.nodes import _participants
 
 A, C, S, KEY = dbo.algorithms, dbo.channels, dbo.strategies, jax.random.key(0)

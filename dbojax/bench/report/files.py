@@ -10,6 +10,7 @@ from dbojax.bench import _predictor, experiment_files
 from dbojax.bench._outcomes import Comparison, Tables
 from dbojax.bench.directory import Directory
 from dbojax.bench.report import figures, formats, learned, page, tables
+from dbojax.solver import _truth
 
 _FIGURES = "curves", "sweep", "tuning"
 _TEXTS = "results.csv", "tuning.csv", "summary.md", "summary.tex", "report.html"
@@ -76,6 +77,7 @@ def _trials(results: Tables) -> Iterable[dict[str, Any]]:
 def _csv(rows: Iterable[Mapping[str, Any]], first: list[str]) -> bytes:
     rows = list(rows)
     header = list(dict.fromkeys([*first, *(name for row in rows for name in row)]))
+    header.sort(key=lambda name: name == _truth.LOWER)  # the others keep their places
     return _text.csv_bytes([header, *(map(row.get, header) for row in rows)])
 
 

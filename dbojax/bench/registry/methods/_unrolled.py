@@ -63,7 +63,7 @@ def _fg2u_plus(
         windows=windows,
         depth=depth,
         inner=s.solver(inner_steps),
-        channel=channels.server(s.compressor),
+        compressor=s.compressor,
     )
 
 

@@ -1,0 +1,157 @@
+"""Measure what an optimizer, a projection or a channel does to tiny arrays.
+
+Each probe takes the shapes of one node's variable. Its result is None if the part
+cannot run on its own, e.g. with traced settings, fixed shapes or extra arguments.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple, ParamSpec, TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from dbojax._helpers import _trees
+from dbojax._tracing import cache as programs
+from dbojax._tracing import rules
+from dbojax.base import Channel, State, Tree
+
+P, T = ParamSpec("P"), TypeVar("T")
+
+ENTRIES = 64  # up to which a probe keeps the shapes
+_LARGE = 1e3  # beyond the usual thresholds of clipping
+_UPDATES = 64  # a warm-up or an accumulation starts with zeros
+_BLOCKS, _EXCHANGES = 16, 2048  # in which top-1 sends each entry many times
+
+
+def optional(probe: Callable[P, T]) -> Callable[P, T | None]:
+    """Let a probe return None in place of any error."""
+
+    @functools.wraps(probe)
+    def attempt(*args: P.args, **kwargs: P.kwargs) -> T | None:
+        try:
+            return probe(*args, **kwargs)
+        except Exception:  # a fault of the part shows in the real call
+            return None
+
+    return attempt
+
+
+def _computed(f: Callable, *args: Tree) -> Tree:
+    """Return ``f(*args)`` in NumPy, also while the caller is traced."""
+    return jax.tree.map(lambda a: np.asarray(a, float), programs.jit(f).now(*args))
+
+
+def _samples(like: Tree, *front: int) -> Tree:
+    """Draw skewed values, on which the errors of an odd function do not cancel."""
+    rng = np.random.default_rng(0)
+
+    def of_leaf(leaf: Any) -> np.ndarray:
+        cut = tuple(min(length, 2) for length in leaf.shape)
+        values = rng.exponential(
+            size=front + (cut if leaf.size > ENTRIES else leaf.shape)
+        )
+        return (values - 1).astype(jnp.promote_types(leaf.dtype, jnp.float32))
+
+    return jax.tree.map(of_leaf, like)
+
+
+def _rms(values: np.ndarray) -> float:
+    return float(np.linalg.norm(values) / max(values.size, 1) ** 0.5)
+
+
+@optional
+def reshapes(tx: optax.GradientTransformation, like: Tree) -> bool:
+    """Return whether updates of another shape than the directions depend on them."""
+
+    def misfits(direction: Tree, params: Tree) -> list[jax.Array]:
+        updates, _ = tx.update(direction, tx.init(params), params)
+        pairs = zip(*map(jax.tree.leaves, (updates, direction)), strict=True)
+        return [update for update, given in pairs if jnp.size(update) != given.size]
+
+    return rules.reads(misfits, like, like)
+
+
+@optional
+def is_nonlinear(tx: optax.GradientTransformation, like: Tree) -> bool:
+    """Return whether the mean of two nodes' updates differs from that of their mean."""
+
+    def moves(directions: Tree, params: Tree) -> Tree:
+        def step(state: State, direction: Tree) -> tuple[State, Tree]:
+            return tx.update(direction, state, params)[::-1]
+
+        return jax.lax.scan(step, tx.init(params), directions)[1]
+
+    two = _samples(like, 2, _UPDATES)
+    three = jax.tree.map(lambda a: _LARGE * np.stack([*a, a.mean(0)]), two)
+    found = _computed(jax.vmap(moves, (0, None)), three, _samples(like))
+    # The tolerances are for a momentum in bfloat16, and for a large weight decay.
+    return any(
+        _rms((a + b) / 2 - mean) > 0.02 * _rms(a - b) + 1e-5 * _rms(mean)
+        for a, b, mean in jax.tree.leaves(found)
+    )
+
+
+@optional
+def couples(project: Callable[[Tree], Tree], like: Tree) -> bool:
+    """Return whether an entry of a projection depends on other entries."""
+
+    def gaps(samples: Tree) -> jax.Array:
+        a, b, coin = (
+            jax.tree.map(lambda s, i=i: _LARGE * s[i], samples) for i in range(3)
+        )
+
+        def mixed(*both: Tree) -> Tree:
+            return jax.tree.map(lambda c, a, b: jnp.where(c > 0, a, b), coin, *both)
+
+        apart = mixed(project(a), project(b))
+        gap = _trees.difference(project(mixed(a, b)), apart)
+        return jnp.any(abs(_trees.ravel(gap)) > 1e-3 * abs(_trees.ravel(apart)))
+
+    return bool(_computed(jax.vmap(gaps), _samples(like, 16, 3)).any())
+
+
+class Errors(NamedTuple):
+    """The errors of a channel's means, relative to the workers' values."""
+
+    bias: float  # of their time average, beyond its noise, if the true mean is zero
+    floor: float  # of each one, long after all workers have agreed on a constant
+    loss: float  # of their sum, long after the values have returned to zero
+
+
+@optional
+def errors(channel: Channel, like: Tree, n: int) -> Errors:
+    """Send three sequences of values from n workers."""
+    if _trees.size(like) > ENTRIES:
+        like = jax.ShapeDtypeStruct((ENTRIES,), np.float32)
+
+    def means(v: Tree, factors: jax.Array) -> jax.Array:
+        def send(state: State, given: tuple) -> tuple[State, jax.Array]:
+            key, factor = given
+            mean, state, _ = channel.send(key, _trees.scaled(factor, v), state)
+            return state, _trees.ravel(_trees.first(mean))
+
+        keys = jax.random.split(jax.random.key(0), _EXCHANGES)
+        start = channel.init(optax.tree.zeros_like(v))
+        return jax.lax.scan(send, start, (keys, factors))[1]
+
+    # The errors of two opposite values would cancel, and those of many average out.
+    is_kept = 3 <= n <= 32 if channel.kind == "server" else n <= 256
+    v = _samples(like, n if is_kept else 8)
+    v = jax.tree.map(lambda a: np.stack([a - a.mean(0), 0 * a + a[0], a]), v)
+    factors = np.ones((3, _EXCHANGES), np.float32)
+    factors[2] = np.pad([0, 1, -0.3, -0.7], (0, _EXCHANGES - 4))
+    each = functools.partial(jax.lax.map, lambda given: means(*given))
+    balanced, agreed, pulse = _computed(each, (v, factors))
+    late = slice(_EXCHANGES // 2, None)
+    blocks = balanced[late].reshape(_BLOCKS, -1, balanced.shape[1]).mean(1)
+    value = np.concatenate([leaf[1, 0].ravel() for leaf in jax.tree.leaves(v)])
+    return Errors(
+        bias=_rms(blocks.mean(0)) - 4 * _rms(blocks.std(0)) / _BLOCKS**0.5,
+        floor=_rms(agreed[late] - value) / _rms(value),
+        loss=_rms(pulse.sum(0)),
+    )

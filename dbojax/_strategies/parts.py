@@ -1,0 +1,121 @@
+"""The traits of strategies, and the local step that they share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _pairings, _trees
+from dbojax._helpers._traits import copy_with, declare, declared
+from dbojax._helpers._trees import repeat_numbers
+from dbojax.base import Channel, State, Strategy, Traffic, Tree
+
+
+class Sides(NamedTuple):
+    """A strategy with a server as its computations around the exchange, at one node."""
+
+    channel: Channel
+    init: Callable[[Tree], tuple[State, State]]  # v -> (common state, a worker's)
+    send: Callable[[Tree, State], tuple[Tree, State]]  # of a direction, at a worker
+    move: Callable[..., tuple[Tree, State]]  # (mean, common state, v) -> (v, state)
+
+
+def with_traits(init: Callable, update: Callable, **traits: Any) -> Strategy:
+    """Return a strategy whose two functions have these traits."""
+    declare(update, **traits, wrapped=False)
+    return Strategy(copy_with(init, **traits), update)
+
+
+def traits_of(strategy: Strategy) -> dict[str, Any]:
+    """Return the facts that either function has, and the substitutes that both have."""
+    init, update = declared(strategy.init), declared(strategy.update)
+    return {
+        "replicas": update.replicas or init.replicas,
+        "projection": update.projection or init.projection,
+        "common": update.common and init.common,
+        "sides": update.sides if update.sides is init.sides else None,
+    }
+
+
+def sides_of(strategy: Strategy) -> Sides | None:
+    """Return the sides of a strategy, if real clients can run it."""
+    return traits_of(strategy)["sides"]
+
+
+def projection_of(strategy: Strategy) -> Callable[[Tree], Tree] | None:
+    """Return the projection with which each update of a strategy ends, if any."""
+    return traits_of(strategy)["projection"]
+
+
+def is_common(strategy: Strategy) -> bool:
+    """Return whether one row may stand for all nodes after each update."""
+    return traits_of(strategy)["common"]
+
+
+def has_replicas(strategy: Strategy) -> bool:
+    """Return whether a strategy is `allreduce`, or wraps it."""
+    return bool(traits_of(strategy)["replicas"])
+
+
+def is_silent(strategy: Strategy, v: Tree) -> bool:
+    """Return whether a strategy sends nothing, given the shapes of its variable."""
+
+    def traffic(v: Tree) -> Traffic:
+        return strategy.update(jax.random.key(0), v, v, strategy.init(v))[2]
+
+    return not (is_common(strategy) or any(jax.eval_shape(traffic, v)))
+
+
+def checked(init: Callable, *rules: _pairings.Rule) -> Callable[[Tree], State]:
+    """Return an ``init`` that also warns, and so does in every wrapper around it."""
+    check = _pairings.checker(*rules)
+
+    def init_and_check(v: Tree) -> State:
+        state = init(v)
+        if jax.tree.leaves(v):
+            like = nodes.one(_joined.shapes(v))
+            check(like, nodes.count(v), _trees.is_traced(v))
+        return state
+
+    return _joined.marked(init_and_check, init)
+
+
+class _Plain(NamedTuple):
+    """State of a strategy that stores nothing but the states of its parts."""
+
+    channel: State
+    optimizer: State
+
+
+def optimizer_states(optimizer, v):
+    """Return the transform's initial state at each node, with different random keys."""
+
+    def start(v, node):
+        return _trees.reseed(_joined.transform(optimizer).init(v), node)
+
+    return nodes.vmap(start)(v, nodes.own(np.arange(nodes.count(v)), v))
+
+
+def local_step(optimizer, direction, state, v, **extra):
+    """Apply the optax transform at each node; return the step and the new state."""
+
+    def update(direction, state, v, extra):
+        return optimizer.update(direction, state, v, **extra)
+
+    state = repeat_numbers(state, len(jax.tree.leaves(v)[0]))
+    return nodes.vmap(update)(direction, state, v, extra)
+
+
+def added(v, change):
+    """Return ``v + change`` in the dtypes of v; a float64 change would widen them."""
+    return jax.tree.map(lambda a, b: (a + b).astype(a.dtype), v, change)
+
+
+def checked_parts(channel: Channel, optimizer: Any) -> Any:
+    """Check the types of two parts; return the optimizer for joined variables."""
+    _check.kind(channel, Channel, "channel", "dbo.channels.exact(mix)")
+    return _joined.transform(_check.optimizer(optimizer))

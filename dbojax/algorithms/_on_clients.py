@@ -1,0 +1,99 @@
+"""The step of a composed method, as real clients run it."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple, NoReturn
+
+import jax
+
+from dbojax._helpers import _trees
+from dbojax._helpers._traits import refuse_wrappers
+from dbojax.algorithms import _tie
+from dbojax.algorithms._phases import (
+    numbered_keys,
+)
+from dbojax.algorithms._server_step import ServerStep
+from dbojax.base import (
+    InnerBatches,
+    Oracle,
+    State,
+    Strategy,
+    Tree,
+    Variables,
+)
+from dbojax.oracles import Estimated
+
+
+class _Replica(NamedTuple):
+    """The part of a `BilevelState` that is equal at all workers."""
+
+    x: Tree
+    y: Tree
+    z: Tree
+    strategies: dict[str, State]
+
+
+def server_step_of(
+    oracle: Oracle, sides: dict, participants: int | None, tie: Any
+) -> ServerStep:
+    """Return a step that is one exchange with a server, for real clients."""
+
+    def variables(replica):
+        return Variables(replica.x, replica.y, replica.z)
+
+    def each(function: str, *arguments) -> tuple[dict, dict]:
+        """Call a function of each strategy; return the first and the second results."""
+        pairs = {
+            n: getattr(s, function)(*(a[n] for a in arguments))
+            for n, s in sides.items()
+        }
+        return {n: p[0] for n, p in pairs.items()}, {n: p[1] for n, p in pairs.items()}
+
+    def init(x, y):
+        z, memory = oracle.init(x, y)
+        common, own = each("init", Variables(x, y, z)._asdict())
+        return _Replica(x, y, z, common), (memory, own)
+
+    def keys(key):
+        key_phase, key_mask = numbered_keys(key, 2)
+        moves = zip(("oracle", *sides), numbered_keys(key_phase, 4), strict=True)
+        return dict(moves, participants=key_mask)
+
+    def work(key, worker, replica, state, batch):
+        key, (memory, own) = _trees.threefry(keys(key)["oracle"]), state
+        if isinstance(batch, InnerBatches) and not Estimated.within(memory):
+            batch = batch.outer
+        key = jax.random.fold_in(key, worker)
+        directions, memory = oracle.directions(key, *variables(replica), memory, batch)
+        return send(Variables(*directions)._asdict(), (memory, own))
+
+    def send(directions, state):
+        signals, own = each("send", directions, state[1])
+        return signals, (state[0], own)
+
+    def move(replica, means):
+        moved, common = each("move", means, replica.strategies, replica._asdict())
+        moved["y"] = _tie.moved(tie, moved["y"], replica.y, replica.z)
+        return _Replica(**moved, strategies=common)
+
+    return ServerStep(
+        {name: side.channel for name, side in sides.items()},
+        participants,
+        init,
+        keys,
+        work,
+        move,
+        variables,
+        needs=variables,
+        rehearse=send,
+    )
+
+
+def refuse(moves: dict[str, Strategy], x: Tree, y: Tree) -> NoReturn:
+    """Say why real clients cannot run the method of these strategies."""
+    for name, strategy in moves.items():
+        refuse_wrappers("real clients", f"the strategy of {name}", strategy)
+    raise ValueError(
+        "`method` must be of the SOBA family with a server: one `Phase` of one round "
+        "of `dbo.strategies.allreduce`, without `local_steps`, `shared` and `known`."
+    )
