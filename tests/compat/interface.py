@@ -29,7 +29,7 @@ import dbojax.bench.sources
 import dbojax.cli
 from docs import public
 
-COMMANDS = "", "bench", "reproduce", "launch", "influence", "solve"
+COMMANDS = "", "bench", "reproduce", "launch", "influence", "solve", "plot"
 SIZES = "short", "default", "full"
 
 

@@ -1,4 +1,4 @@
-"""Half-finished states of the "+" forms, as dbojax and other serializers save them.
+"""Half-finished states of methods, as dbojax and other serializers save them.
 
 In a checkout of the release, this writes the files that `test_serialized.py` opens:
 
@@ -34,6 +34,14 @@ BOTH = [f"{name}+lower_step+local_steps" for name in NAMES[1:]]
 VARIANTS = [
     *((f"{name}+{option}", "one") for name in NAMES[1:] for option in OPTIONS),
     *itertools.product([*BOTH, "control_variates"], ["one", "mesh"]),
+]
+# The states that add649a2 added.
+COMPOSED = [
+    *itertools.product(
+        ["compose+local_steps", "compose+tie", "personal"], ["one", "mesh"]
+    ),
+    ("compose+local_steps+tie", "one"),
+    ("strategies", "one"),
 ]
 
 
@@ -81,11 +89,44 @@ def with_control_variates(mesh):
     return step, (params, tx.init(params))
 
 
+def composed(name, added):
+    A, S, sgd = dbo.algorithms, dbo.strategies, optax.sgd(0.02, 0.5)
+    server = dbo.channels.ef14(BLOCKS(), BLOCKS())
+    if name == "personal":
+        return A.personal(
+            PROBLEM,
+            channel=server,
+            upper_step=optax.adam(0.1),
+            participants=2,
+            bounds=(-1, 1),
+        )
+    mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
+    gossip = dbo.channels.choco(mix, BLOCKS(), 0.5)
+    if name == "strategies":
+        x = S.moving_average(S.diffusion_atc(gossip, sgd), 0.5)
+        phase = A.Phase(x, S.nids(gossip, sgd), S.gradient_push(mix, sgd))
+    elif "local_steps" in added:
+        phase = A.Phase(*[S.allreduce(server, sgd)] * 3)
+    else:
+        phase = A.Phase(*[S.gradient_tracking(gossip, sgd)] * 3)
+    options = {option: {"local_steps": 2, "tie": 0.05}[option] for option in added}
+    oracle = dbo.oracles.penalty(PROBLEM, 2.0) if "tie" in added else None
+    return A.compose(PROBLEM, oracle or dbo.oracles.soba(PROBLEM), phase, **options)
+
+
+def begun(method, x, mesh):
+    if mesh:
+        return method.step, dbo.start(method, x, x, mesh, 4)
+    return method.step, method.init(*dbo.replicate((x, x), 4))
+
+
 def start(name, mesh=None, **options):
     """Return a step and its first state, whose first field is x."""
     name, *added = name.split("+")
     if name == "control_variates":
         return with_control_variates(mesh)
+    if name not in NAMES:
+        return begun(composed(name, added), variable(2), mesh)
     if name == "cd_adam_plus":
         place = {"mesh": mesh} if mesh else {"axis_name": None}
         tx = optimizer(**place, **options)
@@ -109,9 +150,7 @@ def start(name, mesh=None, **options):
     if "local_steps" in added:
         options.pop("inner_steps", None)
     method = getattr(dbo.algorithms, name)(PROBLEM, STEPS, **options)
-    if mesh:
-        return method.step, dbo.start(method, x, x, mesh, 4)
-    return method.step, method.init(*dbo.replicate((x, x), 4))
+    return begun(method, x, mesh)
 
 
 def solve(step, state, mesh=None, steps=STEPS, **options):
@@ -150,7 +189,8 @@ def record(directory, name, mesh):
 
 def main(path):
     with tempfile.TemporaryDirectory() as top, tarfile.open(path, "w:xz") as archive:
-        for name, place in [*VARIANTS, *itertools.product(NAMES, ["one", "mesh"])]:
+        plain = itertools.product(NAMES, ["one", "mesh"])
+        for name, place in [*COMPOSED, *VARIANTS, *plain]:
             record(Path(top, name, place), name, four() if place == "mesh" else None)
         for file in Path(top).rglob("commit_success.txt"):
             file.write_text(file.read_text().replace(top, ""))

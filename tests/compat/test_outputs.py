@@ -1,6 +1,6 @@
-"""Output directories of 2be1587 (v0_3) to d83c95ec (v0_7).
+"""Output directories of 2be1587 (v0_3) to add649a2 (v0_8).
 
-The last two lack their figures. Their runs are kept, but computed again.
+The last three lack their figures. Their runs are kept, but computed again.
 """
 
 import itertools
@@ -19,7 +19,7 @@ from tests.compat import bench_program, outputs
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
-RELEASES = "v0_3", "v0_4", "v0_5", "v0_6", "v0_7"
+RELEASES = "v0_3", "v0_4", "v0_5", "v0_6", "v0_7", "v0_8"
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 
@@ -92,8 +92,7 @@ def test_stored_models_predict_the_same(label, top):
     ("top", "name"),
     [
         *itertools.product(RELEASES[:3], outputs.FILES),
-        ("v0_6", "single"),
-        ("v0_7", "single"),
+        *itertools.product(RELEASES[3:], ["single"]),
     ],
     indirect=["top"],
 )

@@ -1,4 +1,4 @@
-"""States of 6792300e (v0_5) to d83c95ec (v0_7) resume from all serializers."""
+"""States of 6792300e (v0_5) to add649a2 (v0_8) resume from all serializers."""
 
 import contextlib
 import doctest
@@ -127,6 +127,33 @@ def test_all_files_give_one_state_and_it_resumes(name, place, top):
             assert history["upper"][-1] < history["upper"][LAST - 1]
         else:
             assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
+
+
+@pytest.fixture(scope="module")
+def latest(tmp_path_factory):
+    return unpack("v0_8", "serialized", tmp_path_factory.mktemp("v0_8"))
+
+
+@pytest.mark.parametrize(
+    ("name", "place"),
+    [
+        *serialized.COMPOSED,
+        *serialized.VARIANTS,
+        *itertools.product(serialized.NAMES, ["one", "mesh"]),
+    ],
+)
+def test_states_of_add649a2_open_unchanged_and_resume(name, place, latest):
+    directory, is_composed = latest / name / place, (name, place) in serialized.COMPOSED
+    _, like, _ = given = start(name, place)
+    half, end = pickle.loads((directory / "arrays").read_bytes())
+    _, state = dbo.restore(directory / "run", like)
+    assert_equal(arrays(state), half)
+    assert_equal(state, *unchanged(directory, like), *migrated(directory, like))
+    table = np.genfromtxt(directory / "run/history.csv", delimiter=",", names=True)
+    last, history = serialized.solve(*given, checkpoint=directory / "run")
+    assert history["seconds"][:LAST].tolist() == table["seconds"].tolist()
+    if is_composed:  # the "+" forms run with the defaults of d83c95ec
+        assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
 
 
 def test_a_state_without_a_measured_penalty_resumes_with_one_half(top):
