@@ -22,10 +22,10 @@ from dbojax.base import Channel, State, Tree
 
 P, T = ParamSpec("P"), TypeVar("T")
 
-ENTRIES = 64  # up to which a probe keeps the shapes
+ENTRIES = 256  # up to which a probe keeps the shapes; one block of `blockwise`
 _LARGE = 1e3  # beyond the usual thresholds of clipping
 _UPDATES = 64  # a warm-up or an accumulation starts with zeros
-_BLOCKS, _EXCHANGES = 16, 2048  # in which top-1 sends each entry many times
+_BLOCKS, _EXCHANGES = 16, 2048  # in which top-1 sends each entry several times
 
 
 def optional(probe: Callable[P, T]) -> Callable[P, T | None]:
@@ -73,7 +73,9 @@ def reshapes(tx: optax.GradientTransformation, like: Tree) -> bool:
         pairs = zip(*map(jax.tree.leaves, (updates, direction)), strict=True)
         return [update for update, given in pairs if jnp.size(update) != given.size]
 
-    return rules.reads(misfits, like, like)
+    return bool(jax.eval_shape(misfits, like, like)) and rules.reads(
+        misfits, like, like
+    )
 
 
 @optional
@@ -118,8 +120,8 @@ def couples(project: Callable[[Tree], Tree], like: Tree) -> bool:
 class Errors(NamedTuple):
     """The errors of a channel's means, relative to the workers' values."""
 
-    bias: float  # of their time average, beyond its noise, if the true mean is zero
-    floor: float  # of each one, long after all workers have agreed on a constant
+    bias: float  # of their time average, if the true mean is zero
+    floor: float  # that remains long after all workers have agreed on a constant
     loss: float  # of their sum, long after the values have returned to zero
 
 
@@ -147,11 +149,21 @@ def errors(channel: Channel, like: Tree, n: int) -> Errors:
     factors[2] = np.pad([0, 1, -0.3, -0.7], (0, _EXCHANGES - 4))
     each = functools.partial(jax.lax.map, lambda given: means(*given))
     balanced, agreed, pulse = _computed(each, (v, factors))
-    late = slice(_EXCHANGES // 2, None)
-    blocks = balanced[late].reshape(_BLOCKS, -1, balanced.shape[1]).mean(1)
     value = np.concatenate([leaf[1, 0].ravel() for leaf in jax.tree.leaves(v)])
-    return Errors(
-        bias=_rms(blocks.mean(0)) - 4 * _rms(blocks.std(0)) / _BLOCKS**0.5,
-        floor=_rms(agreed[late] - value) / _rms(value),
-        loss=_rms(pulse.sum(0)),
-    )
+    late = slice(_EXCHANGES // 2, None)
+    floor = _floor(agreed[late] - value) / _rms(value)
+    return Errors(_bias(balanced[late]), floor, _rms(pulse.sum(0)))
+
+
+def _bias(errors: np.ndarray) -> float:
+    """Return the size of the mean of (exchanges, entries); 0 if it may be noise."""
+    entries = errors.shape[1]
+    blocks = errors.reshape(_BLOCKS, -1, entries).mean(1)
+    mean, noise = _rms(blocks.mean(0)), _rms(blocks.std(0)) / _BLOCKS**0.5
+    return mean * (mean > (1.2 + 4 / entries**0.5) * noise)
+
+
+def _floor(errors: np.ndarray) -> float:
+    """Return the size of single errors, or of their sums if they accumulate."""
+    sums = errors.reshape(-1, _BLOCKS, errors.shape[1]).sum(1)
+    return max(_rms(errors), _rms(sums))

@@ -147,7 +147,8 @@ def copy_with(function: Callable, **traits: Any) -> Callable:
 
 def refuse_wrappers(option: str, argument: str, component: Any) -> None:
     """Name a function of a component that ``option`` would skip, if it is a user's."""
-    for field, function in zip(component._fields, _functions(component), strict=False):
+    for field in component._fields[1::-1]:  # `Traits.on` also copies `init`
+        function = getattr(component, field)
         while isinstance(function, functools.partial):
             function = function.func
         is_ours = str(getattr(function, "__module__", "")).startswith("dbojax.")

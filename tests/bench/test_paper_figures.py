@@ -42,6 +42,9 @@ def test_the_columns(swept):
     x, _ = outcome.solutions[0]
     spread = outcome.final("consensus_x")[0]
     assert spread == pytest.approx(np.linalg.norm(x - x.mean(0)), 1e-4)
+    header = (out / "results.csv").read_text("utf-8").splitlines()[0]
+    assert header.endswith(",nodes,true_lower_error")
+    assert frame.true_lower_error.between(0, 2, "neither").all()
     assert "true loss" in str(results)
     assert dbo.bench.read(out / "experiment.toml")[0].true_scores
     assert results.figure().axes[0].get_xlabel() == "steps"  # one node sends nothing

@@ -82,7 +82,7 @@ def test_failures_name_their_causes(key):
 
 
 @pytest.mark.parametrize("name", ["int8", "sign", "blockwise"])
-def test_a_derivative_through_a_quantizer_is_refused(name, key):
+def test_a_derivative_through_a_quantizer_warns(name, key):
     channel, x = dbo.channels.server(getattr(dbo.compressors, name)()), jnp.arange(8.0)
 
     def sent(x):
@@ -96,7 +96,7 @@ def test_a_derivative_through_a_quantizer_is_refused(name, key):
         hyper = H.forward(PROBLEM, lambda key, x, y, batch: solve(x))
         return jax.eval_shape(hyper.estimate, key, x, x, (), 1.0)[0]
 
-    with pytest.raises(ValueError, match="compresses values that depend on x"):
+    with pytest.warns(dbo.BiasWarning, match="compresses values that depend on x"):
         trace(sent)
     for fine in (
         straight,
@@ -106,9 +106,26 @@ def test_a_derivative_through_a_quantizer_is_refused(name, key):
         assert trace(fine).shape == x.shape
 
 
-def test_online_refuses_an_optimizer_that_stores_x(key):
-    problem, x = dbo.Problem(*[PROBLEM.upper] * 2), jnp.array(0.1)
+def test_the_rate_of_sign_descent_has_its_derivative(key):
+    sign, goal = dbo.compressors.sign(), jnp.array([2.0, -3.0, 4.0, 2.5])
+
+    def solver(key, x, y, b):
+        def step(_, y):
+            return y - x * sign.decompress(sign.compress(key, y - b), y)
+
+        return jax.lax.fori_loop(0, 5, step, y)
+
+    loss = jax.jit(lambda x: PROBLEM.upper(x, solver(key, x, 0 * goal, goal), goal))
+    with pytest.warns(dbo.BiasWarning, match="compresses"):
+        found = H.forward(PROBLEM, solver).estimate(key, 0.05, 0 * goal, (), goal)[0]
+    assert float(found) == pytest.approx(float(loss(0.051) - loss(0.049)) / 0.002, 1e-3)
+
+
+def test_online_warns_of_a_stored_x_and_is_right_while_x_stays(key):
+    problem, x = dbo.Problem(*[lambda x, y, b: (y - b) ** 2 / 2] * 2), jnp.array(0.1)
     inner = H.descent(problem, lambda x: optax.inject_hyperparams(optax.sgd)(x), 1)
     hyper = H.online_forward_gradient(problem, inner, episode=10, directions=1)
-    with pytest.raises(ValueError, match="inject_hyperparams"):
-        hyper.estimate(key, x, x, hyper.init(x, x), 1.0)
+    estimate = jax.jit(lambda state: hyper.estimate(key, x, 0 * x, state, 1.0))
+    with pytest.warns(dbo.BiasWarning, match="inject_hyperparams"):
+        found = estimate(estimate(hyper.init(x, 0 * x))[2])[0]
+    assert found == pytest.approx(-2 * 0.9**3)  # of (1 - x)^4 / 2

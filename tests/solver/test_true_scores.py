@@ -24,14 +24,23 @@ def measured(method, x, problem=PROBLEM, **options):
 
 def test_shared_personal_bounded_and_large():
     x = jnp.array([1.0, 5.0])
-    assert measured(SHARED, x) == pytest.approx([2.5, 2.5**0.5])
-    assert measured(SHARED, x, bounds=(1, 5)) == pytest.approx([2.5, 2.5**0.5])
-    assert measured(SHARED, x, bounds=(x, None)) == pytest.approx([2.5, 0.5])
-    assert measured(SHARED, jnp.zeros(400)) == pytest.approx([400, 20])
+    assert measured(SHARED, x) == pytest.approx([2.5, 2.5**0.5, 1])
+    assert measured(SHARED, x, bounds=(1, 5)) == pytest.approx([2.5, 2.5**0.5, 1])
+    assert measured(SHARED, x, bounds=(x, None)) == pytest.approx([2.5, 0.5, 1])
+    assert measured(SHARED, jnp.zeros(400)) == pytest.approx([400, 20, 0])
     own = dbo.algorithms.single_loop(
         PROBLEM, x=MOVE, y=local_update(), z=local_update()
     )
-    assert measured(own, jnp.array([3.0])) == pytest.approx([2, 2])
+    assert measured(own, jnp.array([3.0])) == pytest.approx([2, 2, 1])
+    # At x = 3, the shared solution is 1.5, and the personal ones are 3 and 1.
+    for method, y, error in (
+        (SHARED, [1, 1], 1 / 3),
+        (SHARED, [6, 6], 0.75),
+        (own, [3, 4], 0.6),
+    ):
+        state = method.init(jnp.full((2, 1), 3.0), jnp.array(y, float)[:, None])
+        scores = dbo.true_scores(PROBLEM, method, DATA)(state)
+        assert scores["true_lower_error"] == pytest.approx(error)
 
 
 def test_a_run_measures_each_seed_and_pays_nothing(key):

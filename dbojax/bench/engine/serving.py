@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import jax
 
+from dbojax.base import BiasWarning
 from dbojax.bench.engine import parcels
 
 # ("steps", count), ("stdout", text), ("stderr", text) or ("warning", arguments)
@@ -128,8 +129,9 @@ def _captured(tell: Callable[[Event], Any]) -> Iterator[None]:
             return len(text)
 
     def show(message: Any, category: type, file: str, line: int, *_: Any) -> None:
-        built_in = next(c for c in category.__mro__ if c.__module__ == "builtins")
-        tell(("warning", (str(message), built_in, file, line)))
+        modules = "builtins", BiasWarning.__module__  # which the caller can import
+        known = next(c for c in category.__mro__ if c.__module__ in modules)
+        tell(("warning", (str(message), known, file, line)))
 
     streams: Any = Stream("stdout"), Stream("stderr")
     with (

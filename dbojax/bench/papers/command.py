@@ -6,10 +6,12 @@ import argparse
 import functools
 import json
 import sys
+import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from dbojax._helpers import _check, _text
+from dbojax.base import BiasWarning
 from dbojax.bench import command
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import PAPERS, Measurement, Paper, Table, reproducing
@@ -91,6 +93,13 @@ def _duration(seconds: float) -> str:
 
 def main(flags: argparse.Namespace) -> int:
     """Run the command. Its exit status is 0 also if a claim is not reproduced."""
+    with warnings.catch_warnings():
+        if flags.paper in PAPERS:  # their baselines are biased on purpose
+            warnings.simplefilter("ignore", BiasWarning)
+        return _main(flags)
+
+
+def _main(flags: argparse.Namespace) -> int:
     paper = components.look_up("paper", PAPERS, flags.paper).value
     message = f"{flags.paper} must be a `dbojax.bench.papers.Paper`."
     _check.that(isinstance(paper, Paper), message)

@@ -1,8 +1,4 @@
-"""Property tests for custom compressors, channels and hypergradient estimators.
-
-Each check raises an ``AssertionError`` that names the violated guarantee, the measured
-error and its bound.
-"""
+"""Checks of compressors, channels and hypergradient estimators."""
 
 from __future__ import annotations
 
@@ -15,16 +11,7 @@ import numpy as np
 
 from dbojax import nodes
 from dbojax._helpers import _check
-from dbojax._tracing.collectives import wire
 from dbojax.base import Channel, Compressor, Hypergradient, Problem
-
-__all__ = [
-    "check_channel",
-    "check_compressor",
-    "check_hypergradient",
-    "check_law",
-    "wire",
-]
 
 _SAMPLES = 2000  # messages of each vector, for the means of random compressors
 
