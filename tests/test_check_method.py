@@ -43,10 +43,21 @@ def hessian_at_the_start(problem):
 
     def directions(key, x, y, z, state, batch):
         (d_x, d_y, _), state = inner.directions(key, x, y, z, state, batch)
-        product = jax.hessian(problem.lower, 1)(x, 0 * y, batch) @ z
-        return (d_x, d_y, product - jax.grad(problem.upper, 1)(x, y, batch)), state
+        product = jax.hessian(problem.lower, 1)(x, 0 * y, batch.lower) @ z
+        return (
+            d_x,
+            d_y,
+            product - jax.grad(problem.upper, 1)(x, y, batch.upper),
+        ), state
 
     return inner._replace(directions=directions)
+
+
+def swapped_levels(problem):
+    inner = dbo.oracles.soba(problem)
+    return inner._replace(
+        directions=lambda *a: inner.directions(*a[:-1], dbo.Batch(*a[-1][::-1]))
+    )
 
 
 def leaky_tracking(channel, optimizer):
@@ -80,6 +91,10 @@ RIGHT = {
         {"kind": "personal"},
     ),
     "one level": (one_level(C.ef14(TOP)), {"kind": "single_level"}),
+    "fg2u": (
+        lambda p: A.fg2u(p, upper_step=0.02, lower_step=0.5, inner_steps=30),
+        {"kind": "personal", "steps": 1000},
+    ),
     "c2dfb": lambda p: A.c2dfb(p, graph=RING, penalty=200.0, **SIZES),
     "rabo": (
         lambda p: dbo.federated.rabo(p, capacities=[1.0] * 6, **SIZES),
@@ -91,7 +106,7 @@ WRONG = {
     "no error feedback": (method(channel=C.server(TOP)), "^y rests"),
     "tracking over ef21": (method(S.gradient_tracking, C.ef21(TOP)), "^y rests"),
     "local z": (method(z=OWN), "^x rests .* y is right"),
-    "noisy and biased": (method(channel=C.server(TOP), participants=5), "^y "),
+    "noisy and biased": (method(channel=C.server(TOP), participants=5), "^y rests"),
     "constant diffusion": (method(S.diffusion_cta, GOSSIP), "^y rests .* disagree"),
     "personal y": (method(y=OWN), 'rests .* `kind="personal"`'),
     "large step": (
@@ -104,6 +119,7 @@ WRONG = {
     ),
     "tiny step": (method(steps=(1e-6, 0.05)), "^x still moves .* raise its step"),
     "own oracle": (method(oracle=hessian_at_the_start), "^x rests"),
+    "swapped levels": (method(oracle=swapped_levels), "^y rests"),
     "own strategy": (method(leaky_tracking, GOSSIP), "^y rests"),
     "own channel": (method(channel=SERVER._replace(exchange=clipping)), "rests"),
     "one level": (one_level(C.server(TOP)), "^y rests"),

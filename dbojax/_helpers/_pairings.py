@@ -139,6 +139,11 @@ def of_tracking(
     name: str, channel: Channel, tracker_channel: Channel, like: Tree, n: int
 ) -> str | None:
     """Judge the channels of a variable and of its tracker, which never forgets."""
+    if n > 1 and channel.kind == "local" != tracker_channel.kind:
+        return (
+            f"`{name}` sends the tracker but not the variable, so the nodes never "
+            "agree. Send both over `tracker_channel`."
+        )
     if not _has_error("loss", tracker_channel, like, n):
         return of_values(name, channel, like, n)
     return (

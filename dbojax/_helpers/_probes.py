@@ -24,7 +24,7 @@ P, T = ParamSpec("P"), TypeVar("T")
 
 ENTRIES = 256  # up to which a probe keeps the shapes; one block of `blockwise`
 _LARGE = 1e3  # beyond the usual thresholds of clipping
-_UPDATES = 64  # a warm-up or an accumulation starts with zeros
+_UPDATES = 64  # in each block; an optimizer may start with zeros, or as plain SGD
 _BLOCKS, _EXCHANGES = 16, 2048  # in which top-1 sends each entry several times
 
 
@@ -82,20 +82,27 @@ def reshapes(tx: optax.GradientTransformation, like: Tree) -> bool:
 def is_nonlinear(tx: optax.GradientTransformation, like: Tree) -> bool:
     """Return whether the mean of two nodes' updates differs from that of their mean."""
 
-    def moves(directions: Tree, params: Tree) -> Tree:
-        def step(state: State, direction: Tree) -> tuple[State, Tree]:
-            return tx.update(direction, state, params)[::-1]
+    def squares(moves: jax.Array) -> jax.Array:
+        a, b, mean = _trees.widened(moves)
+        # The tolerances are for a momentum in bfloat16, and for a large weight decay.
+        allowed = jnp.sum((0.02 * (a - b)) ** 2 + (1e-5 * mean) ** 2)
+        return jnp.stack([jnp.sum(((a + b) / 2 - mean) ** 2), allowed])
 
-        return jax.lax.scan(step, tx.init(params), directions)[1]
+    def gaps(directions: Tree, params: Tree) -> Tree:
+        def step(state: State, direction: Tree) -> tuple[State, Tree]:
+            moves, state = jax.vmap(tx.update, (0, 0, None))(direction, state, params)
+            return state, jax.tree.map(squares, moves)
+
+        def block(state: State, _: None) -> tuple[State, Tree]:
+            return jax.lax.scan(step, state, directions)
+
+        start = jax.vmap(lambda: tx.init(params), axis_size=3)()
+        return jax.lax.scan(block, start, length=_BLOCKS)[1]
 
     two = _samples(like, 2, _UPDATES)
-    three = jax.tree.map(lambda a: _LARGE * np.stack([*a, a.mean(0)]), two)
-    found = _computed(jax.vmap(moves, (0, None)), three, _samples(like))
-    # The tolerances are for a momentum in bfloat16, and for a large weight decay.
-    return any(
-        _rms((a + b) / 2 - mean) > 0.02 * _rms(a - b) + 1e-5 * _rms(mean)
-        for a, b, mean in jax.tree.leaves(found)
-    )
+    three = jax.tree.map(lambda a: _LARGE * np.stack([*a, a.mean(0)], 1), two)
+    found = jax.tree.leaves(_computed(gaps, three, _samples(like)))
+    return any(gap > allowed for leaf in found for gap, allowed in leaf.sum(1))
 
 
 @optional

@@ -111,7 +111,7 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
         A strategy that sends the same messages as the given one.
 
     Examples:
-        >>> plain = allreduce(dbo.channels.server(), optax.sgd(1.0))
+        >>> plain = dbo.strategies.allreduce(dbo.channels.server(), optax.sgd(1.0))
         >>> move = projected(plain, optax.projections.projection_l2_ball)
         >>> v = jnp.zeros((2, 2))
         >>> moved, _, _ = move.update(jax.random.key(0), v, v - 3.0, move.init(v))

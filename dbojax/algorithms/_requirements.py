@@ -49,8 +49,9 @@ def check_phases(phases: tuple, participants: int | None, shared: Any) -> None:
             _check.that(
                 participants is None or _takes_mask(strategy),
                 f"The strategy of {name} needs all nodes in every round, since its "
-                "`update` has no keyword `mask`. Leave out `participants`, or use "
-                "`dbo.strategies.allreduce`, to which a wrapper must pass `mask` on.",
+                "`update` does not name a keyword `mask`. Leave out `participants`, "
+                "or use `dbo.strategies.allreduce`, to which a wrapper must pass "
+                "`mask` on.",
             )
 
 

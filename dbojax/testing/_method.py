@@ -30,8 +30,8 @@ def check_method(
     """Check that a method finds the solution of a small non-IID problem.
 
     x and y are vectors of 6 and 10 entries, which start at zero. Each step gets all
-    data. The Hessians of g have eigenvalues from 0.5 to 2, and those of F are similar.
-    These step sizes suit the problem:
+    data, as a ``dbo.Batch``. The Hessians of g have eigenvalues from 0.5 to 2, and
+    those of F are similar. These step sizes suit the problem:
 
     - ``optax.sgd(0.02)`` for x, and ``optax.sgd(0.05)`` for y and z. Over compressed
       gossip, halve them, and take ``gamma=0.3`` with ``top_k(0.3)``.
@@ -39,7 +39,8 @@ def check_method(
     - ``optax.cosine_decay_schedule(0.02, 4000)`` for plain diffusion, whose bias is
       proportional to its step size.
 
-    A penalty has a bias of about its inverse, so give it a weight of 200.
+    A penalty has a bias of about its inverse, so give it a weight of 200. An inner
+    solver needs 30 steps of size 0.5.
 
     A method passes if, at every node, x and y of ``method.solution`` are near the
     solution, on average over the last quarter of the run or throughout its last
@@ -108,7 +109,7 @@ def _paths(
 
     n = len(data.shift)
     start = method.init(jnp.zeros((n, _problem.X)), jnp.zeros((n, _problem.Y)))
-    given = jax.random.key(seed), start, data, steps
+    given = jax.random.key(seed), start, _problem.batch_of(data), steps
     _, history = run(step, *given, stop_on_nonfinite=False)
     return {name: history[name] for name in "yzx"}
 
@@ -147,7 +148,8 @@ def _miss(
     faults = {v: _fault(v, paths[v], goals(steps // 4)[v], error) for v in names}
     if "rests" in faults.get("x", "") and not faults["y"]:
         faults["x"] += (
-            " y is right for this x, so check the directions and strategies of x and z."
+            " y is right for this x, so check the directions and strategies of x and "
+            "z, and the length of any inner solver."
         )
     return " ".join(filter(None, faults.values()))
 
@@ -181,7 +183,8 @@ def _fault(name: str, path: np.ndarray, goal: np.ndarray, error: float) -> str:
     if gap <= error:
         return ""
     # A variable that crawls moves little beside its gap, but not beside its way so far.
-    if drift > min(0.2 * gap, 0.03 * size(mean)):
+    is_bias = gap > 1.5 * error and drift < 4 * noise
+    if not is_bias and drift > min(0.2 * gap, 0.03 * size(mean)):
         cure = (
             "its noise needs more" if scatter > 2 * drift else "raise its step size or"
         )

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax.base import Problem
+from dbojax.base import Batch, Problem
 
 X, Y = 6, 10  # entries
 
@@ -51,6 +51,12 @@ def drawn(n: int, seed: int) -> Data:
         for size in (Y, Y, X)
     )
     return Data(hessian, coupling, *vectors)
+
+
+def batch_of(data: Data) -> Batch:
+    """Return a batch whose objectives are others if a method confuses its levels."""
+    upper = data._replace(hessian=data.hessian / 2, coupling=-data.coupling)
+    return Batch(upper, data._replace(target=-data.target, center=-data.center))
 
 
 def pooled(data: Data) -> Data:

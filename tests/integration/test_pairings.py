@@ -110,6 +110,8 @@ def test_optimizers_are_judged_by_their_behavior():
         optax.apply_if_finite(optax.noisy_sgd(0.1, key=0), 3),
     )
     others = (
+        optax.radam(0.1),
+        optax.adam(lambda count: 0.1 * (count > 500)),
         optax.MultiSteps(optax.adamw(optax.linear_schedule(0, 0.1, 100)), 8),
         optax.partition({0: optax.sign_sgd(1e-6), 1: SGD}, labels),
         optax.chain(optax.clip_by_global_norm(10.0), SGD),
@@ -202,6 +204,7 @@ def test_y_and_z_must_belong_to_one_lower_level():
     assert "own lower level" in at_init(composed(SHARED, oracle=neumann))
     assert not at_init(composed(SHARED, own, oracle=neumann))
     assert not at_init(composed(SHARED, own))
+    assert "never agree" in said(S.gradient_tracking(C.local(), SGD, GOSSIP).init, V)
     assert not at_init(composed(SHARED, z=own), n=1)
     assert not at_init(A.dsbo(PROBLEM, channel=GOSSIP, **SIZES))
 
