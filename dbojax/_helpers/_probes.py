@@ -20,7 +20,8 @@ from dbojax._tracing import cache as programs
 from dbojax._tracing import rules
 from dbojax.base import Channel, State, Tree
 
-P, T = ParamSpec("P"), TypeVar("T")
+P = ParamSpec("P")
+T = TypeVar("T")
 
 ENTRIES = 256  # up to which a probe keeps the shapes; one block of `blockwise`
 _LARGE = 1e3  # beyond the usual thresholds of clipping

@@ -40,7 +40,7 @@ def _loses_nothing(link: Link) -> bool:
 def channel_of(given: Channel, option: str) -> Channel:
     """Return the channel of a pair: a signal and its uncompressed sizes."""
     links = declared(given.exchange).links
-    if links is None:
+    if not declared(given.exchange).codecs:
         refuse_wrappers(f"`{option}`", "the channel", given)
     _check.that(
         links and declared(given.exchange).ends and all(map(_loses_nothing, links)),

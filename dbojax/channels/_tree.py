@@ -88,7 +88,7 @@ def spanning_tree(
 def over_tree(tree: SpanningTree, channel: Channel) -> Channel:
     """Return :func:`spanning_tree`; channels of one ``tree`` share collectives."""
     links = declared(channel.exchange).links
-    if links is None:
+    if not declared(channel.exchange).codecs:
         refuse_wrappers("a spanning tree", "`channel`", channel)
     _check.that(
         links is not None,

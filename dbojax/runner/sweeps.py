@@ -60,7 +60,7 @@ def sweep(
     return Algorithm(init, step).with_solution(step.solution)._replace(step=step)
 
 
-def batches_of(method: Algorithm | Callable) -> tuple[int | None, int]:
+def batches_of(method: Any) -> tuple[int | None, int]:
     """Return the numbers of local steps and inner rounds of a method, or of a step."""
     step = getattr(method, "step", method)
     if isinstance(step, SweepStep):

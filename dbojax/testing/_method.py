@@ -118,7 +118,7 @@ def _divergence(paths: dict[str, np.ndarray]) -> str | None:
     """Name the first of the variables that end huge or not finite."""
     onsets = {}
     for name, path in paths.items():
-        is_fine = (abs(path) < _DIVERGED).reshape(len(path), -1).all(1)
+        is_fine = abs(path).reshape(len(path), -1).max(1) < _DIVERGED
         if not is_fine[-1]:
             onsets[name] = 1 + int(is_fine.argmin())
     if not onsets.keys() - {"z"}:
