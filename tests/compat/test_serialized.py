@@ -156,6 +156,14 @@ def test_states_of_add649a2_open_unchanged_and_resume(name, place, latest):
         assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
 
 
+@pytest.mark.parametrize("name", ["ef_soba_plus+lower_step", serialized.BOTH[1]])
+def test_a_state_of_add649a2_keeps_its_measured_penalty(name, tmp_path):
+    directory = unpack("v0_8", "serialized", tmp_path) / name / "one"
+    _, end = pickle.loads((directory / "arrays").read_bytes())
+    last, _ = serialized.solve(*serialized.start(name), checkpoint=directory / "run")
+    assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
+
+
 def test_a_state_without_a_measured_penalty_resumes_with_one_half(top):
     name, ends = "ef_soba_plus+lower_step", []
     saved = pickle.loads((top / "v0_7" / name / "one/pickle").read_bytes())
