@@ -18,6 +18,11 @@ POSITIONS = "embeddings.position_embeddings.weight"
 ADAPTER_SCALE = 2  # alpha / rank, in the terms of LoRA
 RANK, ADAPTED = 8, ("query", "value")
 SPECIAL = "[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]"
+NORMALIZER = {  # its options in transformers, and in `tokenizer.json`
+    "do_lower_case": "lowercase",
+    "strip_accents": "strip_accents",
+    "tokenize_chinese_chars": "handle_chinese_chars",
+}
 
 
 class Encoder(NamedTuple):
@@ -177,6 +182,18 @@ def _file(model: str, name: str) -> Path:
 
 
 def _tokenizer(model: str, config: dict[str, Any]) -> Any:
+    made = tokenizers.Tokenizer.from_str(json.dumps(_tokenizer_spec(model, config)))
+    return made.compile() if hasattr(made, "compile") else made  # since version 1.0
+
+
+def tokenizer_options(model: str) -> dict[str, Any]:
+    """Return the arguments with which transformers normalizes texts as we do."""
+    spec = _tokenizer_spec(model, _json(_file(model, "config.json")))
+    ours = spec.get("normalizer") or {}
+    return {theirs: ours[name] for theirs, name in NORMALIZER.items() if name in ours}
+
+
+def _tokenizer_spec(model: str, config: dict[str, Any]) -> dict[str, Any]:
     """Read `tokenizer.json`; older models have only their vocabulary."""
     options = _json(_optional(model, "tokenizer_config.json"))
     kind = (
@@ -192,20 +209,15 @@ def _tokenizer(model: str, config: dict[str, Any]) -> Any:
             raise ValueError(f"{model} has added tokens, so it needs `tokenizer.json`.")
         spec = _word_pieces(_file(model, "vocab.txt").read_text("utf-8-sig"))
     if is_bert and (spec.get("normalizer") or {}).get("type") == "BertNormalizer":
-        names = {
-            "do_lower_case": "lowercase",
-            "strip_accents": "strip_accents",
-            "tokenize_chinese_chars": "handle_chinese_chars",
+        spec["normalizer"] |= {
+            v: options[k] for k, v in NORMALIZER.items() if k in options
         }
-        spec["normalizer"] |= {names[k]: options[k] for k in names if k in options}
     if (
         spec["model"].get("type", "WordPiece") != "WordPiece"
         or spec["model"]["vocab"].get("[PAD]") != 0
     ):
         raise ValueError(f"{model} needs WordPiece tokens, with [PAD] as the first.")
-    spec |= {"truncation": None, "padding": None}
-    made = tokenizers.Tokenizer.from_str(json.dumps(spec))
-    return made.compile() if hasattr(made, "compile") else made  # since version 1.0
+    return spec | {"truncation": None, "padding": None}
 
 
 def _word_pieces(lines: str) -> dict[str, Any]:

@@ -20,7 +20,8 @@ def predict(folder: Path, texts: list[str]) -> tuple[list[str], torch.Tensor]:
     head = safetensors.torch.load_file(folder / "head.safetensors")
     base = transformers.AutoModel.from_pretrained(about["model"], dtype=torch.float32)
     model = peft.PeftModel.from_pretrained(base, folder).eval()
-    tokenizer = transformers.AutoTokenizer.from_pretrained(about["model"])
+    casing = about.get("tokenizer", {})  # as in training
+    tokenizer = transformers.AutoTokenizer.from_pretrained(about["model"], **casing)
     options = {"max_length": about["tokens"], "truncation": True, "padding": True}
     tokens = tokenizer(texts, return_tensors="pt", **options)
     real = tokens["attention_mask"][..., None]

@@ -5,7 +5,8 @@
     dbojax launch -n 4 --devices 1 train.py sites    # or a process for each, on CPUs
 
 A site's file is CSV or JSON Lines, with the columns text, label, part (trusted, train
-or test) and source. A process needs only its own sites' files. A killed run resumes.
+or test) and source; flags give other names. A file without parts is split at random.
+A process needs only its own sites' files. A killed run resumes.
 """
 
 import argparse
@@ -56,7 +57,8 @@ def problem(model: encoder.Encoder, start: encoder.Weights) -> dbo.Problem:
 def train(model: encoder.Encoder, flags: argparse.Namespace) -> tuple:
     """Train and export the model; return x, y and the history."""
     tokens = functools.partial(model.tokens, length=flags.tokens)
-    data = sites.load(flags.directory, tokens, flags.encoding)
+    given = {k: v for k, v in vars(flags).items() if k in sites.Layout._fields}
+    data = sites.load(flags.directory, tokens, flags.encoding, sites.Layout(**given))
     classes, parts = len(data.labels), data.parts
     if jax.process_index() == 0:
         print(f"{data.count} sites and {len(data.sources)} sources.")
@@ -116,6 +118,7 @@ def export(
     head = {name: y[f"classifier.{name}"] for name in ("weight", "bias")}
     encoder.save(head, folder / "head.safetensors")
     about = {"model": base, "labels": data.labels, "tokens": flags.tokens}
+    about["tokenizer"] = encoder.tokenizer_options(base)
     (folder / "head.json").write_text(json.dumps(about, indent=2))
 
 
@@ -148,8 +151,16 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, default=32, help="of each text")
     parser.add_argument("--rate", type=float, default=0.01, help="Adam's largest")
     parser.add_argument("--encoding", help="of the files, if not UTF-8")
+    for name in sites.COLUMNS:
+        parser.add_argument(
+            f"--{name}-column", default=name, metavar="NAME", help=f"if not `{name}`"
+        )
+    parser.add_argument(
+        "--seed", type=int, default=0, help="splits files without parts"
+    )
     flags = parser.parse_args()
     if not (files := sites.files(flags.directory)):
+        sites.name_others(flags.directory)
         parser.error(
             f"{flags.directory} has no CSV or JSON Lines file of a site. "
             f"`python split.py {flags.directory}` writes an example."

@@ -175,8 +175,8 @@ def test_the_files_decide_the_sites_labels_and_sources(tmp_path):
     assert (mask > 0).sum(1).tolist() == [12, 18, 3]
     np.testing.assert_allclose(mask[:, 0], np.array([12, 18, 3]) / 11)
     for content, cause in (
-        ("text,label\na,b", "needs the columns"),
-        ("text,label,part\na,,test", "line 2 needs one label"),
+        ("text,class\na,b", "needs the column 'label', or `--label-column`"),
+        ("text,label,part\na,,train", "line 2 needs one label"),
         ("text,label,part\na,b,dev", "has the part 'dev'"),
     ):
         (folder / "new.csv").write_text(content)
@@ -184,11 +184,71 @@ def test_the_files_decide_the_sites_labels_and_sources(tmp_path):
             sites.load(*given)
 
 
-def train(folder, *launcher):
+def loaded(folder, **layout):
+    def tokens(texts):
+        return np.ones((len(texts), 3), "i4")
+
+    return sites.load(folder, tokens, None, sites.Layout(**layout))
+
+
+@pytest.mark.filterwarnings("ignore:.*idle")
+def test_files_and_test_texts_that_are_left_out_are_named(tmp_path, capsys):
+    three_sites(folder := tmp_path / "sites")
+    (folder / "bert-600-32-0.01/checkpoints-0").mkdir(parents=True)
+    clean = loaded(folder)
+    assert not capsys.readouterr().err
+    (folder / "east.parquet").mkdir()
+    for name in (others := ["south.csv.gz", "west.txt", "north", "~lab.csv"]):
+        (folder / name).touch()
+    with (folder / "clinic 2.csv").open("a") as file:
+        file.write("\nd;-100;test;\ne;;test;")
+    data, told = loaded(folder), capsys.readouterr().err
+    assert (data.labels, data.digest) == (clean.labels, clean.digest)
+    assert all(f"{name} is left out" in told for name in [*others, "east.parquet"])
+    assert "2 test texts" in told
+    assert "'-100'" in told
+    (folder / "site0.json").touch()
+    sites.name_others(folder)
+    assert "lab.jsonl is left out" in capsys.readouterr().err
+
+
+def test_a_file_with_other_columns_and_no_parts_is_split_by_the_seed(tmp_path):
+    lines = [f"post {i},{'ab'[i < 20]}" for i in range(100)] * 2
+
+    def read(lines, **more):
+        (file := tmp_path / "a.csv").write_text("\n".join(["Post,source", *lines]))
+        return sorted(sites.read(file, None, sites.Layout("post", "Source", **more)))
+
+    rows = read(lines)
+    assert rows == read(lines[::-1]) != read(lines, seed=1)
+    assert len(set(rows)) == 100  # no text is in two parts
+    sizes = [sum(a[1:3] == (b, c) for a in rows) for b in "ab" for c in sites.PARTS]
+    assert sizes == [16, 128, 16, 4, 32, 4]
+    assert {a[2:] for a in rows} == {("train", "a"), ("trusted", ""), ("test", "")}
+    for name, cause in ("fold", "--part-column"), ("post", "twice"):
+        with pytest.raises(ValueError, match=cause):
+            read(lines, part_column=name)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("saved")
+def test_a_cased_model_predicts_with_case_after_training_on_other_columns(tmp_path):
+    predict = pytest.importorskip("examples.fine_tuning.predict").predict
+    (tmp_path / "bert/vocab.txt").write_text("\n".join([*WORDS[:-1], "A"]))
+    (tmp_path / "sites").mkdir()
+    rows = "".join(f"{a} {a} {a} {i},{b}\n" for i in range(30) for a, b in ("a0", "A1"))
+    (tmp_path / "sites/a.csv").write_text("post,kind\n" + rows)
+    out = train(
+        tmp_path, more=["--text-column=post", "--label-column=kind", "--seed=1"]
+    )
+    assert predict(out / "peft", ["a a a", "A A A"])[0] == ["0", "1"]
+
+
+def train(folder, *launcher, more=()):
     script = Path(split.__file__).with_name("train.py")
     flags = "sites", "--model=bert", "--steps=100", "--tokens=5", "--rate=0.05"
     env = os.environ | {"JAX_NUM_CPU_DEVICES": "1"}
-    command = sys.executable, *launcher, script, *flags
+    command = sys.executable, *launcher, script, *flags, *more
     assert b"accuracy: 100.0%" in subprocess.check_output(command, cwd=folder, env=env)
     return next((folder / "sites").glob("bert-*"))
 
