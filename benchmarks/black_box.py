@@ -28,10 +28,19 @@ def error(x: np.ndarray, data: dbo.Batch) -> float:
 
 
 def ours(method: dbo.Algorithm, seed: int, data: dbo.Batch) -> np.ndarray:
+    """Return the last x within the budget; searches for a step take further fits."""
     start = method.init(np.zeros((4, 12)), 0 * data.upper[..., 0])
-    return np.array(
-        dbo.run(method, jax.random.key(seed), start, data, FITS // 4)[0].x[0]
-    )
+    within = []
+
+    def is_spent(state, history) -> bool:
+        if (fits := example.SVR.call_count) <= 4 * FITS:
+            within.append((np.array(state.x[0]), fits))
+        return fits >= 4 * FITS
+
+    key = jax.random.key(seed)
+    dbo.run(method, key, start, data, FITS // 4, every=1, callbacks=[is_spent])
+    x, example.SVR.call_count = within[-1]  # a step beyond the budget is discarded
+    return x
 
 
 def random_search(seed: int, data: dbo.Batch) -> np.ndarray:

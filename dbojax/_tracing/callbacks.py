@@ -39,6 +39,13 @@ def of(program: Jaxpr) -> list[Callable]:
     return [each[PARAMETER] for each in parameters if PARAMETER in each]
 
 
+def hide_results(program: Jaxpr) -> bool:
+    """Return whether callbacks compute a part of a program that is safe to repeat."""
+    names = {equation.primitive.name for equation in jaxprs.equations(program)}
+    is_logged = names & {"io_callback", "debug_callback"}
+    return bool(names & {"pure_callback", "buffer_callback"}) and not is_logged
+
+
 def redirected(program: Jaxpr, targets: list[Callable]) -> Jaxpr:
     """Return a program whose callback i is whatever ``targets[i]`` is at that time."""
     numbers = itertools.count()

@@ -55,11 +55,16 @@ def _sums(tree: Tree) -> list[float]:
 
     On a processor that rounds differently, a digest changes, and the sums hardly do.
     """
-    if jax.process_count() > 1:
-        return []
+    return [] if jax.process_count() > 1 else local_sums(tree)
+
+
+def local_sums(tree: Tree) -> list[float]:
+    """Return two sums over the part of each leaf that this process holds."""
     sums = []
     for leaf in jax.tree.leaves(tree):
         leaf = jax.random.key_data(leaf) if _trees.is_key(leaf) else leaf
+        if not getattr(leaf, "is_fully_addressable", True):
+            leaf = [shard.data for shard in leaf.addressable_shards]
         values = np.real(np.asarray(leaf)).astype(float).ravel()
         signs = np.resize([1.0, 0.5, -1.0, 0.25, -0.5], values.shape)
         sums += [float(abs(values).sum()), float(values @ signs)]
@@ -106,6 +111,23 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
             f"is returned, but may be of another method. {FROM_SCRATCH}",
             stacklevel=6,
         )
+    elif not (moved or jax.process_index() or _same_first_step(saved, ours)):
+        outcome = "Its stored result is returned" if over else "It continues"
+        warnings.warn(
+            f"{where} holds a run whose first step had other results: a solver outside "
+            f"JAX has changed, or lacks a fixed seed. {outcome}. {FROM_SCRATCH}",
+            stacklevel=6,
+        )
+
+
+def _same_first_step(saved: Identity, ours: Identity) -> bool:
+    """Compare what callbacks have computed, since no digest covers their code."""
+    a, b = (np.reshape(run.get("first_step", []), (-1, 2)) for run in (saved, ours))
+    if a.shape != b.shape or saved["method"] != ours["method"]:  # of another version
+        return True
+    rtol = 1e-4 if saved.get("rounding") == ours["rounding"] else 1e-2
+    with np.errstate(invalid="ignore"):
+        return not (abs(a - b) > rtol * a[:, :1]).any()
 
 
 def comparable(saved: Identity, ours: Identity, state: State) -> tuple[Identity, ...]:

@@ -2,43 +2,178 @@
 
 from __future__ import annotations
 
+import functools
+import threading
+import warnings
 from collections.abc import Callable
+from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+from jax.custom_derivatives import SymbolicZero
+from jax.experimental.buffer_callback import buffer_callback
 
 from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
-from dbojax.hypergradients.inner import Solver
+from dbojax.hypergradients import _bounds, _differences
+from dbojax.hypergradients._bounds import Bounds
+from dbojax.hypergradients.inner import Inner, Solver
+
+_SHIFTED = (
+    "If a finite difference has shifted x out of the solver's domain, pass `bounds` to "
+    "`black_box` or `zeroth_order`. Those of a method only limit its iterates."
+)
+_UNRESOLVED = (
+    "A derivative of `black_box` is lost in rounding or in the solver's noise. Pass a "
+    "suitable `step`, tighten the solver's tolerance, or rescale x to order 1."
+)
 
 
-def called(function: Callable, y: Tree, *arguments: Tree) -> Tree:
+def _result(function: Callable, like: Tree, arguments: Tree, note: str) -> Tree:
+    """Call a function on copies, which it may overwrite; add a note if it fails."""
+    try:
+        found = function(*jax.tree.map(lambda a: np.asarray(a).copy(), arguments))
+    except Exception as error:
+        if note:
+            raise RuntimeError(f"{type(error).__name__}: {error}\n{note}") from error
+        raise
+    found = jax.tree.map(lambda own, a: np.array(a, own.dtype), like, found)
+    _check.like(found, like, "the solver's result", "y")
+    return found
+
+
+def called(function: Callable, y: Tree, *arguments: Tree, note: str = "") -> Tree:
     """Call a function of NumPy arrays from a program; its result is like y."""
-    like = jax.eval_shape(lambda a: a, y)
+    like, x64 = jax.eval_shape(lambda a: a, y), jax.enable_x64.value
 
     def call(*arguments: Tree) -> Tree:
-        found = function(*jax.tree.map(np.array, arguments))
-        found = jax.tree.map(lambda own, a: np.asarray(a, own.dtype), like, found)
-        _check.like(found, like, "the solver's result", "y")
-        return found
+        advice = 'Use `jax.config.update("jax_enable_x64", True)`, and no context.'
+        _check.that(jax.enable_x64.value >= x64, f"Callbacks lack float64. {advice}")
+        return _result(function, like, arguments, note)
+
+    def write(context: Any, out: Tree, *arguments: Tree) -> None:
+        with jax.enable_x64(x64):  # this thread lacks the caller's context
+            jax.tree.map(np.copyto, jax.tree.map(np.asarray, out), call(*arguments))
 
     def without_keys(leaf: jax.Array) -> jax.Array:
         return jax.random.key_data(leaf) if _trees.is_key(leaf) else leaf
 
-    arguments = jax.tree.map(without_keys, arguments)
-    return jax.pure_callback(call, like, *arguments, vmap_method="sequential")
+    # `pure_callback` has XLA's thread pool copy large arguments. On a CPU, that never
+    # happens once all its threads wait in callbacks.
+    return jax.lax.platform_dependent(
+        *jax.tree.map(without_keys, arguments),
+        cpu=buffer_callback(write, like, vmap_method="sequential"),
+        default=lambda *a: jax.pure_callback(call, like, *a, vmap_method="sequential"),
+    )
 
 
-def traceable(inner: Solver, key: jax.Array, x: Tree, y: Tree, batch: Tree) -> Solver:
-    """Return a solver as it is, or on the host if it needs concrete values."""
+def traceable(
+    inner: Solver, key: jax.Array, x: Tree, y: Tree, batch: Tree
+) -> tuple[Solver, Solver]:
+    """Return a solver for x and one for shifted x; on the host if tracing fails."""
+    batch = jax.tree.map(lambda a: a.copy() if isinstance(a, np.ndarray) else a, batch)
     try:
         jax.eval_shape(lambda key, x, y: inner(key, x, y, batch), key, x, y)
-    except jax.errors.JAXTypeError:
-        return lambda key, x, y, batch: called(inner, y, key, x, y, batch)
-    return inner
+        return inner, inner
+    except Exception as error:  # each library rejects a tracer in its own way
+        if isinstance(inner, Inner) and not isinstance(error, jax.errors.JAXTypeError):
+            raise
+        cause = f"{type(error).__name__}: {error}".splitlines()[0]
+    why, lock = f"It ran on the host, since tracing it raised {cause}", threading.Lock()
+
+    def alone(*arguments: Tree) -> Tree:
+        with lock:  # devices call it concurrently, and it may seed a global generator
+            return inner(*arguments)
+
+    def solver(note: str) -> Solver:
+        return lambda *arguments: called(alone, y, *arguments, note=note)
+
+    return solver(why), solver(f"{why}\n{_SHIFTED}")
 
 
-def black_box(fit: Callable[[Tree, Tree], Tree], step: float = 0.01) -> Solver:
+def _flat(tree: Tree) -> np.ndarray:
+    return np.concatenate([np.zeros(0), *map(np.ravel, jax.tree.leaves(tree))])
+
+
+_unflat: Callable = _trees.unravel  # it keeps NumPy arrays on the host
+
+
+def _derivative(
+    fit: Callable,
+    step: float | None,
+    warn: Callable,
+    at: Tree,
+    tangents: dict,
+    here: Tree,
+    box: Tree,
+) -> Tree:
+    """Differentiate ``fit(*at)`` on the host, along tangents by the index of a leaf."""
+    leaves, structure = jax.tree.flatten(at)
+    moving = {i: leaves[i] for i in tangents}
+    x, v, y = _flat(moving), _flat(tangents), _flat(here)
+    count = sum(a.size for i, a in moving.items() if i < len(jax.tree.leaves(at[0])))
+    is_x = np.arange(x.size) < count  # the other entries are of the batch
+    low, high = np.full((2, x.size), [[-np.inf], [np.inf]])
+    for side, given in zip((low, high), box, strict=False):
+        side[is_x] = _flat([a for i, a in enumerate(given) if i in moving])
+    if not np.isfinite(v[np.isfinite(x)]).all():
+        return _unflat(y * np.nan, here)
+    is_known = np.isfinite(y)  # f may mask the others
+    y = np.where(is_known, y, 0)
+
+    def value(point: np.ndarray) -> np.ndarray:
+        if np.array_equal(point, x, equal_nan=True):
+            return y
+        shifted = (dict(enumerate(leaves)) | _unflat(point, moving)).values()
+        found = _result(fit, here, structure.unflatten(shifted), _SHIFTED)
+        return np.where(is_known, _flat(found), 0)
+
+    def along(own: np.ndarray) -> np.ndarray:
+        length = abs(v[own]).max()
+        u = np.where(own, v / length, 0)
+        room = np.maximum(high[own] - x[own], x[own] - low[own])
+        room = (room / abs(u[own])).min() / 2
+
+        @functools.cache
+        def quotient(by: float) -> np.ndarray:
+            a, b = map(value, _differences.ends(x, by * u, low, high))
+            return np.where(np.isfinite(b - a), (b - a) / by, np.nan)
+
+        if step is None:
+            unit = max(0.01, _differences.unit_step((moving, here)))
+            entries = x[own]
+            if not is_x[
+                own
+            ].any():  # features have a common scale, and always take trials
+                entries, unit = 0 * entries, unit * (abs(entries).max() or 1)
+            given = y, entries, unit, _trees.eps(here), room
+            found = _differences.search(lambda by: quotient(float(by)), *given)
+            by, ok = float(found.step), found.ok
+        else:
+            by, ok = min(float(step) * length, 2 * room), True
+        moved = _flat(_unflat(x + by * u, moving))[own] - x[own]
+        if np.isnan(quotient(by)).any():
+            warn(f"`fit` is not finite near x. {_SHIFTED}")
+        elif not ok or abs(moved).max() < by / 2:
+            warn(_UNRESOLVED)
+        return length * quotient(by)
+
+    groups, moves = np.zeros(x.size), (v != 0) & (low < high) & np.isfinite(x)
+    if step is None:  # no step suits entries whose sizes differ by orders of magnitude
+        groups = np.where(is_x, np.trunc(np.log10(abs(x) + (x == 0)) / 3), np.inf)
+        if (x[is_x] < 0).any():  # small entries are probably passing 0
+            groups = groups.clip(0)
+        low = np.where(is_x & (x > 0), np.maximum(low, x / 2), low)
+    parts = (along(moves & (groups == each)) for each in np.unique(groups[moves]))
+    return _unflat(sum(parts, np.where(is_known, 0, np.nan)), here)
+
+
+def black_box(
+    fit: Callable[[Tree, Tree], Tree],
+    step: float | None = None,
+    bounds: Bounds | None = None,
+) -> Solver:
     r"""Make an inner solver of a function that is not JAX, e.g. of scikit-learn.
 
     Its forward derivative along a direction v is a difference:
@@ -47,14 +182,22 @@ def black_box(fit: Callable[[Tree, Tree], Tree], step: float = 0.01) -> Solver:
 
     So b directions in one chunk take b + 1 fits, in :func:`dbojax.algorithms.fg2u`,
     :func:`forward` or :func:`forward_gradient`. There is no reverse derivative. If f
-    has none in y, like an accuracy, pass the solver to :func:`zeroth_order`.
+    has none in y, like an accuracy, pass the solver to :func:`zeroth_order`. A batch
+    that is computed from x moves along its own tangent.
 
     Args:
         fit: ``(x, batch) -> y`` on the NumPy arrays of one node, with both levels of a
             ``dbo.Batch``. A fitted model is no array, so return what f reads, such as
             its predictions. Fix its random seeds, or their noise enters the difference.
-            Its exceptions reach you inside a ``jax.errors.JaxRuntimeError``.
+            Devices call it concurrently, so it must not seed a global generator, or
+            compute with JAX. Its exceptions reach you inside an error of JAX.
         step: :math:`\mu`. It must change y by much more than the solver's tolerance.
+            By default, entries of order 1 move by 0.01, and positive ones stay
+            positive. If the smallest entry is below 0.05 or above 20, further fits
+            search for a step at which y is linear, and a warning says if there is none.
+        bounds: ``(low, high)``, each None, a number or a tree like x. ``fit`` is called
+            only within them: differences at a bound point inward, for at most one more
+            fit each, and an x beyond them is clipped. They do not limit the iterates.
 
     Returns:
         A solver for a ``dbo.Problem(upper)``, which needs no lower objective. It reads
@@ -69,21 +212,35 @@ def black_box(fit: Callable[[Tree, Tree], Tree], step: float = 0.01) -> Solver:
         [0.5, 0.0]
     """
     _check.function(fit, "fit", "x", "batch")
-    _check.positive(step, "step")
+    _bounds.check_pair(bounds)
+    if step is not None:
+        _check.positive(step, "step")
+
+    warn = functools.cache(warnings.warn)  # scikit-learn resets Python's own record
+    derivative = functools.partial(_derivative, fit, step, warn)
+
+    def inside(x: Tree, box: Tree) -> Tree:
+        return jax.tree.map(jnp.clip, x, *box) if box else x
 
     @jax.custom_jvp
-    def solve(x: Tree, y: Tree, batch: Tree) -> Tree:
-        return called(fit, y, x, batch)
+    def solve(x: Tree, batch: Tree, y: Tree, box: Tree) -> Tree:
+        return called(fit, y, inside(x, box), batch, note="" if box else _SHIFTED)
 
-    def difference(x: Tree, v: Tree, here: Tree, batch: Tree) -> Tree:
-        there = fit(jax.tree.map(lambda a, b: a + step * b, x, v), batch)
-        return jax.tree.map(
-            lambda a, b: (np.asarray(b, a.dtype) - a) / step, here, there
-        )
-
-    @solve.defjvp
+    @functools.partial(solve.defjvp, symbolic_zeros=True)
     def _(primals: tuple, tangents: tuple) -> tuple[Tree, Tree]:
-        (x, y, batch), here = primals, solve(*primals)
-        return here, called(difference, y, x, tangents[0], here, batch)
+        x, batch, y, box = primals
+        moving = {
+            i: v
+            for i, v in enumerate(jax.tree.leaves(tangents[:2]))
+            if not isinstance(v, SymbolicZero) and v.dtype != jax.dtypes.float0
+        }
+        at, box = (inside(x, box), batch), list(map(jax.tree.leaves, box))
+        here = called(fit, y, *at)
+        return here, called(derivative, y, at, moving, here, box)
 
-    return lambda key, x, y, batch: solve(x, y, batch)
+    def solver(key: jax.Array, x: Tree, y: Tree, batch: Tree) -> Tree:
+        x = jax.tree.map(jnp.asarray, x)
+        return solve(x, batch, y, () if bounds is None else _bounds.box(bounds, x))
+
+    vars(solver)["bounds_of_x"] = bounds  # for `zeroth_order`
+    return solver

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import jax
+import jax.numpy as jnp
 
 from dbojax._helpers import _check, _precision, _trees
-from dbojax.base import Hypergradient, Problem, Tree
-from dbojax.hypergradients import _common, _host
+from dbojax.base import Calls, Hypergradient, Problem, Tree
+from dbojax.hypergradients import _bounds, _common, _differences, _host
 from dbojax.hypergradients import directions as sampling
+from dbojax.hypergradients._bounds import Bounds
 from dbojax.hypergradients.inner import Solver, objective, solve_calls
 
 __all__ = ["zeroth_order"]
@@ -21,6 +23,7 @@ def zeroth_order(
     central: bool = False,
     law: sampling.Law = sampling.rademacher,
     chunk: int = 8,
+    bounds: Bounds | None = None,
 ) -> Hypergradient:
     r"""Estimate a forward gradient by finite differences, (FG)²U-ZO.
 
@@ -32,7 +35,8 @@ def zeroth_order(
     the differences. An estimate runs it b + 1 times, or 2 b + 1 times with ``central``.
 
     The quotient divides the rounding error of h by the step; ``info.error`` estimates
-    the result. The default step suits entries of x of order 1.
+    the result. All entries of x share one step, so tune their logarithms if their sizes
+    differ by orders of magnitude.
 
     Args:
         problem: the two objectives; ``lower`` is not called, and may be omitted.
@@ -40,18 +44,25 @@ def zeroth_order(
             cannot trace, e.g. of SciPy, runs on the host with NumPy arrays, as a
             :func:`black_box` does. Its key is an array of integers, for use as a seed.
         directions: b.
-        step: :math:`\mu`; by default 1e-4 in float64, 1e-2 in float32 and 0.1 in half
-            precision, for the least precise of x and h.
-            ``info.ok`` is False if ``step > 0.3 * max(1, rms(x))``,
-            where ``rms`` is the root mean square.
+        step: :math:`\mu`. For entries of order 1, the default is 1e-4 in float64, 1e-2
+            in float32 and 0.1 in half precision, for the least precise of x and h. If
+            the smallest entry is far from 1, further runs search for a step at which h
+            is linear, and ``info.ok`` is False if there is none. An array of positive
+            entries stays positive. With a given step, ``info.ok`` is False if
+            ``step > 0.3 * max(1, rms(x))``, where ``rms`` is the root mean square.
         central: whether to use :math:`(h(x + \mu v) - h(x - \mu v)) / 2 \mu`. The bias
             is then of order :math:`\mu^2`, not :math:`\mu`.
         law: distribution of the directions. Central differences along
             ``directions.gaussian`` are evolution strategies with antithetic sampling.
         chunk: maximum number of directions evaluated in parallel.
+        bounds: ``(low, high)``, each None, a number or a tree like x; by default those
+            of a :func:`black_box`. The solver runs only within them: differences at a
+            bound point inward, for at most one more run each. An x beyond them is
+            clipped, and ``info.ok`` is False. They do not limit the iterates.
 
     Returns:
-        A stateless estimator; ``info.variance`` does not include the bias.
+        A stateless estimator; ``info.variance`` does not include the bias. The further
+        runs count in ``info.cost``, and not in ``calls``.
 
     Examples:
         A central difference is exact on a quadratic, here with one entry:
@@ -70,45 +81,96 @@ def zeroth_order(
     """
     if step is not None:
         _check.positive(step, "step")
+    _bounds.check_pair(bounds)
+    bounds = bounds or getattr(inner, "bounds_of_x", None)
     chunk = sampling.chunk_size(directions, chunk)
     calls = solve_calls(inner, 1 + (2 if central else 1) * directions)
 
     @_precision.highest
     def estimate(key, x, y, state, batch):
-        x, start = _common.prepare(problem, x, y, batch)
-        h = objective(problem, _host.traceable(inner, key, x, start, batch))
-        value, y = h(key, x, start, batch)
-        mu = _default_step((x, value)) if step is None else step
+        given, start = _common.prepare(problem, x, y, batch)
+        x = _bounds.clip(bounds, given)
+        solver, shifted = _host.traceable(inner, key, x, start, batch)
+        value, y = objective(problem, solver)(key, x, start, batch)
+        flat = _trees.widened(_trees.ravel(x))
+        here = value.astype(jnp.result_type(flat, value))
+        low, high = _limits(bounds, x, keeps_sign=step is None)
+        is_free = (low < high) & jnp.isfinite(flat)
+        room = jnp.where(is_free, jnp.maximum(high - flat, flat - low), jnp.inf)
+
+        def h(at):
+            at = _bounds.clip(bounds, _trees.unravel(at, x))
+            found, _ = objective(problem, shifted)(key, at, start, batch)
+            return found.astype(here.dtype)
+
+        def quotient(by):  # toward the farther bound; unequal entries do not cancel
+            u = jax.random.uniform(key, flat.shape, flat.dtype, -0.5, 0.5)
+            side = jnp.where(high - flat > flat - low, 1, -1)
+            side = jnp.where(high - flat == flat - low, jnp.sign(u), side)
+            return (h(flat + by * is_free * side * (1 - abs(u))) - here) / by
+
+        root = flat.size**0.5  # the length of a direction
+        if step is None:
+            free = jnp.where(is_free, flat, 1).astype(here.dtype)
+            precision = _differences.unit_step((x, value)), _trees.eps((value, y))
+            found = _differences.search(
+                quotient, here, free, *precision, room.min() / 2
+            )
+            mu, ok, runs = found.step, found.ok, found.runs
+        else:
+            mu, ok, runs = step, ~_trees.far(step * root, x, root), 0
 
         def along(v):
-            v = _trees.unravel(v, x)
-
-            def moved(by):
-                at = jax.tree.map(lambda a, d: a + _trees.times(by, d), x, v)
-                return h(key, at, start, batch)[0]
-
+            by = jnp.minimum(mu, (room / abs(v)).min() / (1 + central))
+            move = by * v * is_free
             if central:
-                return (moved(mu) - moved(-mu)) / (2 * mu)
-            return (moved(mu) - value) / mu
+                middle = flat.clip(low + abs(move), high - abs(move))
+                return (h(middle + move) - h(middle - move)) / (2 * by), False
+            a, b = _differences.ends(flat, move, low, high)
+            if step is not None and bounds is None:
+                return (h(b) - here) / by, False
+            turns = _in_any_lane((a != flat).any())
+            return (h(b) - jax.lax.cond(turns, h, lambda _: here, a)) / by, turns
 
         def slopes(v, own):
-            return jax.vmap(along)(v), (), (), own
+            w, turns = jax.vmap(along)(v)
+            return w, (), (), turns
 
         draw = sampling.drawn(law, sampling.direction_key(key), x, directions)
         swept = sampling.sweep(slopes, x, draw, directions, chunk)
-        hypergrad = _trees.unravel(swept.total / directions, x)
+        hypergrad = _trees.unravel(swept.total * is_free / directions, x)
         variance = sampling.sample_variance(law, swept)
-        w, root = swept.coefficients, _trees.size(x) ** 0.5  # the length of a direction
+        w = swept.coefficients
         size = value * root * w.size**0.5
-        error = _common.rounding(x, mu * root, size, w)
-        ok = ~_trees.far(mu * root, x, root)
+        error = _common.rounding(x, jnp.minimum(mu, room.min()) * root, size, w)
+        ok &= (_trees.ravel(given) == flat).all()
         info = {"ok": ok, "variance": variance, "error": error}
-        return _common.finish(hypergrad, (start, y), value, calls, state, **info)
+        runs += swept.own.sum()
+        cost = Calls(
+            *(a + runs * b for a, b in zip(calls, solve_calls(inner), strict=True))
+        )
+        return _common.finish(hypergrad, (start, y), value, cost, state, **info)
 
     return Hypergradient(_common.no_state, estimate, calls)
 
 
-def _default_step(tree: Tree) -> float:
-    """Return a step far above the rounding error of the least precise leaf."""
-    eps = _trees.eps(tree)
-    return 1e-4 if eps < 1e-10 else 1e-2 if eps < 1e-5 else 0.1
+def _limits(bounds: Bounds | None, x: Tree, keeps_sign: bool) -> tuple[Tree, Tree]:
+    """Return the bounds of a shifted x as two vectors."""
+
+    def positive(a: jax.Array, low: jax.Array) -> jax.Array:
+        return jnp.where(keeps_sign & (a > 0).all(), jnp.maximum(low, a / 2), low)
+
+    def filled(value: float) -> Tree:  # unlike those of `box`, these are no constants
+        return jax.tree.map(lambda a: jnp.full_like(a, value), x)
+
+    low, high = _bounds.box(bounds, x) if bounds else map(filled, (-jnp.inf, jnp.inf))
+    return _trees.ravel(jax.tree.map(positive, x, low)), _trees.ravel(high)
+
+
+@jax.custom_batching.custom_vmap
+def _in_any_lane(flag: jax.Array) -> jax.Array:
+    """Reduce a flag over every ``vmap``, under which a ``cond`` runs both branches."""
+    return flag
+
+
+_in_any_lane.def_vmap(lambda size, batched, flags: (_in_any_lane(flags.any()), False))
