@@ -17,6 +17,7 @@ from sklearn.svm import SVR
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
 from dbojax.bench.statistics import spread
+from dbojax.runner.callbacks import Watcher
 from examples import black_box as example
 
 PAGE, FITS = ROOT / "benchmarks" / "results" / "black_box.md", 100
@@ -38,7 +39,7 @@ def ours(method: dbo.Algorithm, seed: int, data: dbo.Batch) -> np.ndarray:
         return fits >= 4 * FITS
 
     key = jax.random.key(seed)
-    dbo.run(method, key, start, data, FITS // 4, every=1, callbacks=[is_spent])
+    dbo.run(method, key, start, data, FITS // 4, every=1, callbacks=[Watcher(is_spent)])
     x, example.SVR.call_count = within[-1]  # a step beyond the budget is discarded
     return x
 

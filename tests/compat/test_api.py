@@ -27,6 +27,8 @@ CORRECTED |= {
     for release in RELEASES[:6]
     for depth in (1, 2)
 }
+# Its default step was wrong for an x far from 1.
+CORRECTED |= {("v0_8", "dbojax.hypergradients.black_box")}
 
 
 def recorded(release):

@@ -62,14 +62,17 @@ def test_the_default_is_linear_in_the_tangent_and_a_given_step_is_kept():
         given(1e9)
 
 
+def test_a_small_x_in_half_precision():
+    ridge, x = H.black_box(lambda x, batch: 1e-3 / (1e-3 + x)), jnp.bfloat16(1e-3)
+    found = jax.jit(jax.jacfwd(lambda x: ridge(KEY, x, x, None)))(x)
+    assert float(found) == pytest.approx(-250, 0.2)
+
+
 def test_a_jump_is_reported_and_a_little_noise_is_not():
     jump = H.black_box(lambda x, batch: 2.0 + (x != np.float32(1e-3)))
     with pytest.warns(UserWarning, match="`step`"):
         derivative(jump)(1e-3)
     assert not estimator(WAYS["values"](jump))([1e-3, 1e-3])[1].ok
-    ridge, x = H.black_box(lambda x, batch: 1e-3 / (1e-3 + x)), jnp.bfloat16(1e-3)
-    with pytest.warns(UserWarning, match="`step`"):  # half precision resolves no step
-        float(jax.jit(jax.jacfwd(lambda x: ridge(KEY, x, x, None)))(x))
     rng = np.random.default_rng(0)
     noisy = derivative(H.black_box(lambda x, batch: 1 + x + 3e-5 * rng.normal()))
     np.testing.assert_allclose([noisy(x) for x in (0, 1e-7, -1e-3)], 1, 0.05)
