@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import os
 import time
@@ -21,7 +22,7 @@ from dbojax._tracing import callbacks as host_calls
 from dbojax._tracing import fingerprint
 from dbojax.base import Algorithm, State, Tree
 from dbojax.checkpoint.run_directory import opened
-from dbojax.checkpoint.run_identity import identity
+from dbojax.checkpoint.run_identity import identity, local_sums
 from dbojax.nodes import _departures, _sites
 from dbojax.runner import _agreement
 from dbojax.runner import batches as batching
@@ -177,6 +178,9 @@ def run(
             sampled = source.sampler is not None
             tree = as_tree(state)
             ours = identity(steps.digest(), key, tree, data, sampled)
+            if host_calls.hide_results(steps.program.jaxpr):
+                with _departures.exchange(remote):
+                    ours["first_step"] = local_sums(steps.trial(state, key))
             tree = folder.restore(ours, fetch, tree, history)
             state = _joined.like(state, tree)
             if len(history):
@@ -292,6 +296,14 @@ class _Steps:
     def digest(self) -> str:
         """Return a digest of the traced step, and of the arrays that it reads."""
         return fingerprint.of_program(self.program.content, self.arrays)
+
+    def trial(self, state: State, key: jax.Array) -> tuple[State, Tree]:
+        """Return state and metrics of the first step, without advancing the run."""
+        other, data = copy.copy(self), self.source.fetch(0, 1, self.longest)
+        other.growth, other.donated = Growth(), []
+        results = other.take(1, batching.copied(state, self.replicated), key, data)
+        self.chunk = other.chunk
+        return results[:2]
 
     def take(self, length: int, state: State, key: jax.Array, data: Tree):
         """Return state, metrics, whether all is finite, and the time in seconds."""

@@ -149,7 +149,8 @@ def _parts(size: Size) -> dict[str, Experiment | Measurement]:
             title=label,
             task=f"pde:equation={name}",
             methods=("fg2u_zo",),
-            keywords=bounds | {"directions": 1, "chunk": 1, "lower_step": 0},
+            keywords=bounds
+            | {"directions": 1, "chunk": 1, "lower_step": 0, "step": 1e-4},
             steps=5000 if full else 300,
         )
         arguments = bounds | {"equation": name, "seeds": equation.seeds}
