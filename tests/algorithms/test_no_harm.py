@@ -90,17 +90,18 @@ def test_x_does_not_run_away_from_a_slow_lower_step():
 
 def test_the_default_penalty_follows_the_scales_from_any_start(key):
     @jax.jit
-    def ratio(y, curved, linear, of_g):
+    def both(y, curved, linear, of_g):
         problem = dbo.Problem(
             lambda x, y, b: curved * jnp.sum((y - 2) ** 2) / 2 + linear * y.sum(),
             lambda x, y, b: of_g * y @ y / 2,
         )
-        return jnp.exp(measurements.log_ratio(problem, key, 0.0, jnp.full(9, y), None))
+        return measurements.smoothness(problem, key, 0.0, jnp.full(9, y), None)
 
     for y in 0.0, 2.0, 50.0:  # the minima of g and of f
-        assert ratio(y, 0.01, 0.0, 5.0) == pytest.approx(0.002)
-    assert ratio(0.0, 0.0, 8.0, 1.0) == pytest.approx(2)
-    assert ratio(0.0, 0.0, 0.0, 5.0) == ratio(0.0, 3.0, 0.0, 0.0) == 1
+        np.testing.assert_allclose(both(y, 0.01, 0.0, 5.0), [0.01, 5])
+    np.testing.assert_allclose(both(0.0, 0.0, 8.0, 1.0), [2, 1])
+    np.testing.assert_allclose(both(0.0, 0.0, 0.0, 5.0), [0, 5])
+    assert not both(0.0, 3.0, 0.0, np.nan).any()
 
 
 def test_descent_is_stable_at_the_step_size_of_g():

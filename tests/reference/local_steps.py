@@ -3,7 +3,6 @@
 import collections
 
 import numpy as np
-from scipy.stats import gmean
 
 from tests.reference.gossip import identity
 from tests.reference.plus import (
@@ -142,9 +141,9 @@ def setting(nodes, x, y, leaves, signs, delay=0, **penalty):
     site = PenalizedSite if penalty else Site
     sites = [site(node, x, d, leaves, N, K, **penalty) for node in nodes]
     if penalty:
-        weights = first_weights(nodes, x, y, signs[0, :, 0], penalty["weight"])
+        weights, agreed = first_weights(nodes, x, y, signs[0, :, 0], penalty["weight"])
         for site, own in zip(sites, weights, strict=True):
-            site.first_weight, site.weight = own, gmean(weights)
+            site.first_weight, site.weight = own, agreed
     return sites, Monitor(c, N), start
 
 

@@ -5,7 +5,6 @@ import math
 
 import numpy as np
 from numpy.linalg import norm
-from scipy.stats import gmean
 
 from tests.reference.gossip import gossip, identity
 from tests.reference.pages import copies, means, soba_directions
@@ -301,8 +300,8 @@ def penalized(node, x, y, z, weight):
     return f_x + weight * (g_x - h_x), g_y + f_y / weight, h_z
 
 
-def default_weight(node, x, y, xi):
-    """Return a node's own λ, from two power iterations on differences of gradients."""
+def smoothness(node, x, y, xi):
+    """Return L_f and L_g, from two power iterations on differences of gradients."""
     h, L = 0.03 * max(norm(y), 1), []
     for gradients in node.upper, node.lower:
         v = xi
@@ -310,12 +309,14 @@ def default_weight(node, x, y, xi):
             v = gradients(x, y + h * unit(v))[1] - gradients(x, y)[1]
         L.append(norm(v) / h)
     least = norm(node.upper(x, y)[1]) / (4 * max(norm(y), len(y) ** 0.5))
-    return 0.5 * max(L[0], least) / L[1]
+    return max(L[0], least), L[1]
 
 
 def first_weights(nodes, x, y, signs, weight):
-    pairs = zip(nodes, signs, strict=True)
-    return [weight or default_weight(node, x, y, xi) for node, xi in pairs]
+    """Return each node's own λ, and the common one."""
+    L = [smoothness(node, x, y, xi) for node, xi in zip(nodes, signs, strict=True)]
+    *own, common = (weight or f / g / 2 for f, g in [*L, np.mean(L, 0)])
+    return own, common
 
 
 def tied(tie, move, y, z):
@@ -327,9 +328,9 @@ def penalized_server(nodes, x, y, leaves, signs, weight, tie, eta, C, delta):
     phi, v, u = min(1, delta / 0.6), np.array([y, y]), 0
     monitor, adam = Monitor(SERVER, len(signs)), Adam(x, leaves, 0.2 / phi, 0.04)
     exchange, G = with_server(C, phi), 1
-    own = first_weights(nodes, x, y, signs[0], weight)
+    own, common = first_weights(nodes, x, y, signs[0], weight)
     for t in range(monitor.N):
-        pairs = zip(nodes, [gmean(own)] * len(own) if t else own, strict=True)
+        pairs = zip(nodes, [common] * len(own) if t else own, strict=True)
         rows = zip(*(penalized(node, x, *v, w) for node, w in pairs), strict=True)
         beta = np.mean([adam.beta(node, x, v[0], monitor) for node in nodes])
         dx, *dv = map(exchange, "xyz", rows, (np.where(adam.D(), adam.D(), 1), G, G))
@@ -349,7 +350,7 @@ def penalized_graph(nodes, x, y, leaves, signs, weight, tie, eta, C, delta, W):
     Y, Z = (Tracking(copies(y, n), W, C, 0.6) for _ in "yz")
     monitor, adam = Monitor(GRAPH, len(signs)), [Adam(x, leaves) for _ in nodes]
     agreed, U, u = [], 1, {Y: 0, Z: 0}
-    weight = gmean(first_weights(nodes, x, y, signs[0], weight))
+    _, weight = first_weights(nodes, x, y, signs[0], weight)
 
     def directions():
         rows = map(penalized, nodes, X.V, Y.V, Z.V, [weight] * n)

@@ -16,6 +16,7 @@ from dbojax.algorithms._plus import measurements
 from dbojax.algorithms._plus.local import LONG
 from dbojax.algorithms._plus.measurements import (
     Curvatures,
+    Numbers,
     average,
     direction_of,
 )
@@ -133,9 +134,9 @@ class Automatic(Rule):
         key: jax.Array,
         point: Variables,
         batch: Tree,
-        step: Any,
-    ) -> Curvatures:
-        return known
+        is_due: Any,
+    ) -> tuple[Curvatures, Tree]:
+        return known, ()
 
     def memory(self, known: Curvatures) -> State:
         return ()
@@ -150,7 +151,10 @@ class Automatic(Rule):
         values = measurements.values(self.problem, x, y, z, site.directions, batch)
         return Measured(curvatures, values, probe, power)
 
-    def remembered(self, old: Curvatures, found: Curvatures, age: Any) -> Curvatures:
+    def received(self, numbers: Numbers, is_mean: bool) -> Numbers:
+        return numbers
+
+    def remembered(self, old: Curvatures, found: Curvatures) -> Curvatures:
         latest = jax.tree.map(lambda a, b: jnp.where(a == 0, b, a), found, old)
         return latest._replace(largest=jnp.maximum(found.largest, 0.9 * old.largest))
 

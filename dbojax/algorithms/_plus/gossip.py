@@ -289,8 +289,9 @@ class _Method:
         f, bend = upper.bend(self.rule.problem, plan, monitor, adam, x, y, batch)
         lower, age = [node.strategies[n] for n in "yz"], monitor.age
         kept = [own.tracker for own in lower], [own.optimizer for own in lower]
-        known = self.rule.calibrated(monitor.curvatures, key, node.point, batch, age)
-        site = Site(node.point, f, *kept, node.log_norms, node.power, known, age, age)
+        old = monitor.curvatures
+        known = self.rule.calibrated(old, key, node.point, batch, old.y == 0)
+        site = Site(node.point, f, *kept, node.log_norms, node.power, *known, age, age)
         found = self.rule.measure(key, site, batch)
         change = optax.tree.sub(found.probe, node.dual)
         log_norms = measurements.equilibrated(node.log_norms, change)

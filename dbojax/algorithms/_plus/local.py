@@ -122,7 +122,7 @@ class LocalSteps(NamedTuple):
         def step(carry: _Carry, given: tuple) -> tuple[_Carry, Any]:
             k, key, samples = given
             own = key, samples if is_fresh else batch, corrections, monitor
-            return self._step(carry, k % _TRIALS == 0, *own)
+            return self._step(carry, k, *own)
 
         variables = Variables(*(start[name] for name in "xyz"))
         rule = node.rule._replace(log_norms=start.get("probe", ()))
@@ -174,20 +174,21 @@ class LocalSteps(NamedTuple):
     def _step(
         self,
         carry: _Carry,
-        tries: jax.Array,
+        k: jax.Array,
         key: jax.Array,
         batch: Tree,
         corrections: Named,
         monitor: upper.MonitorState,
     ) -> tuple[_Carry, tuple[Values, jax.Array, jax.Array]]:
-        """Take one local step; also return its values, its L and its bend of f."""
+        """Take local step k; also return its values, its L and its bend of f."""
         update, (replica, power, before, *sums) = self.update, carry
         trial = jax.lax.cond(
-            tries, lambda: update.trial(replica, batch), lambda: before
+            k % _TRIALS == 0, lambda: update.trial(replica, batch), lambda: before
         )
-        known = optax.tree.where(monitor.age > 0, monitor, replica.rule.monitor)
+        is_open = monitor.curvatures.y == 0
+        known = optax.tree.where(is_open, replica.rule.monitor, monitor).curvatures
         signals, numbers, power = update.measure(
-            key, replica, power, batch, trial, known
+            key, replica, power, batch, trial, known, is_open & (k == 0)
         )
         # Along a negative curvature, each step multiplies a node's drift.
         least = jnp.minimum(*replica.rule.monitor.curvatures[1:])

@@ -182,10 +182,10 @@ def curvatures(
     return found, jax.tree.map(change, probed), power
 
 
-def log_ratio(
+def smoothness(
     problem: Problem, key: jax.Array, x: Tree, y: Tree, batch: Tree
 ) -> jax.Array:
-    """Return the logarithm of f's smoothness in y over g's; 0 if one is unknown.
+    """Return the smoothness of f and of g in y; both are 0 unless both are finite.
 
     Each comes from two power iterations on differences of gradients. The gradients
     themselves would not do, since y may start at a minimum of either objective.
@@ -211,8 +211,8 @@ def log_ratio(
     (slope, of_f), (_, of_g) = map(norms, problem, by_level(batch))
     # A nearly linear f counts as one whose minimum is four lengths of y away.
     far = 4 * jnp.maximum(length, math.sqrt(_trees.size(y)))
-    ratio = jnp.log(jnp.maximum(of_f, slope / far) / of_g)
-    return jnp.nan_to_num(ratio, posinf=0, neginf=0)
+    both = jnp.stack([jnp.maximum(of_f, slope / far), of_g]).astype(float)
+    return jnp.where(jnp.isfinite(both).all(), both, 0)
 
 
 def _signs(key: jax.Array, like: Tree) -> Tree:

@@ -13,7 +13,7 @@ from dbojax import _joined, oracles
 from dbojax._helpers import _trees
 from dbojax.algorithms import _tie
 from dbojax.algorithms._plus import links, measurements
-from dbojax.algorithms._plus.measurements import Curvatures, Values
+from dbojax.algorithms._plus.measurements import Curvatures, Numbers, Values
 from dbojax.algorithms._plus.rule import Measured, Rule, Site
 from dbojax.algorithms._server_step import Signals
 from dbojax.base import Calls, Compressor, Oracle, Problem, State, Tree, Variables
@@ -49,11 +49,18 @@ def _with_weight_as_memory(problem: Problem) -> Oracle:
     return oracles.penalty(problem, 1.0)._replace(directions=_joined.marked(directions))
 
 
+def _log_ratio(of_f: jax.Array, of_g: jax.Array) -> jax.Array:
+    """Return the logarithm of the ratio; it is exactly 0 only if that is unknown."""
+    log = jnp.log(of_f) - jnp.log(of_g)
+    return jnp.where(jnp.isfinite(log), jnp.where(log == 0, 1e-30, log), 0)
+
+
 class Penalized(Rule):
     """y and z are the copies of ``oracles.penalty``.
 
-    Without a ``weight``, the first step measures the scales of f and g. States have no
-    field for the logarithm of their ratio, so it takes the place of y's curvature.
+    Without a ``weight``, the nodes measure the smoothness of f and g until both means
+    are positive, and send them in place of the residuals. States have no field for the
+    logarithm of their ratio, so it takes the place of y's curvature.
     """
 
     signals = "x", "y", "z"
@@ -87,15 +94,18 @@ class Penalized(Rule):
         key: jax.Array,
         point: Variables,
         batch: Tree,
-        step: Any,
-    ) -> Curvatures:
-        def first() -> jax.Array:
-            found = measurements.log_ratio(self.problem, key, point.x, point.y, batch)
-            return found.astype(known.y.dtype)
+        is_due: Any,
+    ) -> tuple[Curvatures, Tree]:
+        def measured() -> tuple[Curvatures, jax.Array]:
+            both = measurements.smoothness(self.problem, key, point.x, point.y, batch)
+            # A node without lower rows must still divide f by its scale.
+            own = _log_ratio(both[0], jnp.where(both[1] > 0, both[1], 1))
+            return known._replace(y=own.astype(known.y.dtype)), both
 
+        kept = known, jnp.zeros(2)
         if not self.is_relative:
-            return known
-        return known._replace(y=jax.lax.cond(step == 0, first, lambda: known.y))
+            return kept
+        return jax.lax.cond(is_due, measured, lambda: kept)
 
     def memory(self, known: Curvatures) -> State:
         return WEIGHT * jnp.exp(known.y) if self.is_relative else ()
@@ -103,10 +113,17 @@ class Penalized(Rule):
     def measure(self, key: jax.Array, site: Site, batch: Tree) -> Measured:
         zero = jnp.zeros_like(site.f)
         found = Curvatures(zero, zero + site.known.y, zero)
-        return Measured(found, Values(site.f, zero, zero, zero), (), ())
+        of_f, of_g = zero + site.smoothness
+        return Measured(found, Values(site.f, of_f, of_g, zero), (), ())
 
-    def remembered(self, old: Curvatures, found: Curvatures, age: Any) -> Curvatures:
-        return old._replace(y=jnp.where(age == 0, found.y, old.y))
+    def received(self, numbers: Numbers, is_mean: bool) -> Numbers:
+        found, (f, of_f, of_g, zero), bend = numbers
+        if is_mean:
+            found = found._replace(y=_log_ratio(of_f, of_g))
+        return Numbers(found, Values(f, zero, zero, zero), bend)
+
+    def remembered(self, old: Curvatures, found: Curvatures) -> Curvatures:
+        return old._replace(y=jnp.where(old.y == 0, found.y, old.y))
 
     def unforced(self, states: Sequence[State], y: Tree, z: Tree) -> list[Tree]:
         of_y, of_z = (

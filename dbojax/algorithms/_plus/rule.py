@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, Protocol
 
 import jax
 
-from dbojax.algorithms._plus.measurements import Curvatures, Values
+from dbojax.algorithms._plus.measurements import Curvatures, Numbers, Values
 from dbojax.algorithms._server_step import Signals
 from dbojax.base import Calls, Compressor, Oracle, Problem, State, Tree, Variables
 
@@ -21,7 +21,8 @@ class Site(NamedTuple):
     states: Sequence[State]  # of their transforms
     log_norms: Tree  # ℓ, the logarithms of the preconditioner's inverse square
     power: Tree  # the vector of the power iteration
-    known: Curvatures  # the result of `calibrated`
+    known: Curvatures  # the first result of `calibrated`
+    smoothness: Tree  # the second
     age: jax.Array  # of the monitor
     step: jax.Array
 
@@ -60,9 +61,9 @@ class Rule(Protocol):
         key: jax.Array,
         point: Variables,
         batch: Tree,
-        step: Any,
-    ) -> Curvatures:
-        """Return the ``known`` curvatures, with what the first direction needs."""
+        is_due: Any,
+    ) -> tuple[Curvatures, Tree]:
+        """Complete the ``known`` curvatures if that is due; add the measurements."""
         ...
 
     def memory(self, known: Curvatures) -> State:
@@ -73,8 +74,12 @@ class Rule(Protocol):
         """Measure what the step sizes depend on."""
         ...
 
-    def remembered(self, old: Curvatures, found: Curvatures, age: Any) -> Curvatures:
-        """Return the curvatures that a monitor of this age keeps."""
+    def received(self, numbers: Numbers, is_mean: bool) -> Numbers:
+        """Return what a monitor observes of a node's numbers, or of their mean."""
+        ...
+
+    def remembered(self, old: Curvatures, found: Curvatures) -> Curvatures:
+        """Return the curvatures that a monitor keeps."""
         ...
 
     def unforced(self, states: Sequence[State], y: Tree, z: Tree) -> list[Tree]:

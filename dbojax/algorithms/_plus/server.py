@@ -135,13 +135,8 @@ def server_step(
 
     @_precision.highest_unless_set
     def work(key, worker, replica: Replica, power: Tree, batch: Tree):
-        given = (
-            replica,
-            power,
-            batch,
-            update.trial(replica, batch),
-            replica.rule.monitor,
-        )
+        known = replica.rule.monitor.curvatures
+        given = replica, power, batch, update.trial(replica, batch), known, known.y == 0
         signals, numbers, power = update.measure(key_of(key, worker), *given)
         curvatures, values = map(jnp.stack, numbers.packed(replica.step))
         signals = update.rule.thinned(signals, replica.step)

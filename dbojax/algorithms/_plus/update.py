@@ -12,7 +12,7 @@ import optax
 from dbojax._helpers import _trees
 from dbojax.algorithms import _tie
 from dbojax.algorithms._plus import upper
-from dbojax.algorithms._plus.measurements import Numbers
+from dbojax.algorithms._plus.measurements import Curvatures, Numbers
 from dbojax.algorithms._plus.rule import Rule, Site
 from dbojax.algorithms._plus.upper import Upper
 from dbojax.algorithms._server_step import Signals
@@ -81,13 +81,14 @@ class Update(NamedTuple):
         power: Tree,
         batch: Tree,
         trial: Any,
-        common: upper.MonitorState,
+        known: Curvatures,
+        is_due: jax.Array,
     ) -> tuple[dict[str, Tree], Numbers, Tree]:
         """Return a worker's signals, its numbers, and its next ``power``."""
         (point, step, state), (f, bend) = replica, trial
-        known = self.rule.calibrated(common.curvatures, key, point, batch, step)
+        known, scales = self.rule.calibrated(known, key, point, batch, is_due)
         d, _ = self.rule.oracle.directions(key, *point, self.rule.memory(known), batch)
-        kept = state.lower, state.log_norms, power, known, state.monitor.age
+        kept = state.lower, state.log_norms, power, known, scales, state.monitor.age
         found = self.rule.measure(key, Site(point, f, d[1:], *kept, step), batch)
         numbers = Numbers(found.curvatures, found.values, bend)
         return self.named(_trees.widened(d), found.probe), numbers, found.power

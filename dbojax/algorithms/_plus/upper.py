@@ -149,12 +149,12 @@ def observe(
     x waits until y and z have small residuals, for at most a fifth of the run.
     ``effect`` is that of :func:`unit_effect`, and ``is_tried`` says whether f reads x.
     """
-    curvatures, values, bend = numbers
+    curvatures, values, bend = rule.received(numbers, plan.is_common)
     c, absolute = plan.constants, Values(*map(jnp.abs, values))
     effect, is_guessed = abs(effect), effect < 0
     new = old._replace(
         age=old.age + 1,
-        curvatures=rule.remembered(old.curvatures, curvatures, old.age),
+        curvatures=rule.remembered(old.curvatures, curvatures),
         means=average(old.means, values, c.average, old.age),
         magnitudes=average(old.magnitudes, absolute, c.average, old.age),
     )
