@@ -121,8 +121,18 @@ def by_level(batch: Tree) -> tuple[Tree, Tree]:
         >>> by_level(Batch(upper=IndexedBatch(indices=0, data=1, size=9), lower=2))
         (1, 2)
     """
-    upper, lower = batch if isinstance(batch, Batch) else (batch, batch)
+    upper, lower = batch if isinstance(batch, Batch) else (batch, _as_lower(batch))
     return _without_positions(upper), _without_positions(lower)
+
+
+def _as_lower(samples: Tree) -> Tree:
+    """Remove the weights from the parts that `data.datasets.for_personal` marked."""
+    parts, structure = jax.tree.flatten(samples, lambda a: hasattr(a, "_as_lower"))
+    if not any(hasattr(a, "_as_lower") for a in parts):
+        return samples
+    return structure.unflatten(
+        a._as_lower() if hasattr(a, "_as_lower") else a for a in parts
+    )
 
 
 def _without_positions(samples: Tree) -> Tree:

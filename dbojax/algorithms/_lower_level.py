@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from dbojax._helpers._traits import declare, declared
-from dbojax.base import Algorithm, Tree
+from dbojax.base import Algorithm, Problem, Tree
 
 
 class LowerLevel(NamedTuple):
@@ -18,11 +18,14 @@ class LowerLevel(NamedTuple):
     inner: Callable[..., Tree] | None = None
     other: str = ""  # what the method does, if it does not solve the given problem
     rounds: int = 1  # of a step, each of which needs a minibatch of its own
+    problem: Problem | None = None  # with which `run` finds a node with broken data
 
 
-def solving(method: Algorithm, level: LowerLevel) -> Algorithm:
+def solving(
+    method: Algorithm, level: LowerLevel, problem: Problem | None = None
+) -> Algorithm:
     """Attach the lower level to a method. A wrapper keeps it with either function."""
-    declare(*method, lower_level=level)
+    declare(*method, lower_level=level._replace(problem=problem))
     return method
 
 

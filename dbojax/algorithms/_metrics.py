@@ -21,7 +21,7 @@ from dbojax.base import (
     by_level,
 )
 from dbojax.nodes import _participants
-from dbojax.nodes._summaries import pooled, sketch
+from dbojax.nodes._summaries import counted_mean, pooled, sketch
 from dbojax.oracles import Estimated
 
 
@@ -37,6 +37,7 @@ def measured(
     solution: str = "y",
     memory: State = (),
     only: Participation | None = None,
+    mask: Participation | None = None,
 ) -> Metrics:
     """Return the metrics after a step.
 
@@ -51,6 +52,7 @@ def measured(
         solution: the variable that estimates y*(x).
         memory: of the oracle, which may hold the errors of an estimator.
         only: the nodes whose losses and directions count; the others' directions are 0.
+        mask: the participants; the others count only where they are finite.
     """
     samples, _ = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)
     named, upper = point._asdict(), nodes.vmap(problem.upper)
@@ -67,7 +69,9 @@ def measured(
     losses, direction, values, trust = pooled(
         (losses, sketch(direction), values, trust)
     )
-    losses, norm = nodes.node_mean(losses), _trees.norm(nodes.node_mean(direction))
+    present = _participants.flags(mask, losses)
+    losses = counted_mean(losses, present)
+    norm = _trees.norm(counted_mean(direction, present))
     if only is not None:
         share = jnp.asarray(only.mask, float).mean()
         losses, norm = _trees.scaled(1 / share, (losses, norm))

@@ -99,7 +99,8 @@ def personal(
     level = LowerLevel(lambda _: True, _inner_of(problem, hyper))
     oracle = oracles.from_hypergradient(hyper or solved(problem))
     phase = Phase(x=x, y=local_update(), z=local_update())
-    method = solving(compose(problem, oracle, phase, participants=participants), level)
+    method = compose(problem, oracle, phase, participants=participants)
+    method = solving(method, level, problem)
     return method if bounds is None else _from_projected_start(method, project)
 
 

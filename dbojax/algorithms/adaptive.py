@@ -14,6 +14,7 @@ import optax
 from dbojax import nodes, oracles
 from dbojax._helpers import _check
 from dbojax.algorithms import _moves, _smoothness
+from dbojax.algorithms._lower_level import lower_level, solving
 from dbojax.algorithms._moves import floored_adam, warm_up
 from dbojax.algorithms._smoothness import normalized
 from dbojax.algorithms.compose import Phase, clipped, compose
@@ -150,4 +151,5 @@ def adaptive(
         moved = nodes.scale(jnp.minimum(1, (10 / new.memory.growth) ** 2), moved)
         return new._replace(x=jax.tree.map(jnp.add, state.x, moved)), metrics
 
-    return Algorithm(method.init, step).with_solution(method.solution)
+    made = Algorithm(method.init, step).with_solution(method.solution)
+    return solving(made, lower_level(method), problem)

@@ -33,6 +33,7 @@ from dbojax.base import (
     Tree,
     Variables,
 )
+from dbojax.data.datasets import for_personal
 from dbojax.hypergradients._bounds import Bounds, check_pair
 from dbojax.hypergradients.forward_gradient import ForwardGradient, forward_scalars
 from dbojax.hypergradients.inner import Inner, Solver, descent
@@ -157,7 +158,7 @@ def fg2u(
     def step(key, state, batch):
         _check.kind(state, ScalarState, "state", "method.init(x, y)")
         n = _check.stacked(state.x, "x")
-        outer = per_node = batch
+        outer = per_node = batch = for_personal(batch)
         if isinstance(batch, InnerBatches):
             _check.stacked(batch.inner, "batch.inner", n, axis=1)
             outer = batch.outer
@@ -187,7 +188,7 @@ def fg2u(
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     level = LowerLevel(lambda _: True, lambda *args: hyper.coefficients(*args)[1])
     declare(*method, replicas=("x",))
-    return solving(method, level)
+    return solving(method, level, problem)
 
 
 def _check_means(channel, shared):

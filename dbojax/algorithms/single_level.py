@@ -24,7 +24,7 @@ from dbojax.base import (
     by_level,
 )
 from dbojax.hypergradients._common import check_objective
-from dbojax.nodes._summaries import is_remote, pooled
+from dbojax.nodes._summaries import counted_mean, is_remote, pooled
 from dbojax.nodes.axis import first
 
 __all__ = ["single_level"]
@@ -62,7 +62,9 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         ``y`` of the state have one row. The metrics are a dictionary with ``lower``,
         the mean loss before the step, ``traffic`` and ``calls``. For an optimizer with
         an uncompressed warm-up, ``extra_bytes``, ``(2,)``, holds the step's bytes
-        beyond ``traffic.message`` and ``traffic.total``.
+        beyond ``traffic.message`` and ``traffic.total``. The mean leaves out a loss
+        that is not finite if the optimizer skips that worker, whom
+        ``history.problems()`` then names.
 
     Raises:
         ValueError: in ``init``, if the optimizer is for another number of workers, has
@@ -101,14 +103,28 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         x, y = _trees.first((state.x, state.y))
         check_objective(problem.lower, "lower", x, y, nodes.one(samples))
         losses, gradients = at_workers(samples, x=x, y=y)
-        loss = nodes.node_mean(pooled(losses))
+        skips = _skips(state.optimizer)
+        loss = counted_mean(pooled(losses), None if skips is None else False)
         updates, memory, sent = _update(tx, key, gradients, state.optimizer, y, loss)
+        if skips is not None:  # only the loss of a skipped worker may be left out
+            fault = jnp.where(_skips(memory) > skips, jnp.nan, jnp.inf)
+            losses = pooled(jnp.where(jnp.isfinite(losses), losses, fault))
+            loss = counted_mean(losses, jnp.isinf(losses))
         y = _trees.as_row(optax.apply_updates(y, updates))
         metrics = {"lower": loss, "calls": Calls(gradients=1), **sent}
         return SingleLevelState(state.x, y, memory), metrics
 
     declare(init, step, replicas=("x", "y"))
-    return solving(Algorithm(init, step), LowerLevel(other="does not move x"))
+    used = Problem(
+        lambda *_: 0.0, lambda x, y, b: problem.lower(jax.lax.stop_gradient(x), y, b)
+    )
+    return solving(Algorithm(init, step), LowerLevel(other="does not move x"), used)
+
+
+def _skips(state: optax.OptState) -> Any:
+    """Return how often each worker was skipped; None if the optimizer skips none."""
+    counts = [own.skipped for own in _trees.senders(state) if hasattr(own, "skipped")]
+    return sum(counts) if counts else None
 
 
 def _update(

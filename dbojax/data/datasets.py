@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
+import operator
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from dbojax._helpers import _check
+from dbojax.base import Batch, IndexedBatch, InnerBatches, Tree
 from dbojax.data import _scaling, tables
 from dbojax.data.padding import Shard, pad, weigh
 from dbojax.data.partitions import (
@@ -299,12 +302,39 @@ def distribute(
     return Shards(*parts, dataset.num_classes, dataset.name)
 
 
-def unweighted(samples: Any) -> Any:
+def is_padded(part: Any) -> bool:
+    """Return whether a part of a batch has a mask of ours."""
+    return isinstance(part, Shard | Samples)
+
+
+def _map_weighted(f: Callable, batch: Tree) -> Tree:
+    """Map the parts that may hold weights; without any, return the same object."""
+    parts, structure = jax.tree.flatten(batch, is_padded)
+    new = [f(a) if is_padded(a) and a.mask.dtype != bool else a for a in parts]
+    return batch if all(map(operator.is_, new, parts)) else structure.unflatten(new)
+
+
+def unweighted(samples: Tree) -> Tree:
     """Remove the nodes' weights from the data of a problem that each solves alone.
 
     There, a weight would change the balance between the loss and its regularization.
     """
-    if not isinstance(samples, Shard | Samples) or samples.mask.dtype == bool:
-        return samples
-    mask: Any = (samples.mask != 0).astype(samples.mask.dtype)
-    return samples._replace(mask=mask)
+    return _map_weighted(
+        lambda a: a._replace(mask=(a.mask != 0).astype(a.mask.dtype)), samples
+    )
+
+
+def for_personal(batch: Tree) -> Tree:
+    """Return the batch of a step, whose lower level `by_level` gives `unweighted`."""
+    if isinstance(batch, InnerBatches):
+        return InnerBatches(*map(for_personal, batch))
+    if isinstance(batch, Batch | IndexedBatch):
+        upper, lower = batch if isinstance(batch, Batch) else (batch, batch)
+        return batch if (own := unweighted(lower)) is lower else Batch(upper, own)
+    # A user's solver expects the samples of both levels as they were, not a `Batch`.
+    return _map_weighted(lambda a: _of_both_levels(type(a))(*a), batch)
+
+
+@functools.cache
+def _of_both_levels(kind: type) -> type:
+    return type(kind.__name__, (kind,), {"_as_lower": lambda a: unweighted(kind(*a))})

@@ -41,7 +41,9 @@ def shards(
             axis counts the samples, e.g. ``(inputs, targets)``.
         lower: the same for the lower loss.
         by_size: weight nodes by their number of samples, so that all samples count
-            equally. By default, all nonempty nodes have the same weight.
+            equally. By default, all nonempty nodes have the same weight. A weight
+            multiplies ``batch.mean``, and no term outside it; multiply other terms by
+            ``batch.mask.max()`` to weight them. The g of a personal y gets no weight.
 
     Returns:
         A batch of two stacked :class:`Shard`. An objective gets the :class:`Shard` of
@@ -131,12 +133,12 @@ def check_padding(problem: Problem, x: Tree, y: Tree, data: Tree) -> None:
         )
         if isinstance(part, Shard):
             loss = functools.partial(jit(objective), x, y)
-            part, numbers = _of_this_process(part)
+            part, numbers = of_this_process(part)
             _check_samples(name, loss, part, numbers)
             _check_mean(name, loss, part)
 
 
-def _of_this_process(data: Tree) -> tuple[Tree, Sequence[int] | None]:
+def of_this_process(data: Tree) -> tuple[Tree, Sequence[int] | None]:
     """Return the rows that this process can read, and their nodes unless it is all."""
 
     def blocks(leaf: Any) -> dict[int, Any]:

@@ -221,7 +221,8 @@ def indexed(samples: Tree, batch_size: int) -> Sampler:
 
     Args:
         samples: stacked over the nodes, leaves (n, m, ...): :class:`Samples`, any tree
-            without padding, or a ``Batch`` of two data sets. Padding is never drawn.
+            without padding, or a ``Batch`` of two data sets. Only a node without
+            samples draws padding: always its first b rows, with the ``size`` b.
         batch_size: b, the number of samples per node and batch.
 
     Returns:
@@ -242,7 +243,8 @@ def indexed(samples: Tree, batch_size: int) -> Sampler:
     if getattr(mask, "is_fully_addressable", True):  # else over several processes
         mask = np.asarray(mask)
     sizes = mask.sum(1)
-    fewest = int(sizes.min())
+    fewest = int(sizes.min(initial=mask.shape[1], where=sizes > 0))
+    has_empty = not sizes.all()
     if batch_size > fewest:
         message = f"`batch_size` must be at most {fewest}, the samples of the smallest"
         raise ValueError(f"{message} node, got {batch_size}.")
@@ -262,8 +264,11 @@ def indexed(samples: Tree, batch_size: int) -> Sampler:
 
     def sampler(key, step):
         indices = _per_node(partial(choose, _trees.threefry(key), step), n, rows)
+        if has_empty:
+            first = jnp.arange(batch_size, dtype=indices.dtype)[None]
+            indices = jnp.where(sizes[:, None] > 0, indices, first)
         data = jax.vmap(_take)(samples, indices)
-        return IndexedBatch(indices, data, sizes)
+        return IndexedBatch(indices, data, jnp.maximum(sizes, batch_size))
 
     return sampler
 

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _check, _trees
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._step_sizes import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Algorithm, Calls, Channel, Problem, Tree, by_level
@@ -211,7 +212,8 @@ def fednest(
         metrics = report(round_, upper, _trees.norm(h), *costs)
         return state, metrics._replace(ok=rest <= TRUSTED, error=jnp.minimum(rest, 1))
 
-    return Algorithm(lambda x, y: start(channel, soba(problem), x, y), step)
+    made = Algorithm(lambda x, y: start(channel, soba(problem), x, y), step)
+    return solving(made, LowerLevel(), problem)
 
 
 def _mean(round_: Round, name: str, key, f: Callable, *values) -> Tree:

@@ -173,7 +173,7 @@ def rafbo(
     declare(step, joined_state=joined)
     any_shapes = Algorithm(lambda x, y: for_shapes(x, y).init(x, y), step)
     declare(*any_shapes, stages=stages)
-    solving(any_shapes, LowerLevel(lambda _: settings.get("personal", False)))
+    solving(any_shapes, LowerLevel(lambda _: settings.get("personal", False)), problem)
     return any_shapes.with_solution(solution_of(oracle(problem)))
 
 

@@ -6,6 +6,7 @@ Within one process, they leave the computation as it is, except for large replic
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -66,6 +67,16 @@ def pooled(tree: Tree) -> Tree:
     if not is_remote(tree) or axis.is_mapped() or axis.devices(tree) > _FEW_DEVICES:
         return tree
     return axis.gather(tree)
+
+
+def counted_mean(rows: Tree, present: Any) -> Tree:
+    """Return the mean of a metric, without the absent nodes where it is not finite."""
+    if present is None or not jax.tree.leaves(rows):
+        return axis.node_mean(rows)
+    counts = present | jax.vmap(_trees.finite)(rows)
+    kept = _trees.where(counts, rows, jax.tree.map(jnp.zeros_like, rows))
+    mean, share = axis.node_mean((kept, counts.astype(float)))
+    return _trees.scaled(1 / share, mean)
 
 
 def unless_equal(send: Callable, keep: Callable, tree: Tree) -> Tree:

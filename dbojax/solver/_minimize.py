@@ -13,7 +13,7 @@ import numpy as np
 
 from dbojax._helpers import _check, _trees
 from dbojax.base import Algorithm, Problem, Tree, by_level, has_lower
-from dbojax.data import _holdout
+from dbojax.data import _broken, _holdout
 from dbojax.data.padding import check_padding
 from dbojax.hypergradients._bounds import Bounds, as_pair, box
 from dbojax.nodes import _sites
@@ -209,6 +209,7 @@ def minimize(
         nodes = data.connect(Node(problem, x0, y0))
     else:
         nodes = stacked_nodes(problem, x0, y0, data)
+    stacked = None if isinstance(data, Remote) else nodes
     if personal and method is None:
         nodes = PersonalNodes(nodes.node, own_data(nodes.data))
     stopping = [] if held is None else [EarlyStopping(nodes, held, checkpoint, earlier)]
@@ -262,10 +263,22 @@ def minimize(
     asked_for = (status == _status.BUDGET and (steps or stopped)) or (
         status == _status.UNCHECKED and not budget and run.end != End.INTERRUPTED
     )
-    if status != _status.SUCCESS and not asked_for:
+    has_failed = status != _status.SUCCESS and not asked_for
+    if stacked and run.end != End.INTERRUPTED:
+        found = _broken_nodes(stacked, has_failed)
+        message += f" {found}" * (found not in message)
+    if has_failed:
         warnings.warn(f"`minimize` ended with {status!r}. {message}", stacklevel=2)
     costs = run.traffic, check.traffic
     return Solution(run.x, y, loss, status, message, run.history, *costs, run)
+
+
+def _broken_nodes(nodes: Nodes, has_failed: bool) -> str:
+    """Name the nodes whose data may have spoiled the result."""
+    if not (has_failed or _broken.has_large_entries(nodes.data)):
+        return ""
+    examiner = _broken.Examiner(*nodes.node)
+    return examiner.not_finite(nodes.data) or examiner.too_large([nodes.data])
 
 
 def _check_options(rtol: Any, check_rounds: Any, checkpoint: Any, resume: Any) -> None:

@@ -21,6 +21,7 @@ from dbojax._helpers._staging import (
     staged,
     stages,
 )
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import (
     at_all_nodes,
@@ -127,7 +128,8 @@ def on_graph(
     method = _Method(plan, rule, of_x, of_y, mix, inner_steps, dual)
     on_trees = _joined.algorithm(method.init, method.step, large=True)
     solution = solution_of(rule.oracle)
-    return states.checking(*on_trees, _RuleState).with_solution(solution)
+    made = states.checking(*on_trees, _RuleState).with_solution(solution)
+    return solving(made, LowerLevel(), rule.problem)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -15,6 +15,7 @@ from dbojax import _joined, compressors, nodes
 from dbojax._helpers import _check, _precision, _trees
 from dbojax._helpers._staging import in_one_round
 from dbojax._helpers._traits import declare
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._phases import by_node, check_batch, delayed, numbered_keys
 from dbojax.algorithms._plus import local, measurements, states, upper
 from dbojax.algorithms._plus.links import (
@@ -84,7 +85,7 @@ def on_graph(
     solution = solution_of(walker.rule.oracle)
     made = states.checking(*on_trees, _Memory).with_solution(solution)
     declare(*made, local_steps=walker.length)
-    return made
+    return solving(made, LowerLevel(), walker.rule.problem)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -15,6 +15,7 @@ from dbojax._helpers import _check, _precision, _trees
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import finish, stages, together
 from dbojax._helpers._traits import declare
+from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import by_node, check_batch
 from dbojax.algorithms._plus import measurements, states, upper
@@ -28,6 +29,7 @@ from dbojax.base import (
     Compressor,
     InnerBatches,
     Metrics,
+    Participation,
     Traffic,
     Tree,
     Variables,
@@ -168,6 +170,7 @@ class Ended(NamedTuple):
     signals: Callable[[], Signals]  # stacked, with those of absent workers
     means: Signals
     traffic: Traffic
+    mask: Participation | None
 
 
 def _metrics(update: Update, ended: Ended) -> Metrics:
@@ -180,7 +183,11 @@ def _metrics(update: Update, ended: Ended) -> Metrics:
         update.calls(),
     )
     metrics = measured(
-        rule.problem, *given, common="xyz", solution=rule.oracle.solution
+        rule.problem,
+        *given,
+        common="xyz",
+        solution=rule.oracle.solution,
+        mask=ended.mask,
     )
     bend = _numbers(ended.means, done - 1).bend
     at = state.monitor, state.upper.origin, variables.x, 0.0, done, bend
@@ -264,9 +271,11 @@ def simulated(
         variables, done, rule = replica = sides.move(*given)
         point = Variables(*axis.repeated(state.y, value=variables))
         state = BilevelState(*point, _Memory(rule, power), links, done)
-        return state, metrics(Ended(replica, point, batch, of_all, given[1], traffic))
+        ended = Ended(replica, point, batch, of_all, given[1], traffic, mask)
+        return state, metrics(ended)
 
     method = states.checking(*_joined.algorithm(init, step, large=True), _Memory)
     method = method.with_solution(solution_of(update.rule.oracle))
     declare(*method, replicas=Variables._fields, local_steps=plan.local_steps)
+    method = solving(method, LowerLevel(), problem)
     return method if tree else with_server_step(method, sides)

@@ -1,0 +1,161 @@
+"""Sentences that name the nodes whose data break a problem.
+
+A process examines only its own nodes, and sends nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from dbojax._helpers import _trees
+from dbojax._tracing.cache import jit
+from dbojax.base import Problem, Tree, by_level
+from dbojax.data.datasets import is_padded, unweighted
+from dbojax.data.padding import of_this_process
+
+_FAR = 10  # times the median gradient; sound sites of real data sets reach 4
+_LARGE = 5  # times the median entries, from which on the gradients are worth compiling
+_RESTART = "Repair or remove these data, and start from scratch."
+_PADDING = (
+    "A derivative of `problem.{}` is not finite on the padding of {}: smaller nodes "
+    "are filled up with rows of zeros. Replace these in the objective, before any norm "
+    "or logarithm: `rows = jnp.where(batch.mask[:, None] != 0, rows, 1)`."
+)
+
+
+class Examiner:
+    """Evaluates the objectives, if they are known, on stacked data at one x and y."""
+
+    def __init__(self, problem: Problem | None, x: Tree, y: Tree):
+        f, g = problem or (None, None)
+        self.point = x, y
+        self.upper, self.lower, self.second = (
+            jit(functools.partial(_gradient_norms, h))
+            for h in (f, g, functools.partial(_slope, g))
+        )
+
+    def not_finite(self, batch: Tree, second: bool = True) -> str:
+        """Name the nodes with a NaN; ``second`` includes second derivatives of g."""
+        upper, lower = by_level(batch)
+        trials = [("lower", self.lower, lower), ("upper", self.upper, upper)]
+        for name, program, stacked in trials + [("lower", self.second, lower)] * second:
+            samples, numbers = own_rows(stacked)
+            filled = jax.tree.map(_filled, samples, is_leaf=is_padded)
+            bad = missing = _has_missing(filled, len(numbers))
+            if (norms := self._norms(program, samples)) is not None:
+                if not np.isnan(norms).any():  # an objective may handle missing values
+                    continue
+                if not (bad := np.isnan(self._norms(program, filled))).any():
+                    return _PADDING.format(name, listed(numbers[np.isnan(norms)]))
+            if (bad & missing).any():
+                where = listed(numbers[bad & missing])
+                return f"The {name} batch is not finite at {where}. {_RESTART}"
+            if bad.any() and not bad.all() and program is not self.second:
+                where = listed(numbers[bad])
+                return f"`problem.{name}` or its gradient is not finite at {where}."
+        return ""
+
+    def too_large(self, batches: Iterable[Tree]) -> str:
+        """Name the nodes whose gradients, without weights, are far above the median."""
+        totals, numbers = {}, np.arange(0)
+        for upper, lower in map(by_level, batches):
+            for name, stacked in ("lower", lower), ("upper", upper):
+                samples, own = own_rows(stacked)
+                if (norms := self._norms(getattr(self, name), samples)) is not None:
+                    totals[name], numbers = totals.get(name, 0) + norms, own
+        for name, ratios in zip(totals, map(_ratios, totals.values()), strict=True):
+            if (far := ratios > _FAR).any():
+                return (
+                    f"At the start, the gradient of `problem.{name}` is up to "
+                    f"{ratios[far].max():.3g} times the median at "
+                    f"{listed(numbers[far])}. Look there for other units, or for a "
+                    f"code of missing values such as -999. {_RESTART}"
+                )
+        return ""
+
+    def _norms(self, program: Callable, samples: Tree) -> Any:
+        # A method may run with an objective that JAX cannot differentiate, or none.
+        with contextlib.suppress(Exception):
+            return np.asarray(program(*self.point, samples), float)
+
+
+def _slope(g: Any, x: Tree, y: Tree, samples: Tree) -> Any:
+    return optax.tree.sum(jax.grad(g, 1)(x, y, samples))
+
+
+def _gradient_norms(objective: Any, x: Tree, y: Tree, stacked: Tree) -> jax.Array:
+    """Return each node's norm in y: 0 if it is empty, NaN if anything is not finite."""
+
+    def of_node(samples: Tree) -> jax.Array:
+        found = jax.value_and_grad(objective, (0, 1))(x, y, unweighted(samples))
+        parts = filter(is_padded, jax.tree.leaves(samples, is_padded))
+        has_rows = jnp.array([part.mask.any() for part in parts], bool).all()
+        norm = has_rows * _trees.norm(_trees.widened(found[1][1]))
+        return jnp.where(_trees.finite(found), norm, jnp.nan)
+
+    return jax.lax.map(of_node, stacked)
+
+
+def _filled(part: Any) -> Any:
+    """Replace the padding by the first sample, but keep the mask."""
+    if not is_padded(part) or not (real := np.asarray(part.mask, bool)).any():
+        return part
+
+    def of_leaf(leaf: Any) -> Any:
+        if leaf.shape[:2] == real.shape:
+            leaf = np.array(leaf)
+            leaf[~real] = leaf[np.unravel_index(real.argmax(), real.shape)]
+        return leaf
+
+    return jax.tree.map(of_leaf, part)._replace(mask=part.mask)
+
+
+def _has_missing(stacked: Tree, n: int) -> np.ndarray:
+    rows = (np.isfinite(a).reshape(n, -1).all(1) for a in _numeric(stacked))
+    return ~functools.reduce(np.logical_and, rows, np.ones(n, bool))
+
+
+def _numeric(tree: Tree) -> list:
+    return [a for a in jax.tree.leaves(tree) if not _trees.is_key(a)]
+
+
+@np.errstate(all="ignore")
+def _ratios(sizes: np.ndarray) -> np.ndarray:
+    """Divide by the median of the positive sizes; fewer than three have no majority."""
+    known = sizes[sizes > 0]
+    return sizes / (np.median(known) if len(known) > 2 else np.inf)
+
+
+@np.errstate(all="ignore")
+def has_large_entries(data: Tree) -> bool:
+    """Return whether a node's first samples stand out, which compiles no objective."""
+    for leaf in _numeric(data):
+        if leaf.ndim > 1 and leaf.size and getattr(leaf, "is_fully_addressable", True):
+            width = max(16, 2**18 * leaf.shape[1] // leaf.size)
+            head = np.abs(leaf[: 2**14, :width] if leaf.size > 2**18 else leaf)
+            rows = head.reshape(len(head), -1).astype(np.float32)
+            squares = np.square(rows).sum(1) / np.count_nonzero(rows, axis=1)
+            if (_ratios(squares) > _LARGE**2).any():
+                return True
+    return False
+
+
+def own_rows(stacked: Tree) -> tuple[Tree, np.ndarray]:
+    """Return the rows that this process can read, and the numbers of their nodes."""
+    rows, numbers = of_this_process(stacked)
+    count = max(map(len, jax.tree.leaves(rows)), default=0)
+    return rows, np.arange(count) if numbers is None else np.array(numbers)
+
+
+def listed(numbers: Sequence[int] | np.ndarray) -> str:
+    """Return e.g. "node 7" or "nodes 0, 1, 2"."""
+    more = f" and {len(numbers) - 8} more" * (len(numbers) > 8)
+    return f"node{'s' * (len(numbers) > 1)} {', '.join(map(str, numbers[:8]))}{more}"
