@@ -56,7 +56,7 @@ from dbojax.federated.settings import Sample
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.federated.submodels import layout as make_layout
 from dbojax.hypergradients._bounds import Bounds
-from dbojax.nodes._summaries import common_mean
+from dbojax.nodes._summaries import common_mean, counted_mean
 from dbojax.nodes.axis import check_undivided
 from dbojax.oracles import soba
 
@@ -362,7 +362,7 @@ def federated(
 
         ``step`` also takes ``mask=dbo.Participation(present, count)``. The answers of
         the other clients are dropped, and their personal variables do not change. The
-        losses and ``Traffic`` still include them.
+        losses and ``Traffic`` still include them, but no loss that is not finite.
 
     References:
         Our formulation of arXiv:2512.24667. Averages by coverage are those of HeteroFL,
@@ -432,8 +432,11 @@ def federated(
     def step(key, state, batch, mask=None):
         round_ = begin_round(channel, local, key, state, batch, personal)
         state, counted, answers, move_x, up = _simulate(method, round_, state, mask)
-        upper = collect(round_, [answer.upper for answer in answers]).mean()
-        hyperobjective = collect(round_, [a.hyperobjective for a in answers]).mean()
+        present = mask and collect(round_, [slots.used for slots in counted.slots])
+        upper, hyperobjective = (
+            counted_mean(collect(round_, [getattr(a, name) for a in answers]), present)
+            for name in ("upper", "hyperobjective")
+        )
         # A move is the sum of the directions in all local steps, times the step size.
         length = size_at(settings.step_sizes.x, round_.number) * mean_steps
         hypergrad_norm = _trees.norm(move_x) / jnp.where(length == 0, 1, length)
@@ -456,5 +459,5 @@ def federated(
     if not isinstance(channel.uplink, Channel) or _joined.accepted(channel.uplink):
         made = _joined.algorithm(init, step, functools.partial(_checked, channel))
     declare(*made, stages=stages)
-    made = solving(made, LowerLevel(lambda _: personal))
+    made = solving(made, LowerLevel(lambda _: personal), problem)
     return made.with_solution(solution_of(whole_model))

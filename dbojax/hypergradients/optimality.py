@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from dbojax import nodes
 from dbojax._helpers import _check, _precision, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import Batch, Problem, Tree, by_level
+from dbojax.data._broken import Examiner
 from dbojax.data.datasets import unweighted
 from dbojax.hypergradients._bounds import Bounds, blocked, box
 from dbojax.hypergradients.implicit import cg
@@ -74,13 +76,18 @@ def optimality(
     _check.count(steps, "steps", "steps")
     x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
     n, data = _check.stacked(data, "data"), _trees.arrays(data, "data")
+    examiner, stacked = Examiner(problem, x, y), data
     if personal:  # one node whose y has a row for each
         upper, lower = by_level(data)
         problem = Problem(*(functools.partial(_by_rows, h) for h in problem))
         y, data = nodes.replicate(y, n), _trees.as_row(Batch(upper, unweighted(lower)))
     measure = programs.jit(functools.partial(_measure, problem, steps))
     limits = None if bounds is None else box(bounds, x)
-    return measure(x, y, data, limits)
+    found = measure(x, y, data, limits)
+    has_failed = not _trees.is_traced(found) and not found.ok
+    if has_failed and (cause := examiner.not_finite(stacked)):
+        warnings.warn(cause, stacklevel=2)
+    return found
 
 
 @_precision.highest

@@ -14,6 +14,7 @@ import numpy as np
 from dbojax._helpers import _check, _trees
 from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, Problem, State, Tree, has_lower
+from dbojax.data._broken import Examiner
 from dbojax.hypergradients._bounds import Bounds, as_pair, blocked, box
 from dbojax.nodes._summaries import common_mean
 from dbojax.solver import _lower, _messages, _minimize, _newton, _search
@@ -102,7 +103,10 @@ class Truth:
 
     def _fault(self, end: _newton.Solve) -> str:
         if end.phase == _lower.NOT_FINITE:
-            return "an objective or a derivative is not finite."
+            (problem, x, _), y = self.nodes.node, self.nodes.tree(end.y)
+            point = _trees.unravel(end.x, x), _mean(y) if self.personal else y
+            cause = Examiner(problem, *point).not_finite(self.nodes.data)
+            return f"an objective or a derivative is not finite. {cause}".strip()
         if end.phase != _lower.SOLVED:
             return _messages.FAILURES[end.phase].format(end.evidence)
         if end.least_curvature(self.settings.lower, self._ask) < _lower.SADDLE:
