@@ -46,6 +46,7 @@ from dbojax.base import (
     Tree,
     Variables,
 )
+from dbojax.data.datasets import for_personal, unweighted
 from dbojax.nodes import _participants
 from dbojax.strategies import diffusion_cta, projected
 
@@ -245,6 +246,8 @@ def compose(
                 "`method.init`. Write `method.init(*dbo.place((x, y), mesh))`."
             )
         check_batch(problem, state, batch, max(phase.times for phase in rounds))
+        if unweighted(batch) is not batch and is_silent(moves["y"], state.y):
+            batch = for_personal(batch)
         traffic = Traffic()
         calls = Calls()
         direction = None
@@ -281,6 +284,7 @@ def compose(
             solution=oracle.solution,
             memory=state.memory,
             only=only,
+            **mask,
         )
 
     used = [strategy for phase in rounds for strategy in phase.moves.values()]
@@ -291,7 +295,7 @@ def compose(
     declare(*method, replicas=replicas, local_steps=local_steps)
     inner = max((p.times for p in judged if p.y or p.z), default=1)
     level = LowerLevel(functools.partial(is_silent, moves["y"]), rounds=inner)
-    method = solving(method, level)
+    method = solving(method, level, problem)
     sides = {
         name: sides_of(strategy) for p in rounds for name, strategy in p.moves.items()
     }

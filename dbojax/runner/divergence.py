@@ -13,6 +13,7 @@ from jax.experimental import multihost_utils
 from dbojax._tracing.fingerprint import named
 from dbojax.base import Metrics, State, Tree
 from dbojax.channels.gossip import has_copies
+from dbojax.runner._suspects import Suspects
 from dbojax.runner.history import History
 
 _STEP_SIZES = {
@@ -174,7 +175,12 @@ def is_stuck(rows: Mapping[str, np.ndarray]) -> bool:
 
 
 def diverged(
-    state: State, rows: dict[str, Any], history: History, growth: Growth, folder: Any
+    state: State,
+    rows: dict[str, Any],
+    history: History,
+    growth: Growth,
+    folder: Any,
+    suspects: Suspects | None,
 ) -> DivergedError:
     """Return the error that names the first non-finite value of a chunk."""
     if is_stuck(rows):
@@ -204,6 +210,10 @@ def diverged(
         advice = (
             "Check the start and the batches: a derivative of an objective may not be "
             f"finite there, like that of `jnp.sqrt` at 0. {advice}"
+        )
+    if suspects:
+        advice = suspects.not_finite(step) or " If they are sound: ".join(
+            filter(None, [suspects.too_large(), advice])
         )
     error = DivergedError(
         f"`{quantity}` is not finite from step {step} on.{kept} {advice} The page "

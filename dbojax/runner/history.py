@@ -45,6 +45,7 @@ class History(Mapping[str, np.ndarray]):
 
     runs: int | None = None  # seeds, or runs of a sweep; old pickles lack it
     _drift = ""  # how the replicas of several processes differ at the end
+    _suspects: tuple[str, ...] = ()  # sentences about nodes with broken data
 
     def __init__(self, columns: Mapping[str, Any] | None = None, num_steps: int = 0):
         self._columns: dict[str, np.ndarray] = {}  # longer than `_rows`, see `_room`
@@ -105,7 +106,8 @@ class History(Mapping[str, np.ndarray]):
         They concern a loss that ends well above its best (the column
         ``hyperobjective``, or else ``upper``, ``lower`` or ``loss``), hypergradients
         that were zero or had a large error, a lower variable that is far from its
-        solution, and runs that are all alike.
+        solution, and runs that are all alike. Nodes that were skipped, or whose data
+        and first gradients are far above the others', come first.
 
         C²DFB+ and EF-SOBA+ also report steps of x that were too large for f, a z that
         diverges, the residuals of y and z, the nodes' disagreement, an upper loss above
@@ -118,7 +120,8 @@ class History(Mapping[str, np.ndarray]):
         With ``lower_step``, there are no residuals, so it sees a poor learning rate or
         ``penalty`` only if the loss rises.
         """
-        return problems_of(self, self.runs) + [self._drift] * bool(self._drift)
+        found = *self._suspects, *problems_of(self, self.runs), self._drift
+        return list(filter(None, found))
 
     def evaluated(self) -> History:
         """Return the rows with scores, the last one of each chunk."""

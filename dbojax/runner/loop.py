@@ -24,7 +24,7 @@ from dbojax.base import Algorithm, State, Tree
 from dbojax.checkpoint.run_directory import opened
 from dbojax.checkpoint.run_identity import identity, local_sums
 from dbojax.nodes import _departures, _sites
-from dbojax.runner import _agreement
+from dbojax.runner import _agreement, _suspects
 from dbojax.runner import batches as batching
 from dbojax.runner.callbacks import Watcher, announce, call, ordered
 from dbojax.runner.divergence import (
@@ -144,6 +144,7 @@ def run(
     replicated = batching.replicated_like(state)
     as_tree = _splitter(state if replicated and seeds is None else None)
     donated = jax.tree.leaves(state) if donate else []
+    start = () if donate else _suspects.start_of(step, state)
     own = batching.adopted if donate else batching.copied
     state = own(_joined.joined_state(step, state), replicated)
     source = batching.source(batches, key, replicated, num_steps - 1)
@@ -164,6 +165,7 @@ def run(
     history.measure, history.runs = measure, runs or seeds
     steps = _Steps(step, source, replicated, history, every)
     steps.donated, steps.changing = donated, changing
+    suspects = _suspects.Suspects(start, source, key, history)
 
     def stops(tree: State, names: set) -> bool:
         own = call(callbacks, tree, history, names)
@@ -200,7 +202,9 @@ def run(
             rows = columns_of(metrics, history, length, measure, seconds)
             history.append(rows)
             if stop_on_nonfinite and (not finite or is_stuck(rows)):
-                raise diverged(as_tree(state), rows, history, steps.growth, folder)
+                has_nodes = not runs and (start or steps.growth.sizes)
+                given = rows, history, steps.growth, folder
+                raise diverged(as_tree(state), *given, suspects if has_nodes else None)
             tree = as_tree(state) if callbacks or folder is not None else None
             stopped = stops(tree, set(rows))
             if folder is not None:
@@ -208,6 +212,7 @@ def run(
             del tree  # the next chunk may need its memory
     if remote:  # with seeds, axis 0 is not that of the nodes
         history._drift = _agreement.drift(None if seeds else method, state)
+    history._suspects = suspects.after(state)
     return as_tree(state), history
 
 
