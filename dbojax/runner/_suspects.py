@@ -39,6 +39,13 @@ class Suspects:
         self.start, self.source, self.key, self.history = start, source, key, history
         self.draw = source.sampler and programs.jit(source.sampler)
 
+    def advice(self, step: int, usual: str) -> str:
+        """Return the advice after a divergence in this step."""
+        if (found := self.not_finite(step)) and self.start:
+            return found
+        found = found or self.too_large()
+        return f"{found} If they are sound: {usual}" if found else usual
+
     def not_finite(self, step: int) -> str:
         """Name the nodes with a NaN that the metrics of a step may have noticed."""
         first = max(0, step - self.history.measure - _LAG)
@@ -62,7 +69,7 @@ class Suspects:
             found += _skipped(state)
             if self.start and (found or ok.min() < 1):
                 worst = np.atleast_1d(ok).argmin(0).max()
-                found.append(self.not_finite(int(worst) + 1))
+                found.insert(0, self.not_finite(int(worst) + 1))
             data = self.source.data
             if self.start and self.source.on_host:
                 data = next(self._batches(0, 1))

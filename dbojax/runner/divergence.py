@@ -212,9 +212,7 @@ def diverged(
             f"finite there, like that of `jnp.sqrt` at 0. {advice}"
         )
     if suspects:
-        advice = suspects.not_finite(step) or " If they are sound: ".join(
-            filter(None, [suspects.too_large(), advice])
-        )
+        advice = suspects.advice(step, advice)
     error = DivergedError(
         f"`{quantity}` is not finite from step {step} on.{kept} {advice} The page "
         '"Troubleshooting" lists other causes.'

@@ -120,7 +120,9 @@ class History(Mapping[str, np.ndarray]):
         With ``lower_step``, there are no residuals, so it sees a poor learning rate or
         ``penalty`` only if the loss rises.
         """
-        found = *self._suspects, *problems_of(self, self.runs), self._drift
+        # A broken node explains untrusted hypergradients better than their own advice.
+        own = {n: self[n] for n in self if n != "ok" or not self._suspects}
+        found = *self._suspects, *problems_of(own, self.runs), self._drift
         return list(filter(None, found))
 
     def evaluated(self) -> History:
