@@ -40,8 +40,8 @@ OTHERS = [pytest.param(name, marks=slow) for name in ("rafbo", "plus", "ring")]
 
 def with_cell(value):
     """Return data in which site 7 has this value in one lower row."""
-    levels = ROWS, jnp.asarray(ROWS).at[7, 0].set(value)
-    return dbo.Batch(*(dbo.Shard(rows, np.ones(ROWS.shape, bool)) for rows in levels))
+    levels = jnp.asarray(ROWS), jnp.asarray(ROWS).at[7, 0].set(value)
+    return dbo.Batch(*(dbo.Shard(rows, jnp.ones(ROWS.shape, bool)) for rows in levels))
 
 
 def nan_in_step_31(key, t):
@@ -108,7 +108,7 @@ def test_the_nans_of_a_masked_site_stay_out_of_the_metrics(name):
     masked = method._replace(step=functools.partial(method.step, mask=mask))
     state, history = run(masked, with_cell(np.nan).lower, 900)
     np.testing.assert_allclose(state.x, ROWS[:7].mean(), atol=0.2)
-    loss = np.mean((ROWS[:7] - state.y[0]) ** 2)
+    loss = np.mean((ROWS[:7] - state.y[0, 0]) ** 2)
     assert history["upper"][-1] == pytest.approx(loss)
 
 
@@ -133,7 +133,7 @@ def test_padding_is_named_with_a_remedy_that_works():
             rows = batch.data
             if is_repaired:
                 rows = jnp.where(batch.mask[:, None] != 0, rows, 1)
-            return batch.mean((jnp.linalg.norm(rows * (1 + x), axis=1) - y) ** 2)
+            return batch.mean((jnp.linalg.norm(rows * (1 + x.sum()), axis=1) - y) ** 2)
 
         return dbo.Problem(upper, lambda x, y, b: upper(x, y, b) + jnp.sum(y**2))
 

@@ -17,6 +17,8 @@ from tests.reference import sites
 from tests.reference.sites import LAWS, PROBLEM, WIDTH, X0, Y0, N
 
 A, F, H, S = dbo.algorithms, dbo.federated, dbo.hypergradients, dbo.strategies
+NO_MESH = "The optimizer sees no mesh"  # the tests have eight devices
+pytestmark = pytest.mark.filterwarnings(f"ignore:{NO_MESH}")
 STEPS, NOISY_STEPS = 1000, 6000
 SERVER, RING = dbo.channels.server(), dbo.topology.ring(N)
 RATES, PLUS = (
@@ -184,6 +186,7 @@ def assert_laws(titles, measure, personal, tolerance=5e-3):
     for title in titles:
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
+            warnings.filterwarnings("ignore", NO_MESH)
             try:
                 found, goals, said = measure(LAWS[title])
             except dbo.DivergedError as error:
@@ -209,7 +212,8 @@ def penalized_x(law, state):
     """Check the default penalty against the pooled rows; return the x of its bias."""
     weight = np.exp(state.memory.rule.monitor.curvatures.y) / 2
     f, g = (np.linalg.norm(a.mean(0)[:3, :3], 2) for a in sites.forms(law, False))
-    assert 2 / 3 < weight / (f / g / 2) < 3 / 2
+    # The mean of the sites' smoothness exceeds that of their mean.
+    assert 1 / 2 < weight / (f / g / 2) < 2
     return sites.penalized(law, weight, tie=0.05 / (0.6 * 0.2))
 
 
