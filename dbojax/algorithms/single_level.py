@@ -116,7 +116,8 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
 
     declare(init, step, replicas=("x", "y"))
     used = Problem(
-        lambda *_: 0.0, lambda x, y, b: problem.lower(jax.lax.stop_gradient(x), y, b)
+        lambda *_: jnp.zeros(()),
+        lambda x, y, b: problem.lower(jax.lax.stop_gradient(x), y, b),
     )
     return solving(Algorithm(init, step), LowerLevel(other="does not move x"), used)
 

@@ -108,7 +108,10 @@ def test_the_nans_of_a_masked_site_stay_out_of_the_metrics(name):
     masked = method._replace(step=functools.partial(method.step, mask=mask))
     state, history = run(masked, with_cell(np.nan).lower, 900)
     np.testing.assert_allclose(state.x, ROWS[:7].mean(), atol=0.2)
-    loss = np.mean((ROWS[:7] - state.y[0, 0]) ** 2)
+    x, y = float(state.x[0, 0]), float(state.y[0, 0])
+    if name == "rafbo":  # which measures after a client's step
+        y -= 0.1 * (2 * y - x - ROWS[:7].mean(1, keepdims=True))
+    loss = np.mean((ROWS[:7] - y) ** 2)
     assert history["upper"][-1] == pytest.approx(loss)
 
 

@@ -152,6 +152,8 @@ ROWS = {
     "soba": Row(served),
     "sparkle": Row(lambda: {"channel": gossip()} | SLOW),
 }
+# One run with half of the sites ends too far from its expectation to show a bias.
+AVERAGED = "ef_soba/noisy", "ef_soba_plus/noisy", "personal/noisy", "rafbo_plus/noisy"
 CHEAP = "compose/personal", "ef_soba_plus/penalty", "rabo", "saba", "single_level"
 
 
@@ -197,7 +199,8 @@ def assert_laws(titles, measure, personal, tolerance=5e-3):
         x = np.reshape(found.get("x", X0), (-1, 2))[0]
         goals = expected(LAWS[title], personal, x) | goals
         for name, value in jax.device_get(found).items():
-            error = np.abs(value - goals[name]).max() / np.abs(goals[name]).max()
+            error = np.abs(value - goals[name]) - 2 * goals.get(f"noise {name}", 0)
+            error = error.max() / np.abs(goals[name]).max()
             said += [] if error < tolerance else [f"{name} is off by {error:.2g}"]
         faults += [f"{title}: {each}" for each in said]
     assert not faults, "\n".join(faults)
@@ -227,7 +230,13 @@ def test_a_method(name, key):
 
     def measure(law):
         steps = NOISY_STEPS if row.noisy else STEPS
-        state, history = dbo.run(step, key, start, row.feed(sites.data_of(law)), steps)
+        given = step, key, start, row.feed(sites.data_of(law)), steps
+        if name in AVERAGED:
+            state, history = dbo.run(*given, seeds=8, measure=10)
+            ends = dict(zip("xy", map(np.asarray, method.solution(state)), strict=True))
+            noise = {f"noise {n}": a.std(0, ddof=1) / 8**0.5 for n, a in ends.items()}
+            return {n: a.mean(0) for n, a in ends.items()}, noise, history.problems()
+        state, history = dbo.run(*given)
         goals = {"x": X0} if name.startswith("single_level") else {}
         if name.endswith("penalty"):
             goals = {"x": penalized_x(law, state)}
