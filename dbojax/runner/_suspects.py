@@ -44,6 +44,8 @@ class Suspects:
         if (found := self.not_finite(step)) and self.start:
             return found
         found = found or self.too_large()
+        if not found and jax.process_count() > 1:
+            return f"{usual} Another process may name a node with broken data."
         return f"{found} If they are sound: {usual}" if found else usual
 
     def not_finite(self, step: int) -> str:
