@@ -59,7 +59,7 @@ class Penalized(Rule):
     """y and z are the copies of ``oracles.penalty``.
 
     Without a ``weight``, the nodes measure the smoothness of f and g until both means
-    are positive, and send them in place of the residuals. States have no field for the
+    are positive, and send them in place of z's residual. States have no field for the
     logarithm of their ratio, so it takes the place of y's curvature.
     """
 
@@ -114,13 +114,13 @@ class Penalized(Rule):
         zero = jnp.zeros_like(site.f)
         found = Curvatures(zero, zero + site.known.y, zero)
         of_f, of_g = zero + site.smoothness
-        return Measured(found, Values(site.f, of_f, of_g, zero), (), ())
+        return Measured(found, Values(site.f, zero, of_g, of_f), (), ())
 
     def received(self, numbers: Numbers, is_mean: bool) -> Numbers:
-        found, (f, of_f, of_g, zero), bend = numbers
+        found, (f, of_y, of_g, of_f), bend = numbers
         if is_mean:
             found = found._replace(y=_log_ratio(of_f, of_g))
-        return Numbers(found, Values(f, zero, zero, zero), bend)
+        return Numbers(found, Values(f, of_y, 0 * of_g, 0 * of_f), bend)
 
     def remembered(self, old: Curvatures, found: Curvatures) -> Curvatures:
         return old._replace(y=jnp.where(old.y == 0, found.y, old.y))
