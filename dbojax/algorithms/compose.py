@@ -300,7 +300,8 @@ def compose(
         name: sides_of(strategy) for p in rounds for name, strategy in p.moves.items()
     }
     if sum(p.times for p in phases) > 1 or shared or not all(sides.values()):
-        declare(*method, stages=functools.partial(_on_clients.refuse, moves))
+        if not all(sides[name] for name in replicas):
+            declare(*method, stages=functools.partial(_on_clients.refuse, moves))
         return method
     on_clients = _on_clients.server_step_of(oracle, sides, participants, tied)
     return with_server_step(method, on_clients)

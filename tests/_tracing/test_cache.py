@@ -195,6 +195,7 @@ def test_a_second_trace_of_a_compressor_is_the_same_program(compressor):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_a_second_run_of_a_rebuilt_method_compiles_nothing(compilations):
     problem = dbo.Problem(lambda x, y, b: y @ b, lambda x, y, b: (y - x) @ (y - x))
     v, top = jnp.ones((2, 5000), jnp.float32), K.top_k(0.2)
@@ -209,6 +210,7 @@ def test_a_second_run_of_a_rebuilt_method_compiles_nothing(compilations):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_a_second_trace_of_each_method_is_the_same_program():
     task, key = toys.task(), jax.random.key(0)
     start = dbo.replicate((task.x0, task.y0), toys.N)

@@ -27,8 +27,8 @@ def method(change):
 
 
 def at_each_node(strategy):
-    """Any change of a strategy may make its rows differ."""
-    return strategy._replace(update=strategy.update)
+    """Wrap the update, so that one row no longer stands for all."""
+    return strategy._replace(update=lambda *a, **mask: strategy.update(*a, **mask))
 
 
 def start():

@@ -20,6 +20,9 @@ from tests.reference import server
 N, DX, DY, STEPS = toys.N, toys.DX, toys.DY, everywhere.STEPS
 METHODS = tuple(everywhere.methods())
 
+# Some of the methods compress with top-k, and without error feedback.
+pytestmark = pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
+
 
 def leaves(end):
     """By path; copies of neighbours' values are on several devices alone."""

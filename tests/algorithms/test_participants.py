@@ -57,6 +57,7 @@ def cases(fast, *slow):
 
 
 @pytest.mark.parametrize("name", cases("channels", "local steps", "plus", "own"))
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_gathering_gives_the_states_and_metrics_of_masking(name, monkeypatch):
     def ends():
         method = METHODS[name](3)

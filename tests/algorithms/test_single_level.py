@@ -112,6 +112,7 @@ def test_a_mesh_gives_the_steps_of_one_device(make):
     ],
     ids=["local_updates", "gossip", "other workers", "line search"],
 )
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_optimizers_whose_bytes_would_be_wrong_are_refused(optimizer, shape):
     method = A.single_level(PROBLEM, optimizer)
     with pytest.raises(ValueError, match=r"all workers share.*`nodes=4`"):

@@ -164,13 +164,13 @@ def test_a_state_of_add649a2_keeps_its_measured_penalty(name, tmp_path):
     assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
 
 
-def test_a_state_without_a_measured_penalty_resumes_with_one_half(top):
-    name, ends = "ef_soba_plus+lower_step", []
+def test_a_state_without_a_measured_penalty_measures_it_when_it_resumes(top):
+    name = "ef_soba_plus+lower_step"
     saved = pickle.loads((top / "v0_7" / name / "one/pickle").read_bytes())
-    for options in {}, {"penalty": 0.5, "tie": 0.05}:
-        step, _ = serialized.start(name, **options)
-        ends.append(jax.jit(step)(jax.random.key(0), saved, SHIFTS)[0])
-    chex.assert_trees_all_close(*ends, atol=1e-12)
+    new, _ = jax.jit(serialized.start(name)[0])(jax.random.key(0), saved, SHIFTS)
+    before, after = (s.memory.rule.monitor.curvatures.y for s in (saved, new))
+    assert before == 0 < abs(after) < 0.1  # f and g are about equally smooth
+    chex.assert_tree_all_finite(new[:3])
 
 
 def test_cd_adam_plus_resumes_in_a_users_shard_map(top):

@@ -56,6 +56,7 @@ def assert_agrees(new, old, rtol=1e-10, atol=1e-12):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set().union(*NAMES.values())))
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_a_saved_state_continues(name):
     step = jax.jit(states.walks()[name][1])
     for release in (each for each in RELEASES if name in NAMES[each]):
@@ -199,6 +200,7 @@ def test_an_interrupted_backward_pass_continues(stored):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ends.names())
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_a_method_ends_where_it_did(name):
     leaves = ends.end(name)
     for release in RELEASES[1:]:
@@ -305,6 +307,7 @@ def test_a_migrated_checkpoint_has_its_variables_and_needs_its_method(name, tmp_
         loading.load(tmp_path, parts, plus.FORMS["fg2u_plus"]()[1])
 
 
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_error_feedback_starts_at_zero_in_a_run_of_rafbo_plus_without_it(tmp_path):
     def state(**options):
         options |= plus.SIZES | {"compressor": dbo.compressors.top_k(2)}

@@ -14,7 +14,11 @@ import dbojax as dbo
 from benchmarks.performance.accelerator_rounding import MANTISSAS, rounding_of
 from tests.helpers import methods, toys
 
-pytestmark = pytest.mark.slow
+# Some of the methods compress with top-k, and without error feedback.
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dbojax.BiasWarning"),
+]
 H, ORACLES = dbo.hypergradients, dbo.oracles
 RNG = np.random.default_rng(0)
 IMAGES = RNG.normal(size=(2, 12, 1, 4, 4)).astype("f")  # levels, examples, NCHW

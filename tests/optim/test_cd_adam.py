@@ -58,6 +58,7 @@ def _norms(tx, steps):
 
 
 @pytest.mark.filterwarnings("ignore:A server that averages")  # "naive"
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_golden_rows():
     """At a constant rate and with the authors' decay, both in one program."""
     late = {LONG // 2 - 1: 0.1, LONG * 3 // 4 - 1: 0.1}

@@ -203,6 +203,7 @@ def test_workers_sit_out_while_their_updates_are_not_finite():
         assert all(kept), name
 
 
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_a_node_of_a_graph_sends_zeros_in_place_of_what_is_not_finite():
     w = dbo.topology.metropolis(dbo.topology.ring(N))
     tx = dbo.communicate(dbo.channels.exact(dbo.mixing.mixer(w)), axis_name=None)
@@ -338,6 +339,7 @@ def test_memories_of_short_floats_are_long(method):
     assert memories <= {jnp.dtype(name) for name in ("float32", "uint32", "bfloat16")}
 
 
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_nodes_with_parameters_of_their_own_step_by_themselves():
     w = dbo.topology.metropolis(dbo.topology.ring(N))
     channel = dbo.channels.exact(dbo.mixing.mixer(w))
