@@ -80,7 +80,9 @@ def page(module: str, names: list[Name], home: dict[str, str]) -> str:
             lines += ["   :members:"]
         if name.kind == "data":
             lines[-1:] = _data(module, name.path.rpartition(".")[2])
-    for name, where in sorted(_types_in(names).items()):
+    # A second entry would make the links to a type ambiguous.
+    at_root = _types_in(names_of(ROOT)).items() if module != ROOT else set()
+    for name, where in sorted(_types_in(names).items() - at_root):
         if not {f"{where}.{name}", f"{module}.{name}"} & home.keys():
             lines += ["", *_data(where, name)]
     return "\n".join(lines) + "\n"
