@@ -51,7 +51,7 @@ def test_every_public_factory_is_described():
         for room in map(vars(dbo).get, [*ROOMS.split(), "strategies"])
         for name in room.__all__
         if inspect.isfunction(f := getattr(room, name))
-        and f.__annotations__.get("return") in kinds
+        and getattr(kind := f.__annotations__.get("return"), "__name__", kind) in kinds
         and f.__code__ is not wrapper
     ]
     assert missing == ["source_weighting"]  # which is frozen

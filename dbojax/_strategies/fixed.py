@@ -1,6 +1,7 @@
 """The strategy of a variable that does not move."""
 
 from dbojax import _joined
+from dbojax._helpers import _printing
 from dbojax.base import Strategy, Traffic
 
 
@@ -8,6 +9,7 @@ def _update(key, v, direction, state, mask=None):
     return v, state, Traffic()
 
 
+@_printing.as_call
 def fixed() -> Strategy:
     """Keep a variable at its initial value; its direction is neither sent nor counted.
 

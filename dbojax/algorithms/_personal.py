@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from dbojax import _joined, nodes, oracles, strategies
 from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._traits import declare, declared
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import Phase, as_optimizer, compose, local_update
 from dbojax.algorithms.settings import Step
 from dbojax.algorithms.single_loop import Rule
@@ -97,28 +97,25 @@ def personal(
     )
     if bounds is not None:
         x = strategies.projected(x, project)
-    inner = _inner_of(problem, hyper)
-    level = LowerLevel(lambda _: True, inner, counted=hyper is not None, bounds=bounds)
+    _check_solver(problem, hyper)
     oracle = oracles.from_hypergradient(hyper or solved(problem))
+    inner = lower_level(oracle).inner if hyper else None  # otherwise g defines y
+    level = LowerLevel(lambda _: True, inner, counted=hyper is not None, bounds=bounds)
     phase = Phase(x=x, y=local_update(), z=local_update())
     method = compose(problem, oracle, phase, participants=participants)
     method = solving(method, level, problem)
     return method if bounds is None else _from_projected_start(method, project)
 
 
-def _inner_of(problem: Problem, hyper: Hypergradient | None) -> Callable | None:
-    """Return the inner solver of a user's estimator, or None if g defines y."""
+def _check_solver(problem: Problem, hyper: Hypergradient | None) -> None:
     if hyper is None:
         _check.that(has_lower(problem), "`personal` needs `problem.lower` or `hyper`.")
-        return None
+        return
     _check.that(
         hyper.calls.solves or not any(hyper.calls),
         "`hyper` has no inner solver, so y would not move. Omit `hyper`, or pass e.g. "
         "`dbo.hypergradients.cg(problem, inner=inner)`.",
     )
-    return lambda key, x, y, batch: hyper.estimate(key, x, y, hyper.init(x, y), batch)[
-        1
-    ]
 
 
 def _from_projected_start(method: Algorithm, project: Callable) -> Algorithm:

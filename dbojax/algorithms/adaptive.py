@@ -13,8 +13,8 @@ import optax
 
 from dbojax import nodes, oracles
 from dbojax._helpers import _check, _printing
+from dbojax._helpers._lower_level import lower_level, solving
 from dbojax.algorithms import _moves, _smoothness
-from dbojax.algorithms._lower_level import lower_level, solving
 from dbojax.algorithms._moves import floored_adam, warm_up
 from dbojax.algorithms._smoothness import normalized
 from dbojax.algorithms.compose import Phase, clipped, compose

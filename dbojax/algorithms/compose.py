@@ -13,12 +13,12 @@ from jax.core import Tracer
 
 from dbojax import _joined, channels, nodes
 from dbojax._helpers import _check, _pairings, _printing, _trees
+from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare
 from dbojax._strategies.parts import has_replicas, is_common, is_silent, sides_of
 from dbojax.algorithms import _on_clients, _tie
 from dbojax.algorithms._local_rounds import LocalRounds
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import (
     at_all_nodes,
@@ -215,6 +215,7 @@ def compose(
     check_phases(phases, participants, shared)
     moves = {name: own for phase in phases for name, own in phase.moves.items()}
     common = [name for name, own in moves.items() if is_common(own)]
+    solver = lower_level(oracle).inner
     oracle, tied = _joined.oracle(oracle), _tie.checked(tie)
     check_oracle(oracle, moves, tied)
     phases = moving(phases)
@@ -302,7 +303,7 @@ def compose(
     declare(*method, replicas=replicas, local_steps=local_steps)
     declare(method.step, common=bool(participants) and set(replicas) == set(common))
     inner = max((p.times for p in judged if p.y or p.z), default=1)
-    level = LowerLevel(functools.partial(is_silent, moves["y"]), rounds=inner)
+    level = LowerLevel(functools.partial(is_silent, moves["y"]), solver, rounds=inner)
     sides = {
         name: sides_of(strategy) for p in rounds for name, strategy in p.moves.items()
     }

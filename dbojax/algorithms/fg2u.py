@@ -17,8 +17,8 @@ import optax
 
 from dbojax import _joined, channels, mixing, nodes, strategies
 from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._traits import declare
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._personal import personal
 from dbojax.algorithms.compose import as_optimizer, by_node

@@ -73,8 +73,8 @@ def ef_soba_plus(
       probes of the lower Hessian equilibrate. A power iteration gives the step size.
     - x moves by Adam. The learning rate of each leaf is scaled by its first size plus
       the distance that it has gone, and decays to zero in the second half of the run.
-    - x slows down while y or z has a large residual, and if its steps promise more
-      than twice f. A large constant in f weakens that brake.
+    - x slows down while y or z has a large residual, and if the predicted decrease
+      exceeds twice f. A large constant in f weakens that brake.
     - If f reads x, its steps start small, and grow only while f follows its linear
       prediction. So x may be a pretrained network.
 

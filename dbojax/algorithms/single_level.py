@@ -10,8 +10,8 @@ import optax
 
 from dbojax import channels, nodes
 from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._traits import declare
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer
 from dbojax.algorithms.settings import Step
 from dbojax.base import (

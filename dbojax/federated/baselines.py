@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _check, _printing, _trees
-from dbojax.algorithms._lower_level import LowerLevel, solving
+from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax.algorithms._step_sizes import size_at
 from dbojax.algorithms.settings import StepSize
 from dbojax.base import Algorithm, Calls, Channel, Problem, Tree, by_level

@@ -17,8 +17,8 @@ import numpy as np
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._traits import declare, declared
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (

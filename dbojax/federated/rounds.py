@@ -15,8 +15,8 @@ import optax
 
 from dbojax import _joined, channels, nodes
 from dbojax._helpers import _check, _pairings, _printing, _trees
+from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._traits import declare
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._step_sizes import as_optimizer, is_transform, size_at
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import Step, StepSize
@@ -412,7 +412,11 @@ def federated(
         name: _joined.transform(as_optimizer(server_steps[i]))
         for i, name in enumerate(sent)
     }
-    whole_model = _joined.oracle(oracle(problem))
+    whole_model = oracle(problem)
+    level = LowerLevel(
+        lambda _: personal, lower_level(whole_model).inner, bounds=bounds
+    )
+    whole_model = _joined.oracle(whole_model)
     calls = sum(whole_model.calls, start=Calls()) * max(steps)
     calls += Calls(gradients=1) * inner_steps
     if error_feedback:
@@ -477,5 +481,5 @@ def federated(
         made = _joined.algorithm(init, step, functools.partial(_checked, channel))
     declare(*made, stages=stages)
     declare(made.step, common=fleet.participants < fleet.clients)
-    made = solving(made, LowerLevel(lambda _: personal, bounds=bounds), problem)
+    made = solving(made, level, problem)
     return made.with_solution(solution_of(whole_model))

@@ -7,7 +7,9 @@ import jax
 import jax.numpy as jnp
 
 from dbojax import _joined
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _printing
+from dbojax._helpers._lower_level import lower_level
+from dbojax._helpers._traits import declare
 from dbojax.base import Oracle, State
 
 _NO_STEP = (
@@ -23,6 +25,7 @@ class _Scheduled(NamedTuple):
     step: jax.Array | None = None  # set only during a call, by `at_step`
 
 
+@_printing.as_call
 def scheduled(make: Callable[[jax.Array], Oracle]) -> Oracle:
     """Use the oracle ``make(t)`` in step t = 0, 1, ... of a composed method.
 
@@ -35,7 +38,8 @@ def scheduled(make: Callable[[jax.Array], Oracle]) -> Oracle:
 
     Returns:
         An oracle for :func:`~dbojax.algorithms.compose` and the methods built on it.
-        It may be wrapped. ``dbo.federated`` and real clients refuse it.
+        It may be wrapped. ``dbo.federated`` and real clients refuse it. If an inner
+        solver defines F, :func:`~dbojax.true_scores` takes that of step 0.
 
     Examples:
         >>> p = dbo.tasks.quadratic(n=2, dx=3, dy=5).problem
@@ -64,6 +68,7 @@ def scheduled(make: Callable[[jax.Array], Oracle]) -> Oracle:
         found, inner = oracle.directions(key, x, y, z, memory.memory, batch, **shared)
         return found, memory._replace(memory=inner)
 
+    declare(init, directions, lower_level=lower_level(first))
     return _joined.marked(first._replace(init=init, directions=directions), first)
 
 

@@ -9,6 +9,8 @@ import jax.numpy as jnp
 
 from dbojax import _joined
 from dbojax._helpers import _printing, _trees
+from dbojax._helpers._lower_level import LowerLevel
+from dbojax._helpers._traits import declare
 from dbojax.base import (
     Calls,
     Hypergradient,
@@ -78,5 +80,9 @@ def from_hypergradient(hyper: Hypergradient) -> Oracle:
         d_y = _trees.difference(y, new_y)
         return (d_x, d_y, jnp.zeros_like(z)), Estimated(state, *quality)
 
+    def inner(key, x, y, batch):
+        return hyper.estimate(key, x, y, hyper.init(x, y), batch)[1]
+
+    declare(init, directions, lower_level=LowerLevel(inner=inner))
     made = Oracle(init, directions, (hyper.calls, Calls(), Calls()))
     return _joined.marked(made, hyper)

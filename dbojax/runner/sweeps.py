@@ -9,8 +9,8 @@ import jax
 import jax.numpy as jnp
 
 from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers._lower_level import lower_level
 from dbojax._helpers._traits import declared
-from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, State, Tree
 
 

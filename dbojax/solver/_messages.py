@@ -57,7 +57,7 @@ def run_off(x: Vector, entry: int, like: Tree) -> str:
     spans = _by_leaf(range(x.size), like)
     name = next(name for name, entries in spans.items() if entry in entries)
     return (
-        f"But x is no minimum: an entry of `{name}` has run off to "
+        f"But x is no minimum: an entry of `{name}` has diverged to "
         f"{float(x[entry]):.3g}, where F has become flat. Such an x may overfit; pass "
         "`bounds` or `hold_out`."
     )

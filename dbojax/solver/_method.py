@@ -13,9 +13,9 @@ import optax
 
 from dbojax import algorithms, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._lower_level import lower_level
 from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
-from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, Batch, Problem, State, Tree, Variables, by_level
 from dbojax.data import samplers
 from dbojax.hypergradients._bounds import Bounds
@@ -39,7 +39,7 @@ class Method(NamedTuple):
     @property
     def inner(self) -> Callable | None:
         """The inner solver of one node on plain samples, if there is one."""
-        inner = lower_level(self.algorithm).inner
+        inner = lower_level(self.algorithm).inner if self.personal else None
         return without_keys(inner) if inner and self.with_keys else inner
 
     def point(self, state: State) -> Variables:

@@ -12,8 +12,8 @@ import jax
 import numpy as np
 
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._lower_level import lower_level
 from dbojax._tracing import cache
-from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, Problem, State, Tree, has_lower
 from dbojax.data._broken import Examiner
 from dbojax.hypergradients._bounds import Bounds, as_pair, blocked, box

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax.algorithms._lower_level import lower_level
+from dbojax._helpers._lower_level import lower_level
 from tests.helpers import methods, toys
 from tests.solver.calls import ZERO, assert_equal, minimize, raising
 

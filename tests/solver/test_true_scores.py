@@ -103,6 +103,26 @@ def test_a_solver_that_starts_afresh_defines_f():
     assert with_solver(descent(lambda key, x, y: x)) == pytest.approx([4.25, 2])
 
 
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda oracle: dbo.oracles.scheduled(lambda t: dbo.oracles.storm(oracle, 0.5)),
+        lambda oracle: oracle._replace(directions=lambda *a: oracle.directions(*a)),
+    ],
+    ids=["our wrappers", "a user's"],
+)
+def test_the_solver_of_an_oracle_defines_f_in_a_composed_method(wrap):
+    problem = dbo.Problem(*[lambda x, y, target: (y - target) ** 2] * 2)
+    hyper = dbo.hypergradients.reverse(problem, descent(lambda key, x, y: x)(problem))
+    x = dbo.strategies.allreduce(dbo.channels.server(), optax.sgd(0.1))
+    own = dbo.strategies.diffusion_cta(dbo.channels.local(), optax.sgd(1.0))
+    oracle = wrap(dbo.oracles.from_hypergradient(hyper))
+    method = dbo.algorithms.compose(problem, oracle, dbo.algorithms.Phase(x, own, own))
+    state = method.init(jnp.full(2, 6.0), jnp.zeros(2))
+    scores = dbo.true_scores(problem, method, jnp.array([1.0, 3.0]))(state)
+    assert [*scores.values()][:2] == pytest.approx([4.25, 2])
+
+
 @pytest.mark.slow
 def test_other_solvers():
     assert with_solver(descent()) == pytest.approx([0, 0], abs=1e-6)

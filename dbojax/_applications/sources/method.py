@@ -12,7 +12,7 @@ import optax
 
 from dbojax import compressors, nodes
 from dbojax._helpers import _check, _graphs, _trees
-from dbojax.algorithms._lower_level import LowerLevel, solving
+from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax.algorithms.compose import as_optimizer, by_node
 from dbojax.algorithms.settings import Step
 from dbojax.base import (

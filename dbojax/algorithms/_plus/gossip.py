@@ -14,6 +14,7 @@ import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _precision, _trees
+from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import (
     Stages,
@@ -22,7 +23,6 @@ from dbojax._helpers._staging import (
     stages,
 )
 from dbojax._tracing import cache as programs
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import (
     at_all_nodes,

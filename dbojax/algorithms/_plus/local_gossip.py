@@ -13,10 +13,10 @@ import optax
 
 from dbojax import _joined, compressors, nodes
 from dbojax._helpers import _check, _precision, _trees
+from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._staging import in_one_round
 from dbojax._helpers._traits import declare
 from dbojax._tracing import cache as programs
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._phases import by_node, check_batch, delayed, numbered_keys
 from dbojax.algorithms._plus import local, measurements, states, upper
 from dbojax.algorithms._plus.links import (

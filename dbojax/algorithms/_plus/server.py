@@ -12,11 +12,11 @@ import optax
 
 from dbojax import _joined, channels, nodes
 from dbojax._helpers import _check, _precision, _trees
+from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import finish, stages, together
 from dbojax._helpers._traits import declare
 from dbojax._tracing import cache as programs
-from dbojax.algorithms._lower_level import LowerLevel, solving
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import by_node, check_batch
 from dbojax.algorithms._plus import measurements, states, upper

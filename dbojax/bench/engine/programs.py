@@ -15,9 +15,9 @@ from jax.sharding import Mesh
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._lower_level import lower_level
 from dbojax._helpers._traits import declared
 from dbojax._tracing import cache, fingerprint, jaxprs
-from dbojax.algorithms._lower_level import lower_level
 from dbojax.base import Algorithm, Calls, Problem, State, Tree
 from dbojax.bench._method import STEPS, Method, Setting
 from dbojax.runner import batches as batching

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from dbojax._helpers._traits import declare, declared
-from dbojax.base import Algorithm, Problem, Tree
+from dbojax.base import Algorithm, Oracle, Problem, Tree
 
 
 class LowerLevel(NamedTuple):
@@ -31,7 +31,8 @@ def solving(
     return method
 
 
-def lower_level(method: Algorithm) -> LowerLevel:
-    """Return the lower level of a method."""
-    of_init, of_step = (declared(f).lower_level for f in (method.init, method.step))
+def lower_level(part: Algorithm | Oracle) -> LowerLevel:
+    """Return the lower level of a method; an oracle knows only its inner solver."""
+    step = part.directions if isinstance(part, Oracle) else part.step
+    of_init, of_step = (declared(f).lower_level for f in (part.init, step))
     return of_step or of_init or LowerLevel()
