@@ -52,9 +52,9 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.network.wire results/link
 	$(RUN) benchmarks.performance.network.controls results/link
 	$(RUN) benchmarks.performance.network.race results/link
-	$(RUN) benchmarks.performance.network.headline results/link
 	$(RUN) benchmarks.sites --save
 	$(RUN) benchmarks.tuning
+	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save
 	$(RUN) benchmarks.problems.local_steps --save
@@ -72,4 +72,3 @@ results: $(ENVIRONMENT)
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper --long || exit 1; \
 		{ echo; sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \
 		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done
-	$(RUN) benchmarks.verdicts

@@ -2,7 +2,7 @@
 
 python benchmarks/demo.py           # tables, CSV files, figures and a report
 python benchmarks/demo.py --tune    # search the step sizes again, and print the tries
-python benchmarks/demo.py --save    # also write benchmarks/results/demo.md
+python benchmarks/demo.py --save    # also write results/demo.md and the README's figure
 """
 
 import sys
@@ -17,6 +17,7 @@ ensure("bench")
 import argparse
 import shutil
 
+from benchmarks import savings
 from benchmarks.common.report import insert
 from dbojax import cli
 from dbojax.bench import directory, report
@@ -46,6 +47,7 @@ def main():
         lines = (out / "summary.md").read_text("utf-8").splitlines()
         insert(page, "The five systems on digits", lines)
         shutil.copy(out / "curves.png", page.with_suffix(".png"))
+        savings.draw(out)
 
 
 if __name__ == "__main__":

@@ -158,7 +158,8 @@ GATE = (
     *_in(
         "integration/test_docs.py",
         "the_first_example_of_the_readme_succeeds",
-        "the_second_example_of_the_readme_needs_its_upper_level",
+        "the_second_example_of_the_readme_prints_what_it_says",
+        "the_program_on_sources_needs_its_upper_level",
     ),
     "docs/howto/extending.rst",
     "docs/howto/notebooks.rst",

@@ -64,11 +64,19 @@ class Part:
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
         return task.scores(end.x, end.y) | {"seconds": seconds, "GiB": peak, "end": end}
 
-    def tuned(self, label: str, method: Callable, rate: float, **options: Any) -> float:
-        """Add a row at the rate whose validation accuracy beats both neighbors'."""
+    def tuned(
+        self, label: str, method: Callable, rate: float, trials: int = 1, **options: Any
+    ) -> float:
+        """Add a row at the rate whose validation accuracy beats both neighbors'.
+
+        That accuracy is the mean over ``trials`` seeds.
+        """
 
         def score(rate: float) -> float:
-            return self.run(method, TUNING, rate, **options)["validation"]
+            runs = [
+                self.run(method, TUNING + t, rate, **options) for t in range(trials)
+            ]
+            return float(np.mean([run["validation"] for run in runs]))
 
         rate = climbed(score, rate)
         self.add(label, method, rate, **options)
@@ -120,9 +128,12 @@ def sources(task: Callable[[int], tasks.Task], out: Path) -> list[str]:
         part.add(label, method, rate)
         part.add(f"{label}, uncompressed", method, rate, compressor=None)
     part.tuned("the true weights", methods.weighted, rate)
-    noisy = methods.plain, part.tuned(low, methods.plain, 0.01)
+    # Training on wrong labels is too noisy for one seed to choose its rate.
+    noisy = methods.plain, part.tuned(low, methods.plain, 0.01, trials=3)
     clean = methods.trusted, part.tuned("the trusted data alone", methods.trusted, 0.01)
-    part.tuned("plain, then the trusted data", methods.afterward, 0.01, first=noisy)
+    part.tuned(
+        "plain, then the trusted data", methods.afterward, 0.003, trials=3, first=noisy
+    )
     part.add("the filter", methods.filtered, rate, first=clean)
     part.tuned("RAFBO+", methods.rafbo, 0.1)
     part.add("EF-SOBA+ without `lower_step`", methods.server, seeds=1)
@@ -150,10 +161,11 @@ def composed(out: Path) -> list[str]:
 
 def encoder(out: Path) -> list[str]:
     part = Part(tasks.features, out)
-    part.tuned("dense AdamW", methods.adamw, 0.001)
+    rate = part.tuned("dense AdamW", methods.adamw, 0.001)
+    part.add("CD-Adam+", methods.adamw, rate, compressed=True)
     part.add("EF-SOBA+", methods.server)
     part.add("C²DFB+", methods.ring)
-    part.tuned("linear probe", methods.probe, 0.1)
+    part.tuned("linear probe", methods.probe, 0.03)
     for rate in 0.01, 0.03:
         part.add(f"EF-SOBA+, `upper_step=adam({rate})`", methods.hasty, rate, seeds=1)
     return part.lines()

@@ -23,9 +23,9 @@ class End(NamedTuple):
         return self._replace(megabytes=first.megabytes + self.megabytes)
 
 
-def _run(method: dbo.Algorithm, task: Task, seed: int) -> End:
+def _run(method: dbo.Algorithm, task: Task, seed: int, batch: int = BATCH) -> End:
     state = method.init(*dbo.replicate((task.x, task.y), SITES))
-    given = jax.random.key(seed), state, dbo.data.samplers.minibatches(task.data, BATCH)
+    given = jax.random.key(seed), state, dbo.data.samplers.minibatches(task.data, batch)
     state, history = dbo.run(method, *given, task.steps, measure=5, donate=True)
     x, y = jax.tree.map(lambda a: np.array(a[0]), method.solution(state))
     return End(x, y, history, history["total_bytes"][-1] / 1e6)
@@ -75,9 +75,9 @@ def rafbo(task: Task, seed: int, rate: float) -> End:
     return _run(method, task, seed)
 
 
-def plain(task: Task, seed: int, rate: float) -> End:
+def plain(task: Task, seed: int, rate: float, batch: int = BATCH) -> End:
     adam = optax.adam(task.schedule(rate))
-    return _run(dbo.algorithms.single_level(task.problem, adam), task, seed)
+    return _run(dbo.algorithms.single_level(task.problem, adam), task, seed, batch)
 
 
 def good(task: Task, seed: int, rate: float, kept: np.ndarray = ~IS_WRONG) -> End:
@@ -111,17 +111,22 @@ def filtered(task: Task, seed: int, rate: float, first: End) -> End:
 
 def probe(task: Task, seed: int, rate: float) -> End:
     problem = task.problem._replace(lower=task.problem.upper)
-    return plain(task._replace(problem=problem), seed, rate)
+    return plain(task._replace(problem=problem), seed, rate, 2 * BATCH)
 
 
-def adamw(task: Task, seed: int, rate: float) -> End:
-    """Train the encoder at this rate together with its head, whose rate is 0.01."""
+def adamw(task: Task, seed: int, rate: float, compressed: bool = False) -> End:
+    """Train the encoder at this rate together with its head, whose rate is 0.01.
+
+    A step takes as many rows as a bilevel method draws for both of its levels.
+    """
 
     def loss(_: Any, both: Any, batch: Any) -> jax.Array:
         return task.problem.upper(*both, batch)
 
     parts = {i: optax.adamw(task.schedule(own)) for i, own in enumerate((rate, 0.01))}
     optimizer = optax.partition(parts, (0, 1))
+    if compressed:
+        optimizer = dbo.optim.cd_adam_plus(optimizer, nodes=SITES)
     method = dbo.algorithms.single_level(dbo.Problem(loss, loss), optimizer)
-    end = _run(method, task._replace(x=(), y=(task.x, task.y)), seed)
+    end = _run(method, task._replace(x=(), y=(task.x, task.y)), seed, 2 * BATCH)
     return end._replace(x=end.y[0], y=end.y[1])

@@ -84,14 +84,8 @@ def accuracy(name: str, width: int, alpha: float, seed: int) -> float:
 def long_tail() -> list[dict[str, str]]:
     """Tune both rules on the long-tailed task of `dbojax reproduce plus`."""
     [experiment] = rafbo.parts("default").values()
-    grid = {"upper_step": (0.1, 0.316), "lower_step": (0.316, 1.0)}
     methods = variant("rafbo_plus", "static", rule="static"), "rafbo_plus"
-    changes = {
-        "methods": methods,
-        "step_sizes": {},
-        "grid": grid,
-        "jobs": 1,
-    }
+    changes = {"methods": methods, "step_sizes": {}, "jobs": 1}
     [comparison] = dbo.bench.run(dataclasses.replace(experiment, **changes)).comparisons
     return [
         {
@@ -99,6 +93,7 @@ def long_tail() -> list[dict[str, str]]:
             "test accuracy (%)": spread(
                 [100 * curve["test_accuracy"][-1] for curve in outcome.curves]
             ),
+            "step sizes": "{:g}, {:g}".format(*outcome.step_sizes),
         }
         for name, outcome in zip(FLEETS, comparison.outcomes, strict=False)
     ]

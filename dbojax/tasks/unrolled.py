@@ -36,7 +36,7 @@ EQUATIONS = {
 
 def distillation(
     shards: Shards,
-    backbone: Backbone,
+    backbone: Backbone | None,
     per_class: int = 1,
     scoring_steps: int = 300,
     scoring_rate: float = 0.2,
@@ -46,7 +46,7 @@ def distillation(
 
     The solver is momentum SGD with a cosine schedule. The scores are means over five
     networks; ``real_accuracy`` is that of as many random real examples as x has, and
-    ``examples`` is x itself.
+    ``examples`` is x itself. Without a backbone, the model is linear and starts at 0.
     """
     task = condensation(shards, backbone, per_class, seed=seed)
     trained: Any = task.score
@@ -56,7 +56,8 @@ def distillation(
     real = inputs[np.stack([np.resize(rows, per_class) for rows in drawn], 1).ravel()]
 
     def start(key: jax.Array, x: Tree, y: Tree) -> Tree:
-        return optax.tree.zeros_like(y) | {"backbone": backbone.init(key)}
+        zeros: Any = optax.tree.zeros_like(y)
+        return zeros | {"backbone": backbone.init(key)} if backbone else zeros
 
     def inner(rate: Any, steps: int) -> Inner:
         sgd = optax.sgd(optax.cosine_decay_schedule(rate, steps), momentum=0.9)
@@ -68,7 +69,7 @@ def distillation(
                 new = inner(scoring_rate, scoring_steps)(key, x, y, None)
                 return trained(x, new, batch, test)
 
-            keys = jax.random.split(jax.random.key(0), _NETWORKS)
+            keys = jax.random.split(jax.random.key(0), _NETWORKS if backbone else 1)
             return jax.tree.map(jnp.mean, jax.lax.map(one, keys))
 
         baseline = of(jnp.asarray(real, x.dtype))["test_accuracy"]

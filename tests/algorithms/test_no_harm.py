@@ -111,7 +111,7 @@ def test_descent_is_stable_at_the_step_size_of_g():
 
 
 def digits(groups, is_wrong, rate, steps, factor=1.0):
-    """Return the accuracy of the README's network, with a weight for each group."""
+    """Return the accuracy of the tutorial's network, with a weight for each group."""
     images, labels = load_digits(return_X_y=True)
     images, factor = images / 16 - 0.3, jnp.array(factor)
     model = dbo.models.from_flax(dbo.models.MLP((64,), classes=10), images[:1])

@@ -9,6 +9,7 @@ from dbojax import bench, cli
 from dbojax.bench import Experiment, command, experiment_files, presets
 from dbojax.bench.registry.entries import entries_of
 from dbojax.bench.registry.problems import Problems
+from dbojax.bench.registry.trainers import Trainers
 
 
 def test_flags_override_a_file_that_was_written_from_experiments(tmp_path, monkeypatch):
@@ -85,7 +86,39 @@ def test_stored_step_sizes_serve_all_methods_of_the_same_problem_or_none():
 def test_the_default_experiments_take_a_schedule():
     for each in bench.SYSTEMS:
         entries = entries_of(dataclasses.replace(each, schedule="cosine"))
-        assert any(entry.name.endswith("_plus") for entry in entries)
+        assert any("_plus" in entry.name for entry in entries)
+
+
+def test_released_default_experiments_keep_their_step_sizes():
+    cleaning = Experiment(task="cleaning", nodes=4, partition="iid")
+    tuned = presets.stored(cleaning, ["fg2u", "unrolled", "fg2u_plus", "frozen fg2u"])
+    assert tuned.step_sizes["fg2u_plus"] == (0.316, 3.16)
+    tuned = presets.stored(bench.SYSTEMS[2], ["rafbo_plus"])
+    assert tuned.step_sizes["rafbo_plus"] == (10, 0.1)
+
+
+@pytest.mark.usefixtures("bench_on_one_device")
+@pytest.mark.parametrize(("system", "name"), [(2, "rafbo_plus"), (3, "fg2u_plus")])
+def test_rows_compress_the_downlink_only_under_their_own_names(system, name):
+    methods = [f"{name}_both", f"{name}+blockwise", f"{name}_both+none"]
+    changes = {"methods": methods, "controls": "none"}
+    table = Trainers(dataclasses.replace(bench.SYSTEMS[system], **changes))
+    run = table.run(0, {"upper_step": 0.1, "lower_step": 0.1})
+    both, uplink, dense = (
+        table[entry].parts(run).step.results[1]["traffic"] for entry in table.entries
+    )
+    assert both.message == uplink.message < dense.message / 10
+    assert 10 * both.down < uplink.down == dense.down == dense.message
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("bench_on_one_device")
+def test_the_default_task_of_fg2u_needs_its_messages():
+    changes = {"methods": ["unrolled", "unrolled_alone"], "seeds": 1, "evaluations": 1}
+    [table] = bench.run(dataclasses.replace(bench.SYSTEMS[3], **changes)).comparisons
+    shared, alone = (outcome.curves[0] for outcome in table.outcomes)
+    assert alone["total_megabytes"] == shared["consensus_x"] == [0]
+    assert shared["test_accuracy"][0] > 0.9 > 0.8 > alone["test_accuracy"][0] > 0.3
 
 
 def test_decoys_are_shuffled_copies_of_the_most_frequent_features():

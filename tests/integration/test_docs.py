@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 
 import dbojax
-from benchmarks import verdicts
 from dbojax import cli
 from dbojax.bench import command, sweeps
 from dbojax.bench.registry import entries
@@ -75,9 +74,12 @@ x = 3  # E|v|^2, z_
     }
 
 
-def run_example(number, old="", new=""):
-    """Run an example of the README by itself; return its variables."""
-    source, names = re.findall(r"```python\n(.*?)```", README, re.DOTALL)[number], {}
+EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+
+
+def run_example(source, old="", new=""):
+    """Run an example by itself; return its variables."""
+    names = {}
     assert old in source
     with jax.enable_x64(False):
         exec(source.replace(old, new), names)
@@ -86,26 +88,39 @@ def run_example(number, old="", new=""):
 
 @pytest.mark.slow
 def test_the_first_example_of_the_readme_succeeds(capsys):
-    names = run_example(0)
-    assert f"It prints `{capsys.readouterr().out.strip()}`" in README
-    frozen = run_example(0, "sgd(1.0)", "sgd(0.0)")["history"]["upper"][-1]
+    names = run_example(EXAMPLES[0])
+    compressed, dense = capsys.readouterr().out.splitlines()
+    assert f"It prints `{compressed}`, and for dense gossip `{dense}`" in README
+    frozen = run_example(EXAMPLES[0], "sgd(1.0)", "sgd(0.0)")["log"]["upper"][-1]
     assert f"the loss is {frozen:.2f}." in README
     with jax.enable_x64(False):
         result = eval(re.search(r"`(dbo\.minimize\(.*?\))`", README)[1], names)
     assert result.status == "success"
-    assert abs(result.loss - names["history"]["upper"][-1]) < 0.01
+    assert abs(result.loss - names["log"]["upper"][-1]) < 0.01
 
 
 @pytest.mark.slow
-def test_the_second_example_of_the_readme_needs_its_upper_level():
-    names = run_example(1)
+@pytest.mark.parametrize("is_dense", [False, True])
+def test_the_second_example_of_the_readme_prints_what_it_says(is_dense, capsys):
+    run_example(EXAMPLES[1], "steps=300", "steps=300" + ", compressor=None" * is_dense)
+    accuracy, sent = re.findall(r"[\d.]+", capsys.readouterr().out)
+    said = re.findall(r"prints about (\d+) % for ([\d.]+) MB", README)[is_dense]
+    assert abs(int(accuracy) - int(said[0])) <= 1
+    assert sent == said[1]
+
+
+@pytest.mark.slow
+def test_the_program_on_sources_needs_its_upper_level():
+    page = (DOCS / "tutorials/fine_tuning.rst").read_text("utf-8")
+    program = textwrap.dedent(re.search(r"   import jax.*?\n(?=\S)", page, re.S)[0])
+    names = run_example(program)
     assert names["accuracy"] > 0.8
     is_wrong = np.arange(40) % 10 < 6
     assert names["x"][is_wrong].max() < -2 < 0 < names["x"][~is_wrong].min()
     dense = 2 * sum(a.nbytes for a in jax.tree.leaves(names["state"][:3]))
     assert names["history"]["total_bytes"][0] < dense / 15
 
-    frozen = run_example(1, "steps=400", "steps=400, bounds=(0, 0)")
+    frozen = run_example(program, "steps=400", "steps=400, bounds=(0, 0)")
     assert not frozen["x"].any()
     assert frozen["accuracy"] < names["accuracy"] - 0.1
 
@@ -114,9 +129,9 @@ def test_the_second_example_of_the_readme_needs_its_upper_level():
         "images[rows], noisy, source",
         "images[trusted], labels[trusted], source[:, :10]",
     )
-    alone = run_example(1, images, trusted)
+    alone = run_example(program, images, trusted)
     assert alone["accuracy"] < names["accuracy"]
-    said = list(map(int, re.findall(r"(?:prints|gives) about (\d+) %", README)))
+    said = list(map(int, re.findall(r"(?:prints|gives) about (\d+) %", page)))
     found = [100 * run["accuracy"] for run in (names, frozen, alone)]
     np.testing.assert_allclose(found, said, atol=3)
 
@@ -130,10 +145,6 @@ def measured(page, heading, row):
     text = (DOCS.parent / f"benchmarks/results/{page}.md").read_text("utf-8")
     rest = text[text.index(f"## {heading}") :]
     return cells(re.search(rf"^\| {re.escape(row)}.*", rest, re.M)[0])
-
-
-def test_the_manual_has_the_verdict_of_every_claim():
-    assert f"{verdicts.table()}\n\n" in verdicts.PAGE.read_text("utf-8")
 
 
 def test_the_table_of_the_readme_is_that_of_the_result_pages():
@@ -152,23 +163,26 @@ def test_the_table_of_the_readme_is_that_of_the_result_pages():
         row("networks", "Adapters", 1, 3, *sources),
         row("networks", "A convolutional", 1, 3, *sources),
         row("demo", "C²DFB", 0, 4, "C²DFB, top 20 %, x", "C²DFB+", "C²DFB, dense"),
-        row("demo", "(FG)²U", 0, 4, "(FG)²U, x frozen", "(FG)²U+", "exact"),
+        row("demo", "C-SOBA", 0, 4, "C-SOBA, random 10 %, x", "EF-SOBA+", "SOBA"),
+        row("demo", "(FG)²U", 0, 3, "(FG)²U+", "exact"),
         row("demo", "RABO", 0, 4, "RAFBO+", "RAFBO, full size"),
         row("demo", "CD-Adam", 0, 3, "CD-Adam+", "AMSGrad"),
     ]
     rows = re.findall(r"^\| .*±.*", README, re.M)
     assert [re.findall(r"[\d.]+ (?:± [\d.]+|×)", row) for row in rows] == wanted
+    digits = np.array([[cell.split()[0] for cell in r[-3:]] for r in wanted[5:]], float)
+    ours, dense, ratios = digits.T
+    assert f"{min(ratios):g} to {max(ratios):g} times fewer bytes" in README
+    assert max(dense - ours) < 1
 
 
 def test_the_race_of_the_readme_is_that_of_its_page():
-    assert "two to three times as fast" in README
-    for race in "features", "sources":
-        ours, theirs = (
-            [float(cell.split()[0]) for cell in measured("link", "EF", f"{race}: {n}")]
-            for n in ("EF-SOBA+", "FedBiO")
-        )
-        assert 2 <= theirs[1] / ours[1] <= 3
-        assert ours[3] > theirs[3]
+    assert "over twice as fast" in README
+    for race in "Race 1", "Race 2":
+        ratios = measured("link", race, "EF-SOBA+, local steps / FedBiO, bfloat16")
+        seconds, with_compilation = map(float, ratios)
+        assert seconds < 0.5
+        assert with_compilation > 1
 
 
 @pytest.mark.slow

@@ -51,8 +51,9 @@ def draw(
         scores = tables.scale_of(score) * statistics.over_time(outcome, score)
         if not np.isnan(runs.column(score)).all():
             costs = np.nanmedian(outcome.column(cost), 1)
-            marker = "o" if len(costs) == 1 else None
-            _band(ax, costs, scores, outcome.title, style | {"marker": marker})
+            if len(costs) == 1 or not costs.any():  # no line, or one behind the axis
+                style = style | {"marker": "o", "markevery": [-1], "clip_on": False}
+            _band(ax, costs, scores, outcome.title, style)
     ax.set(
         xlabel=costs_of(comparison)[cost].replace("seconds (", "seconds\n("),
         title=title(comparison.title),

@@ -60,9 +60,7 @@ def beats(statement: str, ours: Outcome, rivals: Sequence[Outcome], wins: int) -
 
 def caption(comparisons: Iterable[Comparison]) -> str:
     """Describe the scores of `cells`."""
-    group = list(comparisons)
-    steps = ", ".join(str(each.experiment.steps) for each in group)
-    return f"Test accuracy unless stated, after {steps} steps. {over_seeds(*group)}"
+    return f"Test accuracy unless stated. {over_seeds(*comparisons)}"
 
 
 def cells(
@@ -75,8 +73,10 @@ def cells(
         fewer = [statistics.number(_saving(each, ours))] if ours else []
         score = f" ({tables.score_title(each.score)})" * (each.score != "test_accuracy")
         sent = (statistics.number(statistics.spent(o)) for o in each.outcomes)
-        rows.append([each.heading + score, *scores, " / ".join(sent), *fewer])
-    return [["task", *header, "MB of each", *["byte ratio"] * bool(ours)], *rows]
+        costs = str(each.experiment.steps), " / ".join(sent), *fewer
+        rows.append([each.heading + score, *scores, *costs])
+    costs = "steps", "MB of each", *["byte ratio"] * bool(ours)
+    return [["task", *header, *costs], *rows]
 
 
 def _score(outcome: Outcome, score: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any, Literal
 import numpy as np
 import optax
 
-from dbojax import federated
+from dbojax import compressors, federated
 from dbojax._helpers import _check
 from dbojax.base import (
     Algorithm,
@@ -32,6 +32,7 @@ def _federated(
     label: str,
     factory: Callable[..., Algorithm],
     small: Literal["sub-models", "full size", "left out"] = "full size",
+    both_ways: bool = False,
 ) -> Method:
     """Return a federated method; ``small`` is what clients of capacity below 1 do."""
 
@@ -52,6 +53,9 @@ def _federated(
         else:
             fleet = federated.fleet(federated.layout(x, y, labels), **clients)
             clients = {"channel": federated.channel(fleet, s.compressor)}
+        if both_ways and s.compressor is not None:
+            # Without error feedback, the downlink needs an unbiased compressor.
+            clients["downlink"] = compressors.blockwise(4, unbiased=True)
         return factory(s.problem, **s.step_sizes, **clients | defaults | keywords)
 
     def with_rule(s: Setting, rule: str | None = None, **keywords: Any) -> Algorithm:
@@ -61,7 +65,7 @@ def _federated(
         label,
         with_rule if small == "sub-models" else build,
         "clients",
-        None,
+        "blockwise" if both_ways else None,
         personal=factory is federated.rabo,
         factory=factory,
     )
@@ -75,6 +79,9 @@ METHODS: dict[str, Method] = {
     "rabo_capable": _federated("RABO, no small clients", federated.rabo, "left out"),
     "rafbo_capable": _federated("RAFBO, no small clients", federated.rafbo, "left out"),
     "rafbo_plus": _federated("RAFBO+", federated.rafbo_plus, "sub-models"),
+    "rafbo_plus_both": _federated(
+        "RAFBO+, both ways", federated.rafbo_plus, "sub-models", both_ways=True
+    ),
     "rafbo_plus_capable": _federated(
         "RAFBO+, no small clients", federated.rafbo_plus, "left out"
     ),

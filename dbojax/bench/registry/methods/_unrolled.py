@@ -17,6 +17,8 @@ from dbojax import (
 )
 from dbojax.base import (
     Algorithm,
+    Channel,
+    Compressor,
     Hypergradient,
     Problem,
 )
@@ -49,26 +51,40 @@ def _fg2u(
     return algorithms.fg2u(s.problem, upper_step=_adam(s, lowest, highest), hyper=hyper)
 
 
-def _fg2u_plus(
-    s: Setting,
-    inner_steps: int = 10,
-    lowest: float = -math.inf,
-    highest: float = math.inf,
-    windows: int = 4,
-    depth: int = 4,
-) -> Algorithm:
-    return algorithms.fg2u_plus(
-        s.problem,
-        upper_step=_adam(s, lowest, highest),
-        windows=windows,
-        depth=depth,
-        inner=s.solver(inner_steps),
-        compressor=s.compressor,
-    )
+def _both_ways(compressor: Compressor | None) -> Channel:
+    """Return a server with error feedback on both links, if there is a compressor."""
+    if compressor is None:
+        return channels.server()
+    return channels.ef14(contraction(compressor), contraction(compressor))
 
 
-def personal(label: str, estimator: Callable[..., Hypergradient]) -> Method:
-    """Return Adam on the mean of the nodes' estimates, the baselines of (FG)²U."""
+def _fg2u_plus(label: str, both_ways: bool = False) -> Method:
+    def build(
+        s: Setting,
+        inner_steps: int = 10,
+        lowest: float = -math.inf,
+        highest: float = math.inf,
+        windows: int = 4,
+        depth: int = 4,
+    ) -> Algorithm:
+        return algorithms.fg2u_plus(
+            s.problem,
+            upper_step=_adam(s, lowest, highest),
+            windows=windows,
+            depth=depth,
+            inner=s.solver(inner_steps),
+            channel=_both_ways(s.compressor) if both_ways else None,
+            compressor=None if both_ways else s.compressor,
+        )
+
+    compressor = "blockwise" if both_ways else None
+    return Method(label, build, "server", compressor, adam=True, personal=True)
+
+
+def personal(
+    label: str, estimator: Callable[..., Hypergradient], alone: bool = False
+) -> Method:
+    """Return Adam on the mean of the nodes' estimates, or on each node's own."""
 
     def build(
         s: Setting,
@@ -79,14 +95,21 @@ def personal(label: str, estimator: Callable[..., Hypergradient]) -> Method:
     ) -> Algorithm:
         return algorithms.personal(
             s.problem,
-            channel=channels.server(s.compressor),
+            channel=channels.local() if alone else channels.server(s.compressor),
             upper_step=_adam(s, lowest, highest),
             hyper=estimator(s.problem, inner=s.solver(inner_steps), **keywords),
-            upper_rule=strategies.allreduce,
+            upper_rule=strategies.diffusion_cta if alone else strategies.allreduce,
         )
 
     return Method(
-        label, build, "server", None, adam=True, personal=True, factory=estimator
+        label,
+        build,
+        "server",
+        None,
+        compresses=not alone,
+        adam=True,
+        personal=True,
+        factory=estimator,
     )
 
 
@@ -96,12 +119,9 @@ def _solved(
     lowest: float = -math.inf,
     highest: float = math.inf,
 ) -> Algorithm:
-    channel = channels.server()
-    if s.compressor is not None:
-        channel = channels.ef14(contraction(s.compressor), contraction(s.compressor))
     return algorithms.personal(
         s.problem,
-        channel=channel,
+        channel=_both_ways(s.compressor),
         upper_step=_adam(s, lowest, highest),
         participants=participants,
     )
@@ -115,9 +135,8 @@ METHODS: dict[str, Method] = {
     "fg2u": Method(
         "(FG)²U", _fg2u, "server", None, compresses=False, adam=True, personal=True
     ),
-    "fg2u_plus": Method(
-        "(FG)²U+", _fg2u_plus, "server", None, adam=True, personal=True
-    ),
+    "fg2u_plus": _fg2u_plus("(FG)²U+"),
+    "fg2u_plus_both": _fg2u_plus("(FG)²U+, both ways", both_ways=True),
     "personal": Method(
         "personal, Newton-CG",
         _solved,
@@ -129,6 +148,7 @@ METHODS: dict[str, Method] = {
     ),
     "fg2u_zo": personal("(FG)²U-ZO", hypergradients.zeroth_order),
     "unrolled": personal("exact unrolled gradient", hypergradients.reverse),
+    "unrolled_alone": personal("each node alone", hypergradients.reverse, alone=True),
     "nested": personal("exact, nested checkpoints", hypergradients.nested),
     "binomial": personal("exact, binomial checkpoints", hypergradients.binomial),
     "truncated": personal("truncated", _truncated),
