@@ -3,9 +3,7 @@
     python -m benchmarks.ranking [--save]
 
 It runs `experiment.toml` from the root of the checkout, and resumes in results/ranking.
-We estimate half an hour of CPU time, from its first quarter.
-The goal is 97 % of the best mean test accuracy of a task and ring, and a cost is that
-of the median seed. Step sizes are tuned for the end of 330 rounds, not for few bytes.
+It takes half an hour of CPU time. The page of results states the method.
 """
 
 import argparse
@@ -21,14 +19,15 @@ from dbojax.bench import statistics
 
 FILE = Path(__file__).with_name("experiment.toml")
 PAGE = report.ROOT / "benchmarks" / "results" / "ranking.md"
-SCORE, SHARE = "test_accuracy", 0.97  # the goal is this share of the best last score
+SCORE, SHARE = "test_accuracy", 0.99  # the goal is this share of the median last score
+UNTUNED = "needs no step sizes", "does not use `gamma`"  # the page says so once
 
 
 def cost_cells(costs):
     """Return each cost with its rank; equal costs share one."""
     ranks = [1 + sum(other < cost for other in costs) for cost in costs]
     return [
-        f"{cost:.4g} ({rank}.)" if math.isfinite(cost) else "never"
+        f"{statistics.number(cost)} ({rank}.)" if math.isfinite(cost) else "never"
         for cost, rank in zip(costs, ranks, strict=True)
     ]
 
@@ -42,7 +41,7 @@ def section(task, nodes, outcomes):
     def to_goal(outcome, cost):
         return statistics.median(statistics.cost_to(outcome, SCORE, goal, cost))
 
-    goal = SHARE * max(map(last, outcomes))
+    goal = SHARE * np.median([*map(last, outcomes)])
     outcomes = sorted(outcomes, key=lambda o: (to_goal(o, "rounds"), -last(o)))
     rounds, sent = (
         cost_cells([to_goal(outcome, cost) for outcome in outcomes])
@@ -54,20 +53,25 @@ def section(task, nodes, outcomes):
             "rounds to the goal": rounds[i],
             "MB to the goal": sent[i],
             "test accuracy (%)": report.spread(100 * statistics.final(o, SCORE)),
-            "test loss": f"{statistics.final(o, 'test_loss').mean():.3f}",
-            "rounds": f"{np.nanmax(o.column('rounds')):.0f}",
-            "MB": f"{np.nanmax(o.column('total_megabytes')):.3g}",
-            "step sizes": ", ".join(f"{size:.3g}" for size in o.step_sizes if size),
-            "trials": len(o.trials) or "",
-            "notes": "; ".join(filter(None, [statistics.failures(o, SCORE), *o.notes])),
+            "after rounds": f"{np.nanmax(o.column('rounds')):.0f}",
+            "step sizes": ", ".join(f"{size:g}" for size in o.step_sizes if size),
         }
         for i, o in enumerate(outcomes)
     ]
+    notes = [
+        f"{row['method']}: {note}."
+        for row, o in zip(rows, outcomes, strict=True)
+        for note in filter(None, [statistics.failures(o, SCORE), *o.notes])
+        if not any(words in note for words in UNTUNED)
+    ]
+    trials = [len(o.trials) for o in outcomes if not o.control and o.trials] or [0]
+    tuning = f"Tuning took {min(trials)} to {max(trials)} runs for a method."
     heading = f"## `{task}`, ring of {nodes}"
     return [
         heading,
         "",
         f"The goal is {100 * goal:.1f} %.",
+        " ".join([tuning, *notes]),
         "",
         *report.table(rows),
         "",

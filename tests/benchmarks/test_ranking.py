@@ -39,7 +39,7 @@ def test_rounds_and_bytes_have_their_own_ranks():
         ("fast", [0.88, 0.88], 5),
     )
     lines = ranking.section("task", 10, [outcome(*row) for row in rows])
-    assert "The goal is 87.3 %." in lines
+    assert "The goal is 87.1 %." in lines
     assert [line[2:].split(" | ")[:3] for line in lines[-4:-1]] == [
         ["fast", "10 (1.)", "5 (2.)"],
         ["thrifty", "20 (2.)", "2 (1.)"],
