@@ -119,14 +119,17 @@ def of_moves(channel: Channel, like: Tree, n: int) -> str | None:
 
 def of_submodels(downlink: Compressor | None, like: Tree, n: int) -> str | None:
     """Judge the compressor of the sub-models that a server sends."""
-    if downlink is None or downlink.omega or not downlink.delta:
+    if downlink is None or downlink.omega or not (size := _trees.size(like)):
         return None
-    if downlink.delta(max(1, _trees.size(like))) > 0.99:  # such as half precision
+    if downlink.delta and downlink.delta(size) > 0.99:  # such as half precision
+        return None
+    # `blockwise(unbiased=True)` declares nothing, and is biased on short vectors.
+    if not downlink.delta and (_probes.bias(downlink, like) or 0) < 0.02:
         return None
     return (
-        "`downlink` is biased, and compresses the variables themselves. The clients "
-        "then compute at other values than the server's, which converge to a wrong "
-        "point. Use `dbo.compressors.int8()`, or `blockwise(4, unbiased=True)`."
+        f"`downlink` is biased on {size} entries, and compresses the variables "
+        "themselves. The clients then compute at other values than the server's, which "
+        "converge to a wrong point. Use `dbo.compressors.int8()`."
     )
 
 

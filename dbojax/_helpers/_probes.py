@@ -18,7 +18,7 @@ import optax
 from dbojax._helpers import _trees
 from dbojax._tracing import cache as programs
 from dbojax._tracing import rules
-from dbojax.base import Channel, State, Tree
+from dbojax.base import Channel, Compressor, State, Tree
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -161,6 +161,20 @@ def errors(channel: Channel, like: Tree, n: int) -> Errors:
     late = slice(_EXCHANGES // 2, None)
     floor = _floor(agreed[late] - value) / _rms(value)
     return Errors(_bias(balanced[late]), floor, _rms(pulse.sum(0)))
+
+
+@optional
+def bias(compressor: Compressor, like: Tree) -> float:
+    """Return the error of a compressor's mean over its keys, relative to the value."""
+    v = _samples(jax.ShapeDtypeStruct((min(_trees.size(like), ENTRIES),), np.float32))
+
+    def errors(v: jax.Array) -> jax.Array:
+        return jax.lax.map(
+            lambda key: compressor.decompress(compressor.compress(key, v), v) - v,
+            jax.random.split(jax.random.key(0), _EXCHANGES),
+        )
+
+    return _bias(_computed(errors, v)) / _rms(v)
 
 
 def _bias(errors: np.ndarray) -> float:

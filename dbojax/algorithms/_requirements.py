@@ -60,7 +60,7 @@ def check_phases(phases: tuple, participants: int | None, shared: Any) -> None:
                 f"The strategy of {name} needs all nodes in every round, since its "
                 "`update` does not name a keyword `mask`. Leave out `participants`, "
                 "or use `dbo.strategies.allreduce`, to which a wrapper must pass "
-                "`mask` on.",
+                "`mask` on. For a y at each node, use `dbo.algorithms.personal`.",
             )
 
 

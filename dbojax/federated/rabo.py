@@ -17,7 +17,7 @@ import numpy as np
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _printing, _trees
-from dbojax._helpers._lower_level import LowerLevel, solving
+from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._traits import declare, declared
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import Step, StepSize
@@ -174,9 +174,11 @@ def rafbo(
     declare(step, joined_state=joined, common=participants is not None)
     any_shapes = Algorithm(lambda x, y: for_shapes(x, y).init(x, y), step)
     declare(*any_shapes, stages=stages)
-    level = LowerLevel(lambda _: settings.get("personal", False), bounds=bounds)
+    whole_model, is_personal = oracle(problem), settings.get("personal", False)
+    inner = lower_level(whole_model).inner
+    level = LowerLevel(lambda _: is_personal, inner, bounds=bounds)
     solving(any_shapes, level, problem)
-    return any_shapes.with_solution(solution_of(oracle(problem)))
+    return any_shapes.with_solution(solution_of(whole_model))
 
 
 def _layout(

@@ -23,8 +23,8 @@ N, D, STEPS, CLIP, DELTA = 500, 5, 30, 1.0, 1e-5
 def noisy_mean(clip, noise, secret):
     """Average messages of norm at most `clip`; their sum gets `noise * clip` as std.
 
-    The key `secret` must stay at the server, and serve one channel in one run. All
-    clients know the key of the exchange, so they could subtract noise drawn from it.
+    The key `secret` must stay at the server, and serve one run. All clients know the
+    key of the exchange, so they could subtract noise that follows from it alone.
     """
     plain = dbo.channels.server()
 
@@ -35,7 +35,9 @@ def noisy_mean(clip, noise, secret):
 
     def exchange(key, v, t):
         mean, _, traffic = plain.exchange(key, nodes.vmap(clipped)(v), plain.init(v))
-        draw = optax.tree.random_like(jax.random.fold_in(secret, t), nodes.one(v))
+        # Variables that share this channel have equal counts t, but other keys.
+        own = jax.random.fold_in(secret, jax.random.bits(key, dtype="uint32"))
+        draw = optax.tree.random_like(jax.random.fold_in(own, t), nodes.one(v))
         std, n = noise * clip, nodes.count(v)
         return (
             optax.tree.add_scale(mean, std / n, dbo.replicate(draw, n)),

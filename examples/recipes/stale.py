@@ -36,7 +36,8 @@ def timetable(durations, count, abandon=False):
 def delayed(inner, begins, arrives, count):
     """Deliver the values with which the arriving sites last began.
 
-    `inner` must keep the last value of an absent site, as `ef21` does.
+    `inner` must keep the last value of an absent site, as `ef21` does. Past the end of
+    the timetable, the mean is NaN.
     """
 
     def init(v):
@@ -47,6 +48,7 @@ def delayed(inner, begins, arrives, count):
         pending = nodes.vmap(optax.tree.where)(nodes.own(begins[t], v), v, old)
         mask = dbo.Participation(arrives[t], count)
         mean, memory, traffic = inner.exchange(key, pending, memory, mask=mask)
+        mean = optax.tree.scale(jnp.where(t < len(begins), 1, jnp.nan), mean)
         return mean, (pending, t + 1, memory), traffic
 
     return dbo.Channel(init, exchange, "server")

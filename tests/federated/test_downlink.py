@@ -28,6 +28,7 @@ def mixed(**options):
     )
 
 
+@pytest.mark.filterwarnings("ignore:`downlink` is biased")
 def test_the_server_applies_moves_from_rounded_values_to_its_exact_ones():
     method = federated.rafbo(
         PROBLEM,
@@ -100,9 +101,12 @@ def test_a_mesh_equals_one_device_and_clients_round_independently(keep):
 
 
 def test_a_biased_downlink_warns_and_a_wrong_one_is_refused():
-    with pytest.warns(dbo.BiasWarning, match="`downlink` is biased"):
-        mixed(downlink=C.top_k(0.5)).init(X[None], Y[None])
-    for fine in C.int8(), C.cast(jnp.float16), C.blockwise(4, unbiased=True):
+    two_bits = C.blockwise(4, unbiased=True)
+    for biased in C.top_k(0.5), ROUNDING, two_bits:
+        with pytest.warns(dbo.BiasWarning, match="`downlink` is biased on 4 entries"):
+            mixed(downlink=biased).init(X[None, :4], Y[None, :4])
+    mixed(downlink=two_bits).init(np.ones((1, 64)), np.ones((1, 1024)))
+    for fine in C.int8(), C.cast(jnp.float16), C.qsgd(1)._replace(omega=None):
         mixed(downlink=fine).init(X[None], Y[None])
     with pytest.raises((TypeError, ValueError), match="`downlink`"):
         mixed(downlink=dbo.channels.server()).init(X[None], Y[None])

@@ -81,6 +81,7 @@ def test_the_server_averages_the_values_that_last_arrived():
         known[arrives[t]] = pending[arrives[t]]
         np.testing.assert_allclose(mean, known.mean(0), atol=1e-14)
         assert traffic.total == 2 * 3 * 4 * 8  # only the arriving sites, both ways
+    assert np.isnan(exchange(channel, V, state=state)[0]).all()  # past the timetable
 
 
 def test_one_client_moves_the_sum_by_at_most_the_clip():
@@ -93,15 +94,24 @@ def test_one_client_moves_the_sum_by_at_most_the_clip():
     assert traffic == exchange(SERVER, V)[2]
 
 
-def test_the_noise_is_fresh_has_its_scale_and_follows_only_from_the_secret():
+def test_the_noise_is_fresh_has_its_scale_and_needs_the_secret():
     channel, zeros = noisy.noisy_mean(0.5, 2.0, SECRET), np.zeros((8, 5000))
     first, state, _ = exchange(channel, zeros)
     assert stats.kstest(first * 8 / (0.5 * 2.0), "norm").pvalue > 1e-3
-    np.testing.assert_array_equal(first, exchange(channel, zeros, jax.random.key(5))[0])
     np.testing.assert_allclose(first, exchange(channel, zeros, place=on_mesh)[0])
     later = exchange(channel, zeros, state=state)[0]
     one, other = (exchange(noisy.server_for(1.0, 1, 0.5), zeros)[0] for _ in range(2))
     assert abs(np.corrcoef([first, later, one, other]) - np.eye(4)).max() < 0.1
+
+
+def test_variables_that_share_the_channel_get_independent_noise():
+    flat_problem = dbo.Problem(*[lambda x, y, batch: 0 * x @ y] * 2)
+    channel, zeros = noisy.noisy_mean(1e3, 1e-3, SECRET), np.zeros((2, 5000))
+    method = dbo.algorithms.soba(
+        flat_problem, channel=channel, upper_step=1.0, lower_step=1.0
+    )
+    state, _ = jax.jit(method.step)(KEY, method.init(zeros, zeros), zeros)
+    assert abs(np.corrcoef([v[0] for v in state[:3]]) - np.eye(3)).max() < 0.1
 
 
 # (noise, exchanges): ε at δ = 1e-5 by the PLD accountant of dp-accounting 0.7.0

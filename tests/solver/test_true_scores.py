@@ -123,6 +123,21 @@ def test_the_solver_of_an_oracle_defines_f_in_a_composed_method(wrap):
     assert [*scores.values()][:2] == pytest.approx([4.25, 2])
 
 
+def test_the_solver_of_an_oracle_defines_f_with_federated_clients():
+    def oracle(p):
+        hyper = dbo.hypergradients.reverse(p, descent(lambda key, x, y: x)(p))
+        return dbo.oracles.from_hypergradient(hyper)
+
+    problem = dbo.Problem(*[lambda x, y, target: jnp.sum((y - target) ** 2)] * 2)
+    f, x = dbo.federated, jnp.full(1, 6.0)
+    channel = f.channel(f.fleet(f.layout(x, x, ("unit", "unit")), [1, 1]))
+    for clients in {"capacities": [1, 1]}, {"channel": channel}:
+        method = f.rabo(problem, upper_step=0.1, lower_step=1, oracle=oracle, **clients)
+        measure = dbo.true_scores(problem, method, jnp.array([1.0, 3.0]))
+        scores = measure(method.init(x[None], x[None]))
+        assert [*scores.values()][:2] == pytest.approx([4.25, 2])
+
+
 @pytest.mark.slow
 def test_other_solvers():
     assert with_solver(descent()) == pytest.approx([0, 0], abs=1e-6)

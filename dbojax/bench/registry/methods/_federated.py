@@ -12,6 +12,7 @@ from dbojax import compressors, federated
 from dbojax._helpers import _check
 from dbojax.base import (
     Algorithm,
+    Compressor,
 )
 from dbojax.bench._method import Method, Setting
 from dbojax.federated.labels import rows_as_units
@@ -26,6 +27,13 @@ def _rule(given: Any) -> Any:
         return given
     _check.that(given in _RULES, f"`rule` must be one of {_RULES}, got {given!r}.")
     return getattr(federated, given)()
+
+
+def _downlink(entries: int) -> Compressor:
+    """Return an unbiased compressor; that of two bits needs long blocks for that."""
+    if entries < 256:
+        return compressors.int8()
+    return compressors.blockwise(4, unbiased=True)
 
 
 def _federated(
@@ -54,8 +62,7 @@ def _federated(
             fleet = federated.fleet(federated.layout(x, y, labels), **clients)
             clients = {"channel": federated.channel(fleet, s.compressor)}
         if both_ways and s.compressor is not None:
-            # Without error feedback, the downlink needs an unbiased compressor.
-            clients["downlink"] = compressors.blockwise(4, unbiased=True)
+            clients["downlink"] = _downlink(min(map(optax.tree.size, (x, y))))
         return factory(s.problem, **s.step_sizes, **clients | defaults | keywords)
 
     def with_rule(s: Setting, rule: str | None = None, **keywords: Any) -> Algorithm:
