@@ -43,8 +43,6 @@ bench: $(ENVIRONMENT)
 results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
 	$(RUN) benchmarks.performance.floors --save --plus
-	$(RUN) benchmarks.performance.floors --save --plus --hidden 1280
-	$(RUN) benchmarks.performance.floors --save --only steps --hidden 1280
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.first_call --save
 	$(RUN) benchmarks.performance.memory --save

@@ -10,7 +10,6 @@ import argparse
 import dataclasses
 import functools
 import pickle
-import resource
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -33,7 +32,6 @@ class Part:
 
     task: Callable[[int], tasks.Task]
     out: Path
-    seeds: tuple[int, ...] = SEEDS
     rows: dict[str, tuple] = dataclasses.field(default_factory=dict)
 
     def run(self, method: Callable, seed: int, rate: Any, **options: Any) -> dict:
@@ -61,8 +59,7 @@ class Part:
         except dbo.DivergedError:
             return {"validation": 0, "test": np.nan, "seconds": np.nan, "end": None}
         seconds = time.process_time() - begin
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
-        return task.scores(end.x, end.y) | {"seconds": seconds, "GiB": peak, "end": end}
+        return task.scores(end.x, end.y) | {"seconds": seconds, "end": end}
 
     def tuned(
         self, label: str, method: Callable, rate: float, trials: int = 1, **options: Any
@@ -90,11 +87,11 @@ class Part:
         seeds: int = 3,
         **options: Any,
     ) -> None:
-        runs = [self.run(method, s, rate, **options) for s in self.seeds[:seeds]]
+        runs = [self.run(method, s, rate, **options) for s in SEEDS[:seeds]]
         self.rows[label] = rate, runs
 
-    def mean(self, label: str, name: str = "test") -> float:
-        return float(np.mean([run[name] for run in self.rows[label][1]]))
+    def mean(self, label: str) -> float:
+        return float(np.mean([run["test"] for run in self.rows[label][1]]))
 
     def lines(self, **more: Callable[[str], str]) -> list[str]:
         rows, said = [], []
@@ -145,20 +142,6 @@ def sources(task: Callable[[int], tasks.Task], out: Path) -> list[str]:
     return part.lines(**{"gap closed (%)": closed})
 
 
-def composed(out: Path) -> list[str]:
-    """Compare at the rates of `sources`, whose runs this shares."""
-    lines = []
-    for task, rate, seeds in (tasks.adapters, 0.01, 3), (tasks.convolutions, 0.03, 6):
-        part = Part(task, out.with_name(name := task.__name__), tuple(range(seeds)))
-        for label, method in (
-            ("EF-SOBA+", methods.server),
-            ("composed", methods.composed),
-        ):
-            part.add(f"{label}, {name}", method, rate, seeds)
-        lines += ["", *part.lines()]
-    return lines[1:]
-
-
 def encoder(out: Path) -> list[str]:
     part = Part(tasks.features, out)
     rate = part.tuned("dense AdamW", methods.adamw, 0.001)
@@ -171,24 +154,9 @@ def encoder(out: Path) -> list[str]:
     return part.lines()
 
 
-def minilm(out: Path) -> list[str]:
-    task = functools.partial(tasks.features, name=tasks.MINI, words=None)
-    part = Part(task, out, SEEDS[:1])
-    for rate in 1e-4, 3e-4:
-        part.add(f"dense AdamW at {rate:g}", methods.adamw, rate)
-    part.add("EF-SOBA+", methods.server)
-    costs = {
-        "CPU seconds": lambda label: f"{part.mean(label, 'seconds'):.0f}",
-        "peak GiB so far": lambda label: f"{part.mean(label, 'GiB'):.1f}",
-    }
-    return part.lines(**costs)
-
-
 PARTS = {
-    "minilm": minilm,  # first, since the peak memory is that of the process
     "adapters": functools.partial(sources, tasks.adapters),
     "convolutions": functools.partial(sources, tasks.convolutions),
-    "composed": composed,
     "encoder": encoder,
 }
 

@@ -54,11 +54,6 @@ def of_parts(problem: dbo.Problem, of_x: Any, of_y: Any) -> dbo.Algorithm:
     return dbo.algorithms.compose(problem, oracle, phase, tie=0.05)
 
 
-def composed(task: Task, seed: int, rate: float) -> End:
-    optimizers = (optax.adam(task.schedule(own)) for own in (0.2, rate))
-    return _run(of_parts(task.problem, *optimizers), task, seed)
-
-
 def hasty(task: Task, seed: int, rate: float) -> End:
     return server(task, seed, upper_step=optax.adam(task.schedule(rate)))
 

@@ -13,7 +13,6 @@ import dbojax as dbo
 from examples.fine_tuning import encoder, split
 
 TINY = "google/bert_uncased_L-2_H-128_A-2"
-MINI = "sentence-transformers/all-MiniLM-L6-v2"
 TOKENS, SCORED = 16, 2000  # of a text; rows for validation, and as many for the test
 entropy = optax.softmax_cross_entropy_with_integer_labels
 
@@ -125,18 +124,17 @@ def convolutions(seed: int) -> Task:
 
 
 @functools.cache
-def features(seed: int, name: str = TINY, words: int | None = 3000) -> Task:
+def features(seed: int, words: int = 3000) -> Task:
     """Return the task whose x is an encoder, cut to its most frequent ``words``."""
-    model, (tokens, labels), held = _texts(name)
+    model, (tokens, labels), held = _texts(TINY)
     x = dict(model.weights)
-    if words:
-        counts = np.bincount(tokens.ravel(), minlength=len(x[encoder.WORDS]))
-        counts[[0, 100]] = 10**9, 10**8  # the padding, and the unknown token
-        kept, new = np.argsort(-counts, stable=True)[:words], np.ones(len(counts), "i4")
-        new[kept] = np.arange(words)
-        tokens, held = new[tokens], {n: (new[a], b) for n, (a, b) in held.items()}
-        x[encoder.WORDS] = x[encoder.WORDS][kept]
-        x[encoder.POSITIONS] = x[encoder.POSITIONS][:TOKENS]
+    counts = np.bincount(tokens.ravel(), minlength=len(x[encoder.WORDS]))
+    counts[[0, 100]] = 10**9, 10**8  # the padding, and the unknown token
+    kept, new = np.argsort(-counts, stable=True)[:words], np.ones(len(counts), "i4")
+    new[kept] = np.arange(words)
+    tokens, held = new[tokens], {n: (new[a], b) for n, (a, b) in held.items()}
+    x[encoder.WORDS] = x[encoder.WORDS][kept]
+    x[encoder.POSITIONS] = x[encoder.POSITIONS][:TOKENS]
 
     @jax.jit
     def logits(x, y, tokens):

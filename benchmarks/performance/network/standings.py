@@ -6,6 +6,7 @@ from typing import NamedTuple
 import numpy as np
 from matplotlib.figure import Figure
 
+from benchmarks.common.report import table
 from benchmarks.performance.network import record, tuning
 from benchmarks.performance.network.racers import Settings
 from benchmarks.performance.network.tasks import TASKS
@@ -141,6 +142,6 @@ def write(
         record.write("frozen", [row])
     # The trials' estimates are those of the slow link.
     record.write("fast", [dict([*row.items()][:-1]) for row in results(fast)])
-    for part, rows in ("settings", settings), ("estimates", estimates):
-        record.write(part, [row for each in found.items() for row in rows(*each)])
+    record.write("settings", [row for each in found.items() for row in settings(*each)])
+    print(*table([row for each in found.items() for row in estimates(*each)]), sep="\n")
     draw(found)
