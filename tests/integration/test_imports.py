@@ -27,6 +27,7 @@ LAYERS = (
         "_traits",
         "_staging",
         "base",
+        "_lower_level",
         "_check",
         "_hashing",
         "_graphs",
