@@ -60,7 +60,7 @@ def beats(statement: str, ours: Outcome, rivals: Sequence[Outcome], wins: int) -
 
 def caption(comparisons: Iterable[Comparison]) -> str:
     """Describe the scores of `cells`."""
-    return f"Test accuracy unless stated. {over_seeds(*comparisons)}"
+    return f"The score is the test accuracy unless stated. {over_seeds(*comparisons)}"
 
 
 def cells(
