@@ -42,9 +42,7 @@ bench: $(ENVIRONMENT)
 # The pages in benchmarks/results; each keeps its section "Our interpretation".
 results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
-	$(RUN) benchmarks.performance.floors --save --plus
 	$(RUN) benchmarks.performance.speed --save
-	$(RUN) benchmarks.performance.first_call --save
 	$(RUN) benchmarks.performance.memory --save
 	$(RUN) benchmarks.demo --save
 	$(RUN) benchmarks.performance.network.wire results/link
@@ -56,7 +54,6 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save
 	$(RUN) benchmarks.problems.local_steps --save
-	$(RUN) benchmarks.problems.large --save
 	$(RUN) benchmarks.problems.draws --save
 	$(RUN) benchmarks.problems.sizes --save
 	$(RUN) benchmarks.tree --save

@@ -1,6 +1,6 @@
 """The first call, a step and the peak memory of models with many leaves.
 
-    python -m benchmarks.performance.first_call --save    # beside dense baselines
+    python -m benchmarks.performance.first_call    # beside dense baselines
     python -m benchmarks.performance.first_call --against COMMIT
     python -m benchmarks.performance.first_call --against COMMIT --only same
 
@@ -24,7 +24,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from benchmarks.common.report import ROOT, TIMINGS, header, insert, table
+from benchmarks.common.report import ROOT, header, table
 from benchmarks.performance.regression import checkout
 
 LONGEST, IMPORTS = 300, 10  # seconds
@@ -133,9 +133,7 @@ def main() -> None:
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--only", nargs="+", choices=parts)
-    choice = parser.add_mutually_exclusive_group()
-    choice.add_argument("--against", help="a commit, which then runs the baselines")
-    choice.add_argument("--save", action="store_true", help="write the page")
+    parser.add_argument("--against", help="a commit, which then runs the baselines")
     parser.add_argument("--repeats", type=int, default=3, help="of each measurement")
     parser.add_argument("--jobs", type=int, default=1, help="processes at once")
     options = parser.parse_args()
@@ -152,8 +150,6 @@ def main() -> None:
             footer = f"{runs}. {header()}."
             lines = [*table([row for rows in found for row in rows]), "", footer]
             print(*lines, sep="\n")
-            if options.save:
-                insert(TIMINGS, "Timings", lines, part)
 
 
 if __name__ == "__main__":

@@ -81,6 +81,9 @@ def update_rows(old: Path | None) -> Iterator[dict]:
         yield row
 
 
+ON_PAGE = "3-leaves", "update"
+
+
 def main() -> None:
     few = [ADAM, *COMPRESSING]
     many = [case for case in few if case[1] != "y"]
@@ -90,7 +93,7 @@ def main() -> None:
         "update": update_rows,
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
+    parser.add_argument("--only", nargs="+", choices=parts, default=ON_PAGE)
     parser.add_argument("--against", help="a commit, for the columns 'before'")
     parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
@@ -99,7 +102,7 @@ def main() -> None:
         for part in options.only:
             lines = [*table(list(parts[part](old))), "", f"{header()}."]
             print(*lines, sep="\n")
-            if options.save:
+            if options.save and part in ON_PAGE:
                 insert(TIMINGS, "Timings", lines, part)
 
 

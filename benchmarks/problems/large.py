@@ -1,9 +1,8 @@
 """`dbo.minimize` with a large y: cleaning 20 000 MNIST labels, and a million entries.
 
-python -m benchmarks.problems.large [--save]
+python -m benchmarks.problems.large
 """
 
-import argparse
 import time
 import warnings
 from unittest import mock
@@ -13,8 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import dbojax as dbo
-from benchmarks.common.report import header, insert, table
-from benchmarks.problems.__main__ import PAGE
+from benchmarks.common.report import header, table
 from dbojax.solver._questions import Nodes
 
 RUNS = {
@@ -73,9 +71,6 @@ def copies_of_y(size=10**6):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--save", action="store_true", help="write the page")
-    flags = parser.parse_args()
     warnings.filterwarnings("ignore", "`minimize` ended")
     memory = (
         "With a million entries in y, the arrays of the solver and of the check hold "
@@ -84,8 +79,6 @@ def main():
     rows = [*cleaning(1), *cleaning(255)]
     lines = [*table(rows, left=3), "", memory, "", f"{header()}."]
     print(*lines, sep="\n")
-    if flags.save:
-        insert(PAGE, "", lines, "large")
 
 
 if __name__ == "__main__":

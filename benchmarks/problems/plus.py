@@ -119,22 +119,26 @@ def runs_of(parts, name):
     return found
 
 
-def cell(results, names, form, part):
-    shares = np.array([[run[0] for run in results[n][form, part]] for n in names])
-    return f"{(np.median(shares, 1) >= 0.95).sum()} ({(shares < 0).sum()})"
+def counts(results: dict, names: list[str], part: str) -> dict[str, int]:
+    """Count the solved problems of each form, and the runs that lose ground."""
+    found, above = {}, 0
+    for form in FORMS:
+        shares = np.array([[run[0] for run in results[n][form, part]] for n in names])
+        found[f"{form} solves"] = (np.median(shares, 1) >= 0.95).sum()
+        above += (shares < 0).sum()
+    return found | {"runs above their start, or not finite": above}
 
 
 def report(results):
-    parts = dict.fromkeys(part for own in results.values() for _, part in own)
-    rows = [
-        {"problems": f"{group}, {len(seen)}", "without": part}
-        | {form: cell(results, seen, form, part) for form in FORMS}
-        for part in parts
-        for group, names in GROUPS.items()
-        if (seen := [name for name in names if name in results])
-    ]
-    lines = ["Solved problems, and runs above their start or not finite:", ""]
-    lines += [*table(rows), ""]
+    lines = []
+    for part in dict.fromkeys(part for own in results.values() for _, part in own):
+        rows = [
+            {"problems": f"{group}, {len(seen)}"} | counts(results, seen, part)
+            for group, names in GROUPS.items()
+            if (seen := [name for name in names if name in results])
+        ]
+        caption = [] if part == WHOLE else [f"Without `{part}`:", ""]
+        lines += [*caption, *table(rows), ""]
     percent = {
         name: {f: np.median([run[0] for run in own[f, WHOLE]]) for f in FORMS}
         for name, own in results.items()

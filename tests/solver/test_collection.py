@@ -37,7 +37,10 @@ def test_a_plateau_is_no_success():
 def test_the_report_of_the_plus_forms_counts_medians_and_runs_above_their_start():
     runs = [(0.99, []), (0.96, ["a problem"]), (-0.1, [])]
     own = {(form, part): runs for form in plus.FORMS for part in plus.REMOVED}
+    own["C²DFB+", "floor"] = [(0.99, []), (-0.2, []), (-0.1, [])]
     lines = plus.report({"duopoly": own, "truss_sizing": own})
-    assert "| development, 1 | floor | 1 (1) | 1 (1) |" in lines
+    assert lines[2] == "| development, 1 | 1 | 1 | 2 |"
+    without = lines[lines.index("Without `floor`:") :]
+    assert without[4] == "| development, 1 | 1 | 0 | 3 |"
     assert "| truss_sizing | 96 | 96 |" in lines
     assert "4 of 8 solved runs, and 0 of 4" in lines[-2]

@@ -164,14 +164,15 @@ def main():
     parser.add_argument("--turns", type=int, default=7)
     parser.add_argument("--save", action="store_true", help="write the page")
     options, lines = parser.parse_args(), []
+    if options.save and (options.plus or options.hidden != 128):
+        parser.error("the page has no tables for --plus, or for another --hidden")
     options.only = ["steps"] if options.plus else options.only
     prepare()
     for part in tables(options):
         print(*part, "", sep="\n", flush=True)
         lines += [*part, ""]
     if options.save:
-        part = f"{options.hidden} units" + ", plus" * options.plus
-        insert(TIMINGS, "Timings", lines[:-1], part)
+        insert(TIMINGS, "Timings", lines[:-1], "128 units")
 
 
 if __name__ == "__main__":

@@ -53,7 +53,12 @@ def once(out: Path, name: str, measure: Callable, *args: Any) -> Any:
     return json.loads(file.read_text())
 
 
-def write(part: str, *tables: list[dict]) -> None:
+def show(*tables: list[dict]) -> list[str]:
+    """Print the tables that have rows, and return their lines."""
     lines = [line for rows in tables if rows for line in (*table(rows), "")]
     print(*lines, sep="\n")
-    insert(PAGE, "Seconds on a real link", [*lines, f"{header()}."], part)
+    return lines
+
+
+def write(part: str, *tables: list[dict]) -> None:
+    insert(PAGE, "Seconds on a real link", [*show(*tables), f"{header()}."], part)

@@ -6,7 +6,6 @@ from typing import NamedTuple
 import numpy as np
 from matplotlib.figure import Figure
 
-from benchmarks.common.report import table
 from benchmarks.performance.network import record, tuning
 from benchmarks.performance.network.racers import Settings
 from benchmarks.performance.network.tasks import TASKS
@@ -141,7 +140,7 @@ def write(
         row = {"control": f"{OURS}, x frozen", "best test accuracy, %": spread(best)}
         record.write("frozen", [row])
     # The trials' estimates are those of the slow link.
-    record.write("fast", [dict([*row.items()][:-1]) for row in results(fast)])
+    record.show([dict([*row.items()][:-1]) for row in results(fast)])
     record.write("settings", [row for each in found.items() for row in settings(*each)])
-    print(*table([row for each in found.items() for row in estimates(*each)]), sep="\n")
+    record.show([row for each in found.items() for row in estimates(*each)])
     draw(found)
