@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 
+from dbojax._helpers._columns import LOSSES, column
 from dbojax._helpers._text import for_figure
 
 __all__ = ["Columns", "curves", "panels"]
 
 Columns = Mapping[str, np.ndarray]
 
-_LOSSES = "hyperobjective", "upper", "lower", "loss"
 _COSTS = "message_bytes", "seconds", "step"
 _LABELS = {
     "step": "step",
@@ -137,7 +137,7 @@ def panels(
     if xs is _COSTS:
         xs = [x for x in xs if x in first] or xs
     if y == "test_accuracy" and y not in first:
-        y = next((name for name in _LOSSES if name in first), y)
+        y = next((name for name in LOSSES if name in first), y)
     size = (4.2 * len(xs), 4.0)
     _, axes = _subplots(1, len(xs), figsize=size, sharey=True, squeeze=False)
     for ax, x in zip(axes[0], xs, strict=True):
@@ -151,20 +151,6 @@ def panels(
             if (legend := ax.get_legend()) is not None:
                 legend.remove()
     return list(axes[0])
-
-
-def main_column(history: Columns) -> str:
-    """Return the name of the loss, or else of the first metric or score."""
-    own = (n for n in history if n != "step" and history[n].dtype.kind == "f")
-    names = [*(n for n in _LOSSES if n in history), *(n for n in own if n != "seconds")]
-    return names[0] if names else "seconds"
-
-
-def column(history: Columns, name: str) -> np.ndarray:
-    """Return a column as floats, or raise an error that lists the others."""
-    if name not in history:
-        raise KeyError(f"There is no column {name!r}. Choose from {list(history)}.")
-    return np.asarray(history[name], float)
 
 
 def _subplots(*shape, **more):

@@ -13,8 +13,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from dbojax import plots
-from dbojax._helpers import _check, _progress
+from dbojax._helpers import _check, _columns, _progress
 from dbojax._helpers._text import for_terminal
 from dbojax.base import State
 from dbojax.runner.history import History, Stop, mean_and_std, name_of
@@ -70,10 +69,10 @@ def progress(plot: bool | str = False) -> Callable:
         _progress.compiling(bar)
 
     def draw(history: History, is_last: bool) -> None:
-        name = plot if isinstance(plot, str) else plots.main_column(history)
+        name = plot if isinstance(plot, str) else _columns.main_column(history)
         # The first chunks may end before the first measured step.
         if figure and (
-            figure.is_shown or np.isfinite(plots.column(history, name)).any()
+            figure.is_shown or np.isfinite(_columns.column(history, name)).any()
         ):
             figure.show(lambda ax: history.plot(y=name, ax=ax), is_last)
 

@@ -6,6 +6,8 @@ from collections.abc import Iterator, Mapping
 
 import numpy as np
 
+from dbojax._helpers._columns import LOSSES
+
 Columns = Mapping[str, np.ndarray]
 
 _NETWORK = (
@@ -16,7 +18,6 @@ _SLOWER = (
     "behind x; with a penalty, pass `tie=0.05`. The earlier value may also be too low, "
     "if y had not converged then."
 )
-_LOSSES = "hyperobjective", "upper", "lower", "loss"  # the first that a run has counts
 _MESSAGES = {
     "overrun": "x did not move in the last {:.0f} steps, beyond the method's `steps`. "
     "Create the method with the number of steps of the whole run.",
@@ -104,7 +105,7 @@ def _of_runs(history: Columns, runs: int | None) -> Iterator[str]:
     """Yield what the losses and `Progress` say against a run, or any of several."""
     names = [name for name in history if name.startswith("progress_")]
     names += [
-        n for n in _LOSSES if n in history and history[n].shape[1:] in ((), (runs,))
+        n for n in LOSSES if n in history and history[n].shape[1:] in ((), (runs,))
     ]
     if not names:
         return
@@ -145,7 +146,7 @@ def _findings(run: Columns) -> Iterator[tuple[str, float]]:
         # Once y has converged, a single large residual of z is no finding.
         y, z = of_y[-1], of_z[-1] if of_y[-1] > 0.1 else _tail(of_z).min()
         y, z = (_tail(of_y).min(), 0) if _is_noisy(upper) else (y, z)
-        losses = next((a for a in map(measured, _LOSSES) if len(a) > 1), upper)
+        losses = next((a for a in map(measured, LOSSES) if len(a) > 1), upper)
         if len(pace := measured("pace")) == len(losses):
             losses = losses[pace > 0]  # while x waits, y is far from its solution
         if "lower" in run and len(apart := measured("consensus_y")) == len(losses):

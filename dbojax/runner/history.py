@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from dbojax import plots
-from dbojax._helpers import _check, _text
+from dbojax._helpers import _check, _columns, _text
 from dbojax.base import Calls, Traffic, Tree
 from dbojax.runner.diagnostics import problems_of
 
@@ -113,8 +113,8 @@ class History(Mapping[str, np.ndarray]):
             options: of :func:`dbojax.plots.curves`. The y axis is logarithmic by
                 default if all values are positive.
         """
-        y = y or plots.main_column(self)
-        positive = not np.any(plots.column(self, y) <= 0)
+        y = y or _columns.main_column(self)
+        positive = not np.any(_columns.column(self, y) <= 0)
         return plots.curves(self, x, y, **{"logy": positive} | options)
 
     def append(self, columns: Mapping[str, Any]) -> None:
@@ -182,7 +182,7 @@ class History(Mapping[str, np.ndarray]):
         # Only the history of a run knows which NaNs stand for skipped steps.
         if not self.num_steps or len(self) < self.measure:
             return ""
-        name = plots.main_column(self)
+        name = _columns.main_column(self)
         return (
             "" if name not in self or np.isfinite(self.latest(name)[1]).all() else name
         )

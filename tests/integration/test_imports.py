@@ -23,6 +23,7 @@ LAYERS = (
         "_convolutions",
         "_files",
         "_text",
+        "_columns",
         "_printing",
         "_traits",
         "_staging",
