@@ -124,12 +124,24 @@ def of_submodels(downlink: Compressor | None, like: Tree, n: int) -> str | None:
     if downlink.delta and downlink.delta(size) > 0.99:  # such as half precision
         return None
     # `blockwise(unbiased=True)` declares nothing, and is biased on short vectors.
-    if not downlink.delta and (_probes.bias(downlink, like) or 0) < 0.02:
+    if not downlink.delta and (_probes.distortion(downlink, like) or [0])[0] < 0.02:
         return None
     return (
         f"`downlink` is biased on {size} entries, and compresses the variables "
         "themselves. The clients then compute at other values than the server's, which "
         "converge to a wrong point. Use `dbo.compressors.int8()`."
+    )
+
+
+def of_clipped(downlink: Compressor | None, like: Tree, n: int) -> str | None:
+    """Judge the compressor of an x that the clients clip to its bounds."""
+    found = downlink and _probes.distortion(downlink, like)
+    if not found or found[1] < 0.05:
+        return None
+    return (
+        f"`downlink` changes x by about {100 * found[1]:.0f} %, and the clients clip "
+        "the result to `bounds`. That makes its noise one-sided, so entries near a "
+        "bound converge to a wrong point. Use `dbo.compressors.int8()`."
     )
 
 

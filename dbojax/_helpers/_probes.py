@@ -164,17 +164,24 @@ def errors(channel: Channel, like: Tree, n: int) -> Errors:
 
 
 @optional
-def bias(compressor: Compressor, like: Tree) -> float:
-    """Return the error of a compressor's mean over its keys, relative to the value."""
-    v = _samples(jax.ShapeDtypeStruct((min(_trees.size(like), ENTRIES),), np.float32))
+def distortion(compressor: Compressor, like: Tree) -> tuple[float, float]:
+    """Return the bias of a compressor and its error, relative to the value.
 
-    def errors(v: jax.Array) -> jax.Array:
-        return jax.lax.map(
-            lambda key: compressor.decompress(compressor.compress(key, v), v) - v,
-            jax.random.split(jax.random.key(0), _EXCHANGES),
-        )
+    A short leaf stays a leaf of its own, since ``per_leaf`` would compress it alone.
+    """
+    size = min(_trees.size(like), ENTRIES)
+    short = sorted(a.size for a in jax.tree.leaves(like) if 1 < a.size <= size / 2)[:1]
+    flat = _samples(jax.ShapeDtypeStruct((size,), np.float32))
 
-    return _bias(_computed(errors, v)) / _rms(v)
+    def errors(v: Tree) -> Tree:
+        def error(key: jax.Array) -> Tree:
+            sent = compressor.compress(key, v)
+            return _trees.difference(compressor.decompress(sent, v), v)
+
+        return jax.lax.map(error, jax.random.split(jax.random.key(0), _EXCHANGES))
+
+    found = jax.tree.leaves(_computed(errors, np.split(flat, short) if short else flat))
+    return max(map(_bias, found)) / _rms(flat), max(map(_rms, found)) / _rms(flat)
 
 
 def _bias(errors: np.ndarray) -> float:

@@ -134,6 +134,7 @@ def _with_submodels(stages: _stages.Method, x: Tree, y: Tree) -> RoundProtocol:
 
     def init_server() -> _Server:
         _require_values((x, y), "The server", "`x` and `y`")
+        _stages.downlink_checker(stages)(like)
         return _Server(_stages.begin(stages, begin(x, y)), jnp.zeros((), jnp.int32))
 
     def init_client() -> Tree:

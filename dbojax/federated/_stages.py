@@ -6,6 +6,7 @@ hosts, the same functions run with the network between them.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -15,11 +16,19 @@ import numpy as np
 import optax
 
 from dbojax import _joined
+from dbojax._helpers import _pairings, _trees
 from dbojax._helpers._staging import Stages, finish, stages, together
 from dbojax.base import Compressor, Oracle, Payload, State, Tree, Variables
 from dbojax.compressors.direct import for_joined
-from dbojax.federated._clients import Client, Local, Round, checking_client
-from dbojax.federated._exchange import average, decode, encode, submodel, uplink_memory
+from dbojax.federated._clients import Client, Local, Round, checking_client, open_round
+from dbojax.federated._exchange import (
+    average,
+    decode,
+    encode,
+    kept_like,
+    submodel,
+    uplink_memory,
+)
 from dbojax.federated._local_steps import LocalSettings, Quality, take_local_steps
 from dbojax.federated.submodels import FederatedChannel, Kept, put, take
 from dbojax.hypergradients._bounds import Bounds, box, clip
@@ -109,6 +118,32 @@ def _received(
         sides = (take(round_.labels.x, units, kept, side) for side in sides)
         parts["x"] = jax.tree.map(jnp.clip, parts["x"], *sides)
     return parts
+
+
+def downlink_checker(method: Method) -> Callable[[Variables], None]:
+    """Return a function that judges the downlink on the smallest messages."""
+    fleet = method.channel.fleet
+    levels = [level for level in fleet.levels if level.participants]
+    kept = {} if method.local.keep else kept_like(levels[-1])
+    of_all, of_bounded = (
+        _pairings.checker(functools.partial(rule, method.downlink))
+        for rule in (_pairings.of_submodels, _pairings.of_clipped)
+    )
+
+    def parts(server: Variables, kept: Tree) -> dict[str, Tree]:
+        round_ = open_round(method.channel, method.local, jax.random.key(0), server)
+        return {name: submodel(round_, name, kept) for name in method.optimizers}
+
+    def check(server: Variables) -> None:
+        if method.downlink is None:
+            return
+        like = jax.eval_shape(parts, _joined.shapes(server), kept)
+        for part in like.values():
+            of_all(part, fleet.clients, _trees.is_traced(server))
+        if method.bounds is not None:
+            of_bounded(like["x"], fleet.clients, _trees.is_traced(server))
+
+    return check
 
 
 def answer(

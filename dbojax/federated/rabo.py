@@ -115,7 +115,7 @@ def rafbo(
 
     Returns:
         An algorithm that sends x, y and z of each sub-model to the server and back. The
-        masks are not sent, because they follow from the round and the client.
+        masks are sent only if the rule reads the values, as ``magnitude`` does.
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, b: jnp.sum((y - b) ** 2),

@@ -433,10 +433,8 @@ def federated(
         bounds,
         downlink,
     )
-    check = _pairings.checker(
-        functools.partial(_bias, channel, error_feedback),
-        functools.partial(_pairings.of_submodels, downlink),
-    )
+    check = _pairings.checker(functools.partial(_bias, channel, error_feedback))
+    check_downlink = _stages.downlink_checker(method)
 
     def init(x, y):
         state = start(channel, whole_model, x, y, personal)
@@ -444,6 +442,7 @@ def federated(
             like = nodes.one(_joined.shapes(getattr(state, name)))
             check(like, fleet.clients, _trees.is_traced(state))
         first = Variables(*map(first_row, (state.x, state.y, state.z)))
+        check_downlink(first)
         shared = _stages.begin(method, first)
         if error_feedback:
             zeros = optax.tree.zeros_like(shared.values)

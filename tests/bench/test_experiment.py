@@ -5,6 +5,7 @@ import dataclasses
 import numpy as np
 import pytest
 
+import dbojax as dbo
 from dbojax import bench, cli
 from dbojax.bench import Experiment, command, experiment_files, presets
 from dbojax.bench.registry.entries import entries_of
@@ -109,6 +110,30 @@ def test_rows_compress_the_downlink_only_under_their_own_names(system, name):
     )
     assert both.message == uplink.message < dense.message / 10
     assert 10 * both.down < uplink.down == dense.down == dense.message
+
+
+@pytest.mark.usefixtures("bench_on_one_device")
+def test_sub_models_of_an_own_task_get_eight_bits_and_a_note():
+    problem = dbo.Problem(
+        lambda x, y, b: ((y - b.mean()) ** 2).sum() / 2,
+        lambda x, y, b: ((y - x) ** 2).sum() / 2,
+    )
+    start, data = np.zeros(512, np.float32), np.ones((2, 2), np.float32)
+    methods = ["rafbo_plus_both", "rafbo_plus_both:keep=true", "rafbo_full"]
+    experiment = Experiment(
+        task=dbo.tasks.from_problem(problem, start, start, dbo.Batch(data, data)),
+        methods=methods,
+        capacities=(1, 0.5),
+        step_sizes=dict.fromkeys(methods, (0.05, 0.3)),
+        **{"steps": 300, "seeds": 1, "jobs": 1, "evaluations": 1, "controls": "none"},
+    )
+    [table] = bench.run(experiment).comparisons
+    noted = ["unrelated entries" in str(outcome.notes) for outcome in table.outcomes]
+    assert noted == [True, False, False]
+    cut, kept, dense = (outcome.curves[0] for outcome in table.outcomes)
+    assert kept["validation_loss"][0] < 0.01 < 1 < cut["validation_loss"][0]
+    # Of 64 bits for an entry, 8 remain on the downlink, and under 2 on the uplink.
+    assert 8 < 64 * kept["total_megabytes"][0] / dense["total_megabytes"][0] < 10
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ def mixed(**options):
     )
 
 
-@pytest.mark.filterwarnings("ignore:`downlink` is biased")
+@pytest.mark.filterwarnings("ignore:`downlink`")
 def test_the_server_applies_moves_from_rounded_values_to_its_exact_ones():
     method = federated.rafbo(
         PROBLEM,
@@ -56,6 +56,7 @@ def test_the_server_applies_moves_from_rounded_values_to_its_exact_ones():
         pytest.param({"personal": True, "extracted": False}, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.filterwarnings("ignore:`downlink` changes x")
 def test_real_clients_equal_the_simulation_and_get_the_counted_bytes(options):
     method = mixed(downlink=C.qsgd(3), **options)
     state, step = method.init(X[None], Y[None]), jax.jit(method.step)
@@ -104,9 +105,31 @@ def test_a_biased_downlink_warns_and_a_wrong_one_is_refused():
     two_bits = C.blockwise(4, unbiased=True)
     for biased in C.top_k(0.5), ROUNDING, two_bits:
         with pytest.warns(dbo.BiasWarning, match="`downlink` is biased on 4 entries"):
-            mixed(downlink=biased).init(X[None, :4], Y[None, :4])
-    mixed(downlink=two_bits).init(np.ones((1, 64)), np.ones((1, 1024)))
+            mixed(downlink=biased).init(X[None], Y[None])
+    with pytest.warns(dbo.BiasWarning, match="`downlink` is biased on 4 entries"):
+        federated.protocol(mixed(downlink=two_bits), X, Y).init_server()
+    mixed(downlink=two_bits).init(np.ones((1, 128)), np.ones((1, 1024)))
     for fine in C.int8(), C.cast(jnp.float16), C.qsgd(1)._replace(omega=None):
         mixed(downlink=fine).init(X[None], Y[None])
     with pytest.raises((TypeError, ValueError), match="`downlink`"):
         mixed(downlink=dbo.channels.server()).init(X[None], Y[None])
+
+
+def test_the_warning_sees_small_clients_small_leaves_and_bounds():
+    two_bits, long = C.blockwise(4, unbiased=True), np.ones((1, 300))
+    leaves = [long, long[:, :3]]
+
+    def start(v, capacities=(1,), **options):
+        federated.rafbo(PROBLEM, capacities=capacities, **STEPS | options).init(v, v)
+
+    tiny = {"capacities": [1, 0.01], "labels": ("unit", "unit"), "downlink": two_bits}
+    with pytest.warns(dbo.BiasWarning, match="biased on 3 entries"):
+        start(long, **tiny)
+    with pytest.warns(dbo.BiasWarning, match="biased on 303 entries"):
+        start(leaves, downlink=C.per_leaf(two_bits))
+    with pytest.warns(dbo.BiasWarning, match="about 100 %.*one-sided"):
+        start(long, downlink=C.random_k(0.5), bounds=(0, 2))
+    start(long, **tiny, keep=True)
+    start(long, **tiny, participants={1.0: 1})
+    start(leaves, downlink=two_bits)
+    start(long, downlink=C.int8(), bounds=(0, 2))

@@ -332,6 +332,11 @@ class Problems:
         _check.that(shape, "A task with its own data takes `model`, not `backbone`.")
         return {name: representation.as_backbone(module, math.prod(shape))}
 
+    @property
+    def has_labels(self) -> bool:
+        """True if a network says which entries belong to one unit of a sub-model."""
+        return self._model.get("backbone") is not None and bool(self.family.shared)
+
     def _build(self, seed: int) -> tuple[Task, tuple[Tree, Tree] | None]:
         parameters, shards = self.recipe.parameters, []
         if self.recipe.takes_data:
@@ -354,7 +359,8 @@ class Problems:
         if self.clients:
             task = clients.scored(task, self._source)
         labels = None
-        if (backbone := self._model.get("backbone")) is not None and self.family.shared:
+        if self.has_labels:
+            backbone = self._model["backbone"]
             labels = backbone.x, backbone.y
             if self.family.model_in_y:
                 labels = None, {"backbone": backbone.x, "head": backbone.y}

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 from dbojax import compressors, federated
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _trees
 from dbojax.base import (
     Algorithm,
     Compressor,
@@ -29,9 +29,10 @@ def _rule(given: Any) -> Any:
     return getattr(federated, given)()
 
 
-def _downlink(entries: int) -> Compressor:
-    """Return an unbiased compressor; that of two bits needs long blocks for that."""
-    if entries < 256:
+def _downlink(s: Setting) -> Compressor:
+    """Return an unbiased compressor; two bits suit only long vectors of a network."""
+    entries = min(map(_trees.size, s.shapes[:2])) * np.min(s.capacities)
+    if s.labels is None or entries < 64:
         return compressors.int8()
     return compressors.blockwise(4, unbiased=True)
 
@@ -62,7 +63,7 @@ def _federated(
             fleet = federated.fleet(federated.layout(x, y, labels), **clients)
             clients = {"channel": federated.channel(fleet, s.compressor)}
         if both_ways and s.compressor is not None:
-            clients["downlink"] = _downlink(min(map(optax.tree.size, (x, y))))
+            clients["downlink"] = _downlink(s)
         return factory(s.problem, **s.step_sizes, **clients | defaults | keywords)
 
     def with_rule(s: Setting, rule: str | None = None, **keywords: Any) -> Algorithm:
