@@ -78,7 +78,8 @@ def ma_dsbo(
         carry_linear: keep the tracker of z from step to step. By default it restarts
             from zero in each step. We have not checked which of the two is published.
         step_rule: :class:`AdaptiveSteps`, which changes the units of the step sizes; by
-            default they are used as given.
+            default they are used as given. Its Adam has no tracker here, which biases x
+            on non-IID data, and warns.
 
     Returns:
         An algorithm that sends ``K |y| + 2 N |z| + |x|`` numbers per link and step.

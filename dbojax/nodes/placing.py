@@ -16,6 +16,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from dbojax._helpers import _check, _hashing, _trees
+from dbojax._tracing import cache as programs
 from dbojax.base import Algorithm, InnerBatches, Participation, State, Tree
 from dbojax.nodes import _departures, _sites
 from dbojax.nodes.axis import along, count, node_mean, one
@@ -314,7 +315,11 @@ def start(
 
     if not _trees.is_traced((x, y)):
         _compare_starts(method, {"x": x, "y": y}, mesh, n, begin)
-    return begin(x, y)
+    cached = programs.initializer(begin)
+    # It passes the arrays of `init` as arguments, which must be free to reach the mesh.
+    read = [array for array in cached.read(x, y) if isinstance(array, jax.Array)]
+    is_bound = _trees.is_traced((x, y, read)) or any(a.committed for a in read)
+    return begin(x, y) if is_bound else cached(x, y)
 
 
 def _compare_starts(

@@ -118,7 +118,8 @@ def test_local_adam_erases_weights_in_the_loss_but_not_in_the_average(key):
         return dbo.run(step, key, (y, move.init(y)), batches, 3200)[0][0].mean()
 
     gossip = dbo.channels.exact(dbo.mixing.mixer(dbo.topology.metropolis(graph)))
-    assert abs(with_strategy(S.diffusion_atc(gossip, adam))) < 0.1
+    with pytest.warns(dbo.BiasWarning, match="not linear"):
+        assert abs(with_strategy(S.diffusion_atc(gossip, adam))) < 0.1
     assert abs(with_strategy(S.allreduce(dbo.channels.relay(graph), adam)) - 0.8) < 0.1
     method = A.source_weighting(
         task.problem, graph=graph, upper_step=optax.set_to_zero(), lower_step=adam

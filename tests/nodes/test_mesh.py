@@ -141,3 +141,19 @@ def test_a_start_refuses_replicas_that_differ_by_more_than_rounding():
     dbo.start(method, np.array([1, 1 + 1e-7]), np.zeros(2), mesh)
     with pytest.raises(ValueError, match="initial `y` differs between nodes"):
         dbo.start(method, np.ones(2), np.arange(2.0), mesh)
+
+
+def test_start_compiles_equal_methods_once_and_reads_their_own_arrays(compilations):
+    def started(factor, mesh):
+        method = dbo.Algorithm(lambda x, y: x * factor[None], None)
+        state = dbo.start(method, np.ones(3), 0.0, mesh, n=4)
+        np.testing.assert_array_equal(state, np.tile(factor, (4, 1)))
+        assert state.sharding.device_set == set(mesh.devices.flat)
+
+    first, last = (dbo.mesh(4, devices=jax.devices()[i : i + 4]) for i in (0, 4))
+    started(np.arange(3.0), first)
+    compilations.clear()
+    started(-np.arange(3.0), first)
+    assert not compilations
+    started(np.arange(3.0), last)
+    started(jax.device_put(np.arange(3.0), jax.devices()[0]), last)
