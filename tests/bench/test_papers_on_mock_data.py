@@ -113,6 +113,7 @@ def test_a_client_of_a_quarter_of_the_width_costs_about_a_quarter():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:`communicate` gets a biased mean")  # amsgrad+sign
 def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
     part = dataclasses.replace(
         papers.PAPERS["cdadam"].parts("short")["phishing"],
