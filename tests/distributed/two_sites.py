@@ -117,7 +117,9 @@ def differences(name):
     own = np.full(3, RANK, "f4")
     assert report(name, start=1 + 2e-7 * RANK, own=[own]).startswith("FirstStep")
     apart = {"c2": "FirstStep", "ra": "UserWarning: The initial `x`"}
-    setting = "The settings of `method` differ. Process 1"
+    setting = "`step size` of `method` differs between process 1 and process 0"
+    if name == "cd_adam_plus":  # its rate is a constant inside of optax
+        setting = "The settings of `method` differ. Process 1"
     if name in ("ef_soba_plus", "c2dfb_plus"):
         setting = "`steps` of `method` differs"
     for options, expected in [
