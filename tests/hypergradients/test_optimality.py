@@ -1,5 +1,6 @@
 """`optimality` against closed forms."""
 
+import contextlib
 from typing import NamedTuple
 
 import jax
@@ -112,7 +113,8 @@ def test_methods_that_miss_the_solution_are_found_out(name):
     (build, which), size, steps, misses = ENDS[name]
     task = TASKS[which]
     method = build(task.problem, upper_step=size, lower_step=size)
-    state, _ = toys.hypergradient_norms(method, task, steps)
+    with pytest.warns(dbo.BiasWarning) if name == "top-k" else contextlib.nullcontext():
+        state, _ = toys.hypergradient_norms(method, task, steps)
     x, y = dbo.node_mean((state.x, state.y))
     found = optimality(task.problem, x, y, task.batch)
     best = task.exact.value(task.exact.x_star)
