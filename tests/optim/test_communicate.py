@@ -271,6 +271,7 @@ def _stacked_methods():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:`communicate` over gossip")
 def test_functions_of_optax_tree_take_every_state():
     tree, params = optax.tree, _params()
     shared = {name: (method(**HERE), params) for name, method in METHODS.items()}
