@@ -366,6 +366,7 @@ def test_storm_is_its_recursion_and_lowers_the_variance():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:y is shared, but")
 def test_storm_reports_estimates_that_failed(key):
     problem = dbo.Problem(lambda x, y, b: jnp.sum(y), lambda x, y, b: b * y**2 - x * y)
     oracle = O.storm(O.from_hypergradient(dbo.hypergradients.dense(problem)), 0.5)
