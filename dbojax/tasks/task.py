@@ -129,7 +129,7 @@ def from_problem(
 
 
 def check_untested(score: str, argument: str) -> None:
-    """Refuse to tune by a test score, judging by its name."""
+    """Raise an error if the name of a tuning score marks it as a test score."""
     _check.that(
         "test" not in score.split("_"),
         f"`{argument}` must name a score on validation data, got {score!r}.",
