@@ -33,6 +33,9 @@ from dbojax._strategies.tracking import (
     gradient_tracking_atc,
 )
 from dbojax._strategies.wrappers import moving_average, projected
+from dbojax.base import Channel as Channel
+from dbojax.base import Strategy as Strategy
+from dbojax.mixing import Mix as Mix
 
 __all__ = [
     "allreduce",

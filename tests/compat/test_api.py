@@ -1,7 +1,7 @@
 """Programs written against a release keep working.
 
 The releases are 0c96a62 (v0_1), 3b87925 (v0_2), 2be1587 (v0_3), de3482c (v0_4),
-6792300e (v0_5), 4be2ff84 (v0_6), d83c95ec (v0_7) and add649a2 (v0_8).
+6792300e (v0_5), 4be2ff84 (v0_6), d83c95ec (v0_7), add649a2 (v0_8) and 5698c506 (v0_9).
 """
 
 import functools
@@ -18,7 +18,7 @@ from tests.compat import bench_program, program
 from tests.compat.interface import commands, described, names, parameters, words
 
 DATA = Path(__file__).parent
-RELEASES = "v0_1", "v0_2", "v0_3", "v0_4", "v0_5", "v0_6", "v0_7", "v0_8"
+RELEASES = [f"v0_{minor}" for minor in range(1, 10)]
 # Its default showed a loss that methods lower without coming nearer to a solution.
 CORRECTED = {("v0_1", "dbojax.plots.curves"), ("v0_2", "dbojax.plots.curves")}
 # In float32, rounding errors dominated the differences of its default step.
@@ -59,6 +59,13 @@ def test_star_imports_of_packages_give_the_same_names(release):
             exec(f"from {path} import *", found := {})
             lost += [f"{path}.{n}" for n in texts if "." not in n and n not in found]
     assert not lost
+
+
+def test_the_strategies_keep_the_types_that_their_module_imported():
+    from dbojax import base, mixing
+    from dbojax.strategies import Channel, Mix, Strategy
+
+    assert (Channel, Mix, Strategy) == (base.Channel, mixing.Mix, base.Strategy)
 
 
 def now(module, name, old):

@@ -1,6 +1,6 @@
-"""Output directories of 2be1587 (v0_3) to add649a2 (v0_8).
+"""Output directories of 2be1587 (v0_3) to 5698c506 (v0_9).
 
-The last three lack their figures. Their runs are kept, but computed again.
+From v0_6 on, they lack their figures. Their runs are kept, but computed again.
 """
 
 import itertools
@@ -19,7 +19,7 @@ from tests.compat import bench_program, outputs
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
-RELEASES = "v0_3", "v0_4", "v0_5", "v0_6", "v0_7", "v0_8"
+RELEASES = "v0_3", "v0_4", "v0_5", "v0_6", "v0_7", "v0_8", "v0_9"
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 
@@ -75,6 +75,17 @@ def test_experiment_files_are_read(top):
     assert (tuned.title, tuned.tune, tuned.batch_size) == ("Tuned", 2, 8)
     assert (list(given.methods), given.graph) == (["d_soba"], "complete")
     assert set(given.step_sizes) == {"d_soba", "frozen d_soba"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("top", RELEASES[-1:], indirect=True)
+def test_a_directory_with_untrained_scores_is_plotted_and_kept(top):
+    tables = {file: file.read_bytes() for file in top.glob("several/*.csv")}
+    assert top / "several/untrained.csv" in tables
+    figure = top / "figure.png"
+    assert dbojax.cli.main(["plot", str(top / "several"), "--out", str(figure)]) == 0
+    assert figure.stat().st_size
+    assert {file: file.read_bytes() for file in tables} == tables
 
 
 @pytest.mark.parametrize("top", RELEASES[2:], indirect=True)

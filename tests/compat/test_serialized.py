@@ -1,10 +1,15 @@
-"""States of 6792300e (v0_5) to add649a2 (v0_8) resume from all serializers."""
+"""States of 6792300e (v0_5) to 5698c506 (v0_9) open from all serializers, and resume.
+
+Every file is opened. Of the checkpoints with one layout, only the first is resumed.
+"""
 
 import contextlib
 import doctest
 import functools
 import itertools
+import json
 import pickle
+import shutil
 import tarfile
 from pathlib import Path
 
@@ -34,11 +39,35 @@ def unpack(release, name, directory):
     return directory
 
 
+@pytest.fixture(scope="module")
+def top(tmp_path_factory):
+    top = tmp_path_factory.mktemp("serialized")
+    for release in *RELEASES, "v0_8", "v0_9":
+        unpack(release, "serialized", top / release)
+    return top
+
+
 @pytest.fixture
-def top(tmp_path):
-    for release in RELEASES:
-        unpack(release, "serialized", tmp_path / release)
-    return tmp_path
+def resume(tmp_path):
+    """Return a function that finishes a copy of a stored run, and checks its rows."""
+
+    def finish(directory, *given):
+        shutil.rmtree(run := tmp_path / "run", ignore_errors=True)
+        shutil.copytree(directory / "run", run)
+        table = np.genfromtxt(run / "history.csv", delimiter=",", names=True)
+        last, history = serialized.solve(*given, checkpoint=run)
+        # Times show which steps were not repeated.
+        assert history["seconds"][:LAST].tolist() == table["seconds"].tolist()
+        return arrays(last[0]), history
+
+    return finish
+
+
+def layout_of(directory):
+    """Return the format of a checkpoint, and the names and types of its leaves."""
+    [file] = directory.glob("run/**/manifest.json")
+    manifest = json.loads(file.read_bytes())
+    return str((manifest["format"], manifest["leaves"]))
 
 
 @functools.cache
@@ -92,8 +121,9 @@ def assert_equal(*trees):
     + [(name, "chunks") for name in serialized.NAMES[:2]]
     + serialized.VARIANTS,
 )
-def test_all_files_give_one_state_and_it_resumes(name, place, top):
+def test_all_files_give_one_state_and_it_resumes(name, place, top, resume):
     _, like, _ = given = start(name, place)
+    layouts = set()
     # Gossip keeps copies of the neighbors' values only on a mesh.
     is_variant = name not in serialized.NAMES
     places = [place] if name == "c2dfb_plus" or is_variant else ["one", "mesh"]
@@ -119,19 +149,14 @@ def test_all_files_give_one_state_and_it_resumes(name, place, top):
             _, restored = dbo.restore(directory / "nnx", own)
             assert_equal(as_nnx(state), restored, dbo.migrate(read, own))
 
-        table = np.genfromtxt(directory / "run/history.csv", delimiter=",", names=True)
-        last, history = serialized.solve(*given, checkpoint=directory / "run")
-        # Times show which steps were not repeated.
-        assert history["seconds"][:LAST].tolist() == table["seconds"].tolist()
+        if (layout := layout_of(directory)) in layouts:
+            continue
+        layouts.add(layout)
+        last, history = resume(directory, *given)
         if (release, name) == ("v0_5", "c2dfb_plus"):  # its step has changed
             assert history["upper"][-1] < history["upper"][LAST - 1]
         else:
-            assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
-
-
-@pytest.fixture(scope="module")
-def latest(tmp_path_factory):
-    return unpack("v0_8", "serialized", tmp_path_factory.mktemp("v0_8"))
+            assert_agrees(last, end, 1e-6, 1e-7)
 
 
 @pytest.mark.parametrize(
@@ -142,26 +167,27 @@ def latest(tmp_path_factory):
         *itertools.product(serialized.NAMES, ["one", "mesh"]),
     ],
 )
-def test_states_of_add649a2_open_unchanged_and_resume(name, place, latest):
-    directory, is_composed = latest / name / place, (name, place) in serialized.COMPOSED
+def test_later_states_open_unchanged_and_resume(name, place, top, resume):
     _, like, _ = given = start(name, place)
-    half, end = pickle.loads((directory / "arrays").read_bytes())
-    _, state = dbo.restore(directory / "run", like)
-    assert_equal(arrays(state), half)
-    assert_equal(state, *unchanged(directory, like), *migrated(directory, like))
-    table = np.genfromtxt(directory / "run/history.csv", delimiter=",", names=True)
-    last, history = serialized.solve(*given, checkpoint=directory / "run")
-    assert history["seconds"][:LAST].tolist() == table["seconds"].tolist()
-    if is_composed:  # the "+" forms run with the defaults of d83c95ec
-        assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
+    layouts = set(map(layout_of, top.glob(f"v0_7/{name}/{place}")))  # resumed above
+    for release in "v0_8", "v0_9":
+        directory = top / release / name / place
+        half, end = pickle.loads((directory / "arrays").read_bytes())
+        _, state = dbo.restore(directory / "run", like)
+        assert_equal(arrays(state), half)
+        assert_equal(state, *unchanged(directory, like), *migrated(directory, like))
+        if (layout := layout_of(directory)) not in layouts:
+            layouts.add(layout)
+            assert_agrees(resume(directory, *given)[0], end, 1e-6, 1e-7)
 
 
 @pytest.mark.parametrize("name", ["ef_soba_plus+lower_step", serialized.BOTH[1]])
-def test_a_state_of_add649a2_keeps_its_measured_penalty(name, tmp_path):
-    directory = unpack("v0_8", "serialized", tmp_path) / name / "one"
-    _, end = pickle.loads((directory / "arrays").read_bytes())
-    last, _ = serialized.solve(*serialized.start(name), checkpoint=directory / "run")
-    assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
+def test_a_state_keeps_its_measured_penalty(name, top, resume):
+    step, start = serialized.start(name)
+    for release in "v0_8", "v0_9":
+        directory = top / release / name / "one"
+        _, end = pickle.loads((directory / "arrays").read_bytes())
+        assert_agrees(resume(directory, jax.jit(step), start)[0], end, 1e-6, 1e-7)
 
 
 def test_a_state_without_a_measured_penalty_measures_it_when_it_resumes(top):
