@@ -2,8 +2,10 @@
 
 import functools
 import gc
+import logging
 import os
 import threading
+import traceback
 from importlib.metadata import version
 from pathlib import Path
 
@@ -63,6 +65,27 @@ def _shared_context():
 
 
 mlir.make_ir_context = _shared_context
+
+
+def _raise_own_errors(record: logging.LogRecord) -> bool:
+    """Raise the error of a probe or an examination, unless a user's part caused it."""
+    _, error, frames = record.exc_info
+    names = (frame.f_globals["__name__"] for frame, _ in traceback.walk_tb(frames))
+    own = {"dbojax", "jax", "numpy", "contextlib", "functools"}
+    if {name.split(".")[0] for name in names} <= own:
+        pytest.fail(f"A check failed on built-in parts: {error!r}")
+    return True
+
+
+_checks = logging.getLogger("dbojax.checks")
+_checks.setLevel(logging.DEBUG)
+_checks.addFilter(_raise_own_errors)
+
+
+@pytest.fixture
+def failing_checks(monkeypatch):
+    """Let probes and examinations fail in silence, as they do for users."""
+    monkeypatch.setattr(_checks, "filters", [])
 
 
 def pytest_itemcollected(item):  # noqa: D103

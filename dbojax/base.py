@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _printing
+from dbojax._helpers import _printing, _unique
 from dbojax._helpers._staging import staged, stages
-from dbojax._helpers._traits import Traits, copy_with, declared
+from dbojax._helpers._traits import Traits, copy_with, facts
 
 __all__ = [
     "Algorithm",
@@ -113,6 +113,11 @@ class InnerBatches(NamedTuple):
     inner: Tree  # (rounds, nodes, ...); round k gets inner[k]
 
 
+# The lower level of samples that serve both levels; see `data.datasets.for_personal`.
+# Unlike a mark on the batch, it leaves users the type that they passed.
+AS_LOWER = jax.make_user_context(lambda samples: samples)
+
+
 def by_level(batch: Tree) -> tuple[Tree, Tree]:
     """Return the samples for the upper objective and those for the lower one.
 
@@ -122,18 +127,8 @@ def by_level(batch: Tree) -> tuple[Tree, Tree]:
         >>> by_level(Batch(upper=IndexedBatch(indices=0, data=1, size=9), lower=2))
         (1, 2)
     """
-    upper, lower = batch if isinstance(batch, Batch) else (batch, _as_lower(batch))
+    upper, lower = batch if isinstance(batch, Batch) else (batch, AS_LOWER.value(batch))
     return _without_positions(upper), _without_positions(lower)
-
-
-def _as_lower(samples: Tree) -> Tree:
-    """Remove the weights from the parts that `data.datasets.for_personal` marked."""
-    parts, structure = jax.tree.flatten(samples, lambda a: hasattr(a, "_as_lower"))
-    if not any(hasattr(a, "_as_lower") for a in parts):
-        return samples
-    return structure.unflatten(
-        a._as_lower() if hasattr(a, "_as_lower") else a for a in parts
-    )
 
 
 def _without_positions(samples: Tree) -> Tree:
@@ -156,13 +151,9 @@ class Algorithm(NamedTuple):
         :meth:`with_solution` names others. C²DFB returns ``state.z``, because its y
         also trains on the validation data.
         """
-        for function in (self.step, self.init):
-            # The step of a sweep is an object with this method.
-            if named := declared(function).solution or getattr(
-                function, "solution", None
-            ):
-                return named(state)
-        return state.x, state.y
+        # The step of a sweep is an object with this method.
+        named = facts(self).solution or getattr(self.step, "solution", None)
+        return named(state) if named else (state.x, state.y)
 
     def with_solution(
         self, solution: Callable[[State], tuple[Tree, Tree]]
@@ -328,6 +319,7 @@ class Compressor(NamedTuple):
     omega: Callable[[int], float] | None = None
 
     __repr__ = _printing.text
+    __reduce_ex__ = _unique.reduced
 
 
 @jax.tree_util.register_static

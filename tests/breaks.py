@@ -111,7 +111,7 @@ OTHERS = [
         "compressors/test_compressors.py::test_bytes",
     ),
     Break(
-        "runner/loop.py",
+        "runner/_chunks.py",
         "jax.random.fold_in(step_key, t)",
         "step_key",
         "runner/test_loop.py",

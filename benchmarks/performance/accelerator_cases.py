@@ -16,7 +16,7 @@ from dbojax._helpers import _derivatives, _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import Tree
 from dbojax.metagradients import replay
-from dbojax.runner import loop
+from dbojax.runner import _chunks
 
 PERIOD = 100  # steps from one exchange of `local_updates` to the next
 
@@ -179,13 +179,13 @@ def chunk(make: Callable, averaged: int, steps: int = 50) -> Callable:
         key, state, batch = one.args
         leaves, structure = jax.tree.flatten(state)
         placement = tuple(leaf.sharding for leaf in leaves)
-        step = functools.partial(loop.take_step, one.step, None)
+        step = functools.partial(_chunks.take_step, one.step, None)
 
         def run(leaves, key, batch):
             state, first = structure.unflatten(leaves), jnp.int32(0)
             traced, arrays = programs.trace(step, first, key, state, batch)
             settings = traced, structure, 1, steps, False
-            compiled = loop._jitted(jax.NamedSharding(mesh, jax.P()), placement)
+            compiled = _chunks._jitted(jax.NamedSharding(mesh, jax.P()), placement, ())
             return compiled(*settings, leaves, arrays, key, batch, first, first + steps)
 
         sums = {"averaged": steps * one.averaged, "metrics": steps * one.metrics}

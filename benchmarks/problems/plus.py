@@ -20,7 +20,7 @@ from benchmarks.common.report import ROOT, header, insert, table
 from dbojax.algorithms import plus
 from dbojax.algorithms._plus import automatic, gossip, server, upper
 from dbojax.algorithms._plus.update import Update
-from dbojax.runner.loop import take_step
+from dbojax.runner._chunks import take_step
 
 PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 LINKS = {"shift": server.SHIFT, "dual": gossip.DUAL}

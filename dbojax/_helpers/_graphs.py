@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import warnings
 from collections.abc import Hashable, Iterable, Sequence
 from numbers import Integral
 from typing import Any
@@ -11,7 +10,7 @@ from typing import Any
 import numpy as np
 import scipy  # loads `scipy.sparse` at its first use
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 
 Csr = Any  # `scipy.sparse.csr_array`, with sorted indices and no stored zeros
 Matrix = Any  # a NumPy array or a sparse array of SciPy, (n, n)
@@ -115,10 +114,9 @@ def _default_order(labels: list) -> list:
         return list(range(len(labels)))
     numbered = all(isinstance(a, Integral) or str(a).isdecimal() for a in labels)
     if numbered and labels != sorted(labels, key=int):
-        warnings.warn(
+        _warnings.warn(
             f"The rows follow the order of the graph's nodes, {labels[:5]} and so on. "
             "To order them by number, write `dbo.topology.from_networkx(graph, "
-            "nodes=sorted(graph, key=int))`.",
-            stacklevel=4,
+            "nodes=sorted(graph, key=int))`."
         )
     return labels

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from dbojax._helpers._traits import declare, declared
+import optax
+
+from dbojax._helpers._traits import declare, facts
 from dbojax.base import Algorithm, Oracle, Problem, Tree
 
 
@@ -33,6 +35,14 @@ def solving(
 
 def lower_level(part: Algorithm | Oracle) -> LowerLevel:
     """Return the lower level of a method; an oracle knows only its inner solver."""
-    step = part.directions if isinstance(part, Oracle) else part.step
-    of_init, of_step = (declared(f).lower_level for f in (part.init, step))
-    return of_step or of_init or LowerLevel()
+    if level := facts(part).lower_level:
+        return level
+    if not (isinstance(part, Oracle) and part.calls[0].solves):
+        return LowerLevel()
+
+    def inner(key: Tree, x: Tree, y: Tree, batch: Tree) -> Tree:
+        # An oracle that solves for y moves it to the result in one step of size 1.
+        (_, d_y, _), _ = part.directions(key, x, y, *part.init(x, y), batch)
+        return optax.tree.sub(y, d_y)
+
+    return LowerLevel(inner=inner)

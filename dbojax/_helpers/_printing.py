@@ -42,7 +42,7 @@ def as_call(factory: F) -> F:
         def held(field: Any) -> Any:
             try:
                 return weakref.ref(field, lambda _, pop=_CALLS.pop: pop(key, None))
-            except TypeError:  # a number, a string or a tuple
+            except TypeError:  # e.g. a number or a string
                 return field
 
         arguments = [*map(brief, args), *_named(keywords.items())]
@@ -56,7 +56,11 @@ def as_call(factory: F) -> F:
 
 
 def _fields(part: Any) -> tuple:
-    return type(part), *part, *getattr(part, "__dict__", {}).values()
+    """Return all fields, also of nested tuples, which take no weak reference."""
+    if not isinstance(part, tuple):
+        return (part,)
+    own = *part, *getattr(part, "__dict__", {}).values()
+    return type(part), *(each for field in own for each in _fields(field))
 
 
 def brief(value: Any) -> str:
@@ -102,7 +106,7 @@ def _named(pairs: Iterable[tuple[str, Any]]) -> list[str]:
 
 def _first(texts: Iterable[str], count: int) -> list[str]:
     first = [each for _, each in zip(range(_ITEMS), texts, strict=False)]
-    return first + [f"<{count - _ITEMS} more>"] * (count > _ITEMS)
+    return [*first, f"<{count - _ITEMS} more>"] if count > _ITEMS else first
 
 
 def _enclosed(name: str, items: list[str], brackets: str = "()") -> str:

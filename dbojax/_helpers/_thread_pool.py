@@ -28,7 +28,6 @@ import functools
 import math
 import os
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -36,7 +35,7 @@ import jax
 import jax.numpy as jnp
 import jaxlib.version
 
-from dbojax._helpers import _private_jax
+from dbojax._helpers import _private_jax, _warnings
 
 VARIABLE = "PJRT_NPROC"  # XLA reads the size of the pool from it when JAX starts
 _AT_ONCE = 5  # kernels of one device
@@ -191,10 +190,9 @@ def warn_if_too_small(operands: Iterable[tuple[int, ...]]) -> None:
     split = sum(math.prod(s) * min(s[-2:], default=1) >= _WHOLE_FFT for s in operands)
     if 1 < max(_threads(), _devices()) <= _devices() * min(_AT_ONCE, split):
         KERNELS.clear()
-        warnings.warn(
+        _warnings.warn(
             f"This step has batched linear algebra or FFTs, which can deadlock in "
             f"jaxlib {jaxlib.version.__version__} on a small thread pool. Set the "
             f"environment variable {VARIABLE}={_needed()} before JAX starts, or import "
-            "dbojax after choosing the devices and before computing anything.",
-            stacklevel=2,
+            "dbojax after choosing the devices and before computing anything."
         )

@@ -42,7 +42,7 @@ class Traits:
         """Return the traits of a component, a tuple that begins with two functions."""
         first, second = map(declared, _functions(component))
         flattened = bool(second.joined_state) or (first.flattened and second.flattened)
-        return dataclasses.replace(second, flattened=flattened)
+        return dataclasses.replace(facts(component), flattened=flattened)
 
     def on(self, component: Any) -> Any:
         """Return a copy of a component that has these traits."""
@@ -68,6 +68,7 @@ class Declared(Traits):
     shares_state: bool = False  # a channel may give its workers the server's state
     local_steps: int | None = None  # of a method's step, each with a batch of its own
     projection: Callable | None = None  # that a strategy applies to a node's value
+    sweep: Any = None  # the `SweepStep` of a sweep
 
     # Substitutes, which run in place of the function. A wrapper never gets them, since
     # they would skip it.
@@ -99,6 +100,7 @@ _FACTS = (
     "shares_state",
     "local_steps",
     "projection",
+    "sweep",
 )
 _FOR_CLIENTS = "ends", "sides", "server_step", "stages", "wrapped"
 _NOTHING = Declared()
@@ -134,6 +136,15 @@ def declared(function: Any) -> Declared:
         return record
     wrapped = any(vars(record)[name] for name in _FOR_CLIENTS)
     return Declared(**{n: vars(record)[n] for n in _FACTS}, wrapped=wrapped)
+
+
+def facts(part: Any) -> Declared:
+    """Return the traits of a step or a part; a fact holds if either function has it."""
+    functions = part[:2] if hasattr(part, "_fields") else (part,)
+    if hasattr(part, "step"):  # a user's method may be any object
+        functions = getattr(part, "init", None), part.step
+    first, second = vars(declared(functions[0])), vars(declared(functions[-1]))
+    return Declared(**second | {name: second[name] or first[name] for name in _FACTS})
 
 
 def declare(*functions: Any, **traits: Any) -> None:

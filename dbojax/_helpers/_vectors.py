@@ -39,7 +39,10 @@ def _join(leaves: list[jax.Array]) -> jax.Array:
         flat = jnp.zeros(_trees.size(leaves), leaves[0].dtype)
         for leaf, (start, _) in zip(leaves, _trees.spans(leaves), strict=True):
             flat, leaf = jax.lax.optimization_barrier((flat, leaf))
-            flat = jax.lax.dynamic_update_slice(flat, leaf.ravel(), [np.uint32(start)])
+            part, own = leaf.ravel(), jax.typeof(flat).sharding
+            if own.mesh.explicit_axes:  # of `jax.set_mesh`; both need the same type
+                part = jax.sharding.reshard(part, own.spec)
+            flat = jax.lax.dynamic_update_slice(flat, part, [np.uint32(start)])
         return flat
 
     def at_once(leaves):  # `jnp.concatenate` would copy many leaves twice

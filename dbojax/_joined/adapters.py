@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax._helpers import _pairings, _trees
+from dbojax._helpers import _trees
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare, declared
 from dbojax._joined.variables import (
@@ -25,6 +25,7 @@ from dbojax._joined.variables import (
     shapes,
     split,
 )
+from dbojax._pairings import rules as pairings
 from dbojax.base import Algorithm, Oracle, State, Tree
 
 T = TypeVar("T")
@@ -71,7 +72,7 @@ def on_trees(f: Callable[[Tree], Tree]) -> Callable[[Tree], Tree]:
 
 def transform(tx: optax.GradientTransformation) -> Any:
     """Adapt an optax transform, whose state then holds trees."""
-    check = _pairings.checker(functools.partial(_pairings.of_optimizer, tx))
+    check = pairings.checker(functools.partial(pairings.of_optimizer, tx))
 
     def init(params: Tree) -> State:
         if all(isinstance(leaf, jax.Array) for leaf in jax.tree.leaves(params)):

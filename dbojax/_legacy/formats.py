@@ -66,7 +66,7 @@ def _npz_entry(path: epath.Path, step: int, process: int) -> Iterator[Entry]:
                 return
         opened()
         owned = (path, notes) if kind == "run" else (path,)
-    except Exception:  # opening it again reports the damage
+    except Exception:  # damaged files raise all kinds; opening it again reports them
         owned = ()
     yield Entry(kind, step, owned, path.name, opened)
 
@@ -137,7 +137,7 @@ def _orbax_entry(path: epath.Path) -> Iterator[Entry]:
         if not {"digest", "method", "leaves"} <= notes.keys():
             return
         owned = (path,)
-    except Exception:  # opening it again reports the damage
+    except Exception:  # damaged files raise all kinds; opening it again reports them
         owned = ()
     opened = functools.partial(_open_orbax, path)
     yield Entry("run", int(path.name), owned, f"state/{path.name}", opened)

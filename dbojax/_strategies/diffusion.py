@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _joined, nodes
-from dbojax._helpers import _check, _pairings, _printing
+from dbojax._helpers import _check, _printing
 from dbojax._helpers._staging import staged, stages
+from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import (
     _Plain,
     added,
@@ -98,8 +99,8 @@ def _strategy(
     """Return a strategy that steps along each node's own direction, and sends V."""
     init = checked(
         init,
-        functools.partial(_pairings.of_local_step, name, channel, optimizer),
-        functools.partial(_pairings.of_values, name, channel),
+        functools.partial(pairings.of_local_step, name, channel, optimizer),
+        functools.partial(pairings.of_values, name, channel),
     )
     return _joined.marked(Strategy(init, update), channel)
 

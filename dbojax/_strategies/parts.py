@@ -9,9 +9,10 @@ import jax
 import numpy as np
 
 from dbojax import _joined, nodes
-from dbojax._helpers import _check, _pairings, _trees
-from dbojax._helpers._traits import copy_with, declare, declared
+from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import copy_with, declare, declared, facts
 from dbojax._helpers._trees import repeat_numbers
+from dbojax._pairings import rules as pairings
 from dbojax.base import Channel, State, Strategy, Traffic, Tree
 
 
@@ -32,10 +33,10 @@ def with_traits(init: Callable, update: Callable, **traits: Any) -> Strategy:
 
 def traits_of(strategy: Strategy) -> dict[str, Any]:
     """Return the facts that either function has, and the substitutes that both have."""
-    init, update = declared(strategy.init), declared(strategy.update)
+    init, update = declared(strategy.init), facts(strategy)
     return {
-        "replicas": update.replicas or init.replicas,
-        "projection": update.projection or init.projection,
+        "replicas": update.replicas,
+        "projection": update.projection,
         "common": update.common and init.common,
         "sides": update.sides if update.sides is init.sides else None,
     }
@@ -70,9 +71,9 @@ def is_silent(strategy: Strategy, v: Tree) -> bool:
     return not (is_common(strategy) or any(jax.eval_shape(traffic, v)))
 
 
-def checked(init: Callable, *rules: _pairings.Rule) -> Callable[[Tree], State]:
+def checked(init: Callable, *rules: pairings.Rule) -> Callable[[Tree], State]:
     """Return an ``init`` that also warns, and so does in every wrapper around it."""
-    check = _pairings.checker(*rules)
+    check = pairings.checker(*rules)
 
     def init_and_check(v: Tree) -> State:
         state = init(v)

@@ -8,9 +8,10 @@ import jax
 import optax
 
 from dbojax import _joined, nodes
-from dbojax._helpers import _check, _pairings, _printing
+from dbojax._helpers import _check, _printing
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._trees import repeat_numbers
+from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import (
     Sides,
     _Plain,
@@ -79,7 +80,7 @@ def allreduce(
 
     sides = Sides(channel, lambda v: (optimizer.init(v), ()), lambda *same: same, move)
     made = with_traits(
-        checked(init, functools.partial(_pairings.of_directions, "allreduce", channel)),
+        checked(init, functools.partial(pairings.of_directions, "allreduce", channel)),
         update,
         replicas=("v",),
         common=True,

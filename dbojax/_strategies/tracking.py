@@ -10,9 +10,10 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _joined, mixing, nodes
-from dbojax._helpers import _check, _pairings, _printing
+from dbojax._helpers import _check, _printing
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import staged, stages, together
+from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import (
     added,
     checked,
@@ -138,7 +139,7 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
         return v, state, traffic
 
     name = "gradient_tracking_atc" if combine_last else "gradient_tracking"
-    rule = functools.partial(_pairings.of_tracking, name, channel, tracker_channel)
+    rule = functools.partial(pairings.of_tracking, name, channel, tracker_channel)
     made = Strategy(checked(init, rule), update)
     return _joined.marked(made, channel, tracker_channel)
 

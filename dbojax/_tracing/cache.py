@@ -57,6 +57,18 @@ class Program:
         """The shape and dtype of each leaf of the results."""
         return [result.aval for result in self.jaxpr.outvars]
 
+    @property
+    def is_harmless(self) -> bool:
+        """True if it has no effects, calls no Python, and ends on any input."""
+        own = self.jaxpr
+        return not (own.effects or callbacks.of(own) or jaxprs.contains(own, "while"))
+
+    def now(self, read: list, *args: Tree) -> Tree:
+        """Compute the results once, also while the caller is traced."""
+        self.check = None
+        with _thread_pool.own_program():
+            return _compiled(None).lower(self, read, *args).compile()(read, *args)
+
     def uses(self, arguments: int) -> np.ndarray:
         """Return which results depend on the last arguments: (results, arguments)."""
         results = np.eye(self.results.num_leaves, dtype=bool).tolist()
@@ -201,28 +213,23 @@ class Jitted:
     """
 
     def __init__(self, f: Callable, donate: int | None = None, repeats: bool = True):
-        self.f, self._compiled, self._repeats = f, _compiled(donate), repeats
+        self.f, self._donate, self._repeats = f, donate, repeats
         self._known: dict[Any, tuple[Program, list]] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_known": {}}  # jaxprs cannot be pickled
 
     def __call__(self, *args: Tree) -> Tree:
         """Call the function."""
         program, read = self._trace(args)
         with _thread_pool.own_program():
-            return self._compiled(program, read, *args)
+            return _compiled(self._donate)(program, read, *args)
 
     def lower(self, *args: Tree) -> jax.stages.Lowered:
         """Return the program for arguments, or for their shapes, before it runs."""
         program, read = self._trace(args)
         with _thread_pool.own_program():
-            return self._compiled.lower(program, read, *args)
-
-    def now(self, *args: Tree) -> Tree:
-        """Compute the results of a pure function, also while the caller is traced."""
-        program, read = self._trace(args)
-        is_pure = not (program.jaxpr.effects or callbacks.of(program.jaxpr))
-        _check.that(is_pure, "The function has effects, or calls the host.")
-        _check.that(not _trees.is_traced(read), "The function reads traced values.")
-        return self.lower(*args).compile()(read, *args)
+            return _compiled(self._donate).lower(program, read, *args)
 
     def read(self, *args: Tree) -> list:
         """Return the arrays that the function reads from elsewhere.

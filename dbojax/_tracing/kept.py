@@ -42,7 +42,8 @@ def value(name: str, compute: Callable[[], T]) -> T:
     if name in store:
         return pickle.loads(store[name])
     result = compute()
-    with contextlib.suppress(Exception):  # e.g. a user's class without a module
+    # E.g. a user's class without a module.
+    with contextlib.suppress(pickle.PicklingError, AttributeError, TypeError):
         store[name] = pickle.dumps(result)
     return result
 
@@ -57,8 +58,8 @@ def jit(name: str, function: Callable) -> Callable:
         results = jax.tree.structure(jitted.eval_shape(*args))
         try:
             program = jax.export.export(flat)(*leaves).serialize()
-        except Exception:  # JAX cannot export callbacks, and needs `flatbuffers`
-            return None
+        except (NotImplementedError, ValueError, ImportError):
+            return None  # JAX cannot export callbacks, and needs `flatbuffers`
         return (program, results) if len(program) <= room else None
 
     @_thread_pool.own_program()

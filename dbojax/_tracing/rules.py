@@ -81,9 +81,14 @@ def moves(f: Callable, v: Tree, *others: Tree) -> bool:
 
 def reads(f: Callable, v: Tree, *others: Tree) -> bool:
     """Return whether ``f(v, *others)`` uses the values of v."""
+    return any(read_leaves(f, v, *others))
+
+
+def read_leaves(f: Callable, v: Tree, *others: Tree) -> list[bool]:
+    """Return `reads` for each leaf of v."""
     program = jax.make_jaxpr(f)(v, *others).jaxpr
     _, used = dce_jaxpr(program, [True] * len(program.outvars))
-    return any(used[: len(jax.tree.leaves(v))])
+    return used[: len(jax.tree.leaves(v))]
 
 
 def _holds_python(program: Jaxpr) -> bool:

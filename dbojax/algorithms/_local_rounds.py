@@ -11,9 +11,10 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import nodes
-from dbojax._helpers import _check, _pairings, _schedules, _trees
+from dbojax._helpers import _check, _schedules, _trees
 from dbojax._helpers._staging import Stages, staged, stages, together
 from dbojax._helpers._traits import declare, refuse_wrappers
+from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import Sides, checked, projection_of, sides_of
 from dbojax.algorithms import _tie
 from dbojax.algorithms._phases import run_phase
@@ -66,7 +67,7 @@ class _Variable(NamedTuple):
 
     def alone(self, name: str) -> Strategy:
         """Return the strategy of the local steps."""
-        rule = functools.partial(_pairings.of_local_projection, name, self.project)
+        rule = functools.partial(pairings.of_local_projection, name, self.project)
         init = checked(self.init, rule) if self.project else self.init
         return Strategy(init, self.update)
 

@@ -5,15 +5,12 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from dbojax._helpers import _check, _pairings, _probes
+from dbojax._helpers import _check
+from dbojax._pairings import probes
+from dbojax._pairings import rules as pairings
 from dbojax._strategies.fixed import is_fixed
 from dbojax._strategies.parts import has_replicas, is_common, is_silent, projection_of
-from dbojax.base import (
-    Oracle,
-    Strategy,
-    Tree,
-    Variables,
-)
+from dbojax.base import Oracle, Strategy, Tree, Variables
 
 
 def check_oracle(oracle: Oracle, moves: dict[str, Strategy], tie: Any) -> None:
@@ -26,7 +23,7 @@ def check_oracle(oracle: Oracle, moves: dict[str, Strategy], tie: Any) -> None:
     )
     if not is_fixed(moves["x"]):
         projections = projection_of(y), projection_of(z)
-        _pairings.warn(_pairings.of_projected_y(oracle, *projections))
+        pairings.warn(pairings.of_projected_y(oracle, *projections))
     if tie is not None:
         _check.that(not is_fixed(y), "`tie` moves y, so y cannot be `fixed`.")
         _check.that(
@@ -81,7 +78,7 @@ def _takes_mask(strategy: Strategy) -> bool:
     return "mask" in parameters or (forwards and has_replicas(strategy))
 
 
-@_probes.optional
+@probes.optional
 def sharing(
     oracle: Oracle, moves: dict[str, Strategy], shapes: Tree, n: int
 ) -> str | None:
@@ -89,7 +86,7 @@ def sharing(
     if is_fixed(moves["x"]):  # no hypergradient can be wrong
         return None
     if is_fixed(moves["z"]) and any(oracle.calls[2]) and not is_fixed(moves["y"]):
-        return _pairings.FIXED_Z
+        return pairings.FIXED_Z
     if n == 1 or (moves["y"] is moves["z"] and any(oracle.calls[2])):
         return None
-    return _pairings.of_sharing(oracle, lambda v: not is_silent(moves[v], shapes[v]))
+    return pairings.of_sharing(oracle, lambda v: not is_silent(moves[v], shapes[v]))

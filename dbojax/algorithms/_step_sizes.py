@@ -12,7 +12,8 @@ import optax
 from jax.core import Tracer
 
 from dbojax import _joined
-from dbojax._helpers import _check, _pairings
+from dbojax._helpers import _check
+from dbojax._pairings import rules as pairings
 from dbojax._tracing.constants import editable, with_rate
 from dbojax.algorithms.settings import Step, StepSize
 
@@ -41,7 +42,7 @@ def as_optimizer(step: Step) -> optax.GradientTransformation:
             optax.sgd, _downhill(step) if isinstance(step, Tracer) else step
         )
     # An array of step sizes broadcasts against each leaf.
-    return sgd if jnp.ndim(first) else _joined.marked(_pairings.Descent(*sgd))
+    return sgd if jnp.ndim(first) else _joined.marked(pairings.Descent(*sgd))
 
 
 def size_at(step: StepSize, count: Any) -> Any:

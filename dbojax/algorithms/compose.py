@@ -12,10 +12,11 @@ import jax.numpy as jnp
 from jax.core import Tracer
 
 from dbojax import _joined, channels, nodes
-from dbojax._helpers import _check, _pairings, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare
+from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import has_replicas, is_common, is_silent, sides_of
 from dbojax.algorithms import _on_clients, _tie
 from dbojax.algorithms._local_rounds import LocalRounds
@@ -222,7 +223,7 @@ def compose(
     local = None if local_steps is None else LocalRounds(phases, shared, local_steps)
     rounds = [local.phase] if local else phases
     judged = [phase for phase in phases if not isinstance(phase, Published)]
-    check_sharing = _pairings.checker(functools.partial(sharing, oracle, moves))
+    check_sharing = pairings.checker(functools.partial(sharing, oracle, moves))
 
     def init(x, y):
         x, y = _trees.start(x, y)
@@ -253,8 +254,8 @@ def compose(
                 "`method.init`. Write `method.init(*dbo.place((x, y), mesh))`."
             )
         check_batch(problem, state, batch, max(phase.times for phase in rounds))
-        if unweighted(batch) is not batch and is_silent(moves["y"], state.y):
-            batch = for_personal(batch)
+        is_own = unweighted(batch) is not batch and is_silent(moves["y"], state.y)
+        batch, reading = for_personal(batch) if is_own else (batch, lambda f: f)
         traffic = Traffic()
         calls = Calls()
         direction = None
@@ -267,9 +268,9 @@ def compose(
             mask = _participants.drawn(key_mask, participants, state[:2])
         mask = {} if mask is None else {"mask": mask}
         if shared is not None:
-            state = _agree(shared, common, key_shared, state, batch)
+            state = reading(_agree)(shared, common, key_shared, state, batch)
         directions = at_step(oracle.directions, state.step)
-        directions = at_all_nodes(directions, () if local else common)
+        directions = at_all_nodes(reading(directions), () if local else common)
         if len(phases) > 1 and isinstance(state.step, Tracer):
             directions = jax.jit(directions, inline=True)  # one trace for all phases
         for phase, key_phase in zip(rounds, keys, strict=True):
@@ -286,7 +287,7 @@ def compose(
         state = state._replace(step=state.step + 1)
         given = problem, Variables(*state[:3]), batch, direction, traffic, calls
         only = mask.get("mask") if any(map(is_personal, rounds)) else None
-        return state, measured(
+        return state, reading(measured)(
             *given,
             common=common,
             solution=oracle.solution,

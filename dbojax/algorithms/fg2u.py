@@ -7,7 +7,6 @@ guessed directions.
 
 from __future__ import annotations
 
-import warnings
 from typing import Any, NamedTuple
 
 import jax
@@ -16,7 +15,7 @@ import numpy as np
 import optax
 
 from dbojax import _joined, channels, mixing, nodes, strategies
-from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._traits import declare
 from dbojax.algorithms._metrics import measured
@@ -139,7 +138,7 @@ def fg2u(
         _check.that(chunk == 8, f"`hyper` replaces `chunk`. {advice}")
         if directions not in (32, getattr(hyper, "directions", directions)):
             message = f"`directions` is ignored, since `hyper` has {hyper.directions}."
-            warnings.warn(f"{message} Pass its solver as `inner`.", stacklevel=3)
+            _warnings.warn(f"{message} Pass its solver as `inner`.")
     channel = channels.server() if channel is None else channel
     example = "dbo.hypergradients.forward_scalars(problem, inner)"
     _check.kind(hyper, ForwardGradient, "hyper", example)
@@ -161,7 +160,8 @@ def fg2u(
     def step(key, state, batch):
         _check.kind(state, ScalarState, "state", "method.init(x, y)")
         n = _check.stacked(state.x, "x")
-        outer = per_node = batch = for_personal(batch)
+        batch, reading = for_personal(batch)
+        outer = per_node = batch
         if isinstance(batch, InnerBatches):
             _check.stacked(batch.inner, "batch.inner", n, axis=1)
             outer = batch.outer
@@ -173,7 +173,9 @@ def fg2u(
             keys = jnp.broadcast_to(key_slopes, (n, *key_slopes.shape))
         point = _joined.split((state.x, state.y))
         with _check.outputs(problem, lambda: nodes.one((*point, outer))):
-            slopes, y, _ = nodes.vmap(hyper.coefficients)(keys, *point, per_node)
+            slopes, y, _ = nodes.vmap(reading(hyper.coefficients))(
+                keys, *point, per_node
+            )
         grads, memory, traffic = average(
             channel, hyper, key_channel, key_slopes, slopes, state
         )

@@ -7,7 +7,6 @@ differ in how they average the directions over time, and in how they compress th
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable
 from typing import Unpack
 
@@ -16,7 +15,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _joined, channels, compressors, oracles
-from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax.algorithms.compose import as_optimizer, as_optimizers
 from dbojax.algorithms.settings import Step, Steps, WithOracle
 from dbojax.algorithms.single_loop import single_loop, sparkle
@@ -323,10 +322,9 @@ def ef_soba(
         _with_feedback, compressor, lower_compressor, rounds, channel, lower_channel
     )
     if isinstance(channel, Compressing) or isinstance(lower_channel, Compressing):
-        warnings.warn(
+        _warnings.warn(
             "`ef_soba` runs without error feedback, because its channel has none. "
-            "Pass `compressor=` in place of `channel=`.",
-            stacklevel=3,
+            "Pass `compressor=` in place of `channel=`."
         )
     return sparkle(
         problem,

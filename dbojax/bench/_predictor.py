@@ -6,7 +6,6 @@ import dataclasses
 import io
 import json
 import os
-import warnings
 import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 from dbojax._helpers._text import for_terminal
 from dbojax.data import _spellings
 from dbojax.data._columns import Column
@@ -174,7 +173,7 @@ class Predictor:
         own = _spellings.of_new_rows(table, encoder.columns, encoder.spellings, notes)
         rows = encoder.encode(table, own, notes, is_fixed=True)
         if notes:
-            warnings.warn(for_terminal(" ".join(notes)), stacklevel=2)
+            _warnings.warn(for_terminal(" ".join(notes)))
         outputs = Scaling(self._split.shift, self._split.width)(rows)
         for k in range(0, len(self._layers), 2):
             kernel, bias = self._layers[k : k + 2]

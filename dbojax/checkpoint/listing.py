@@ -8,13 +8,13 @@ from __future__ import annotations
 import functools
 import itertools
 import re
-import warnings
 from collections.abc import Sequence
 
 import jax
 import numpy as np
 from etils import epath
 
+from dbojax._helpers import _warnings
 from dbojax._legacy import formats
 from dbojax.checkpoint import paths, store
 from dbojax.checkpoint.manifest import Entry, Manifest
@@ -114,8 +114,7 @@ def _set_aside(directory: epath.Path, later: list[Entry], step: int) -> None:
     aside = next(filter(is_free, places))
     for name in moved:
         store.move(directory / name, aside / name)
-    warnings.warn(
+    _warnings.warn(
         f"Saving step {step} moved the checkpoints of steps {steps} to {aside}. "
-        "Restore them from there, or delete them.",
-        stacklevel=4,
+        "Restore them from there, or delete them."
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -12,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 from dbojax.base import Tree
 from dbojax.checkpoint import _forms, hosts, plan, trees
 from dbojax.checkpoint.manifest import (
@@ -96,7 +95,7 @@ def _warn(where: Any, faults: dict[int, list[str]], save: plan.Save) -> None:
         reasons.append("No save is complete, so workers that are lost start as copies.")
     if reasons:
         message = f"Restoring step {save.step} from {where}. {' '.join(reasons)}"
-        warnings.warn(message, stacklevel=4)
+        _warnings.warn(message)
 
 
 def _note(faults: dict[int, list[str]], entry: Entry, error: Exception) -> None:

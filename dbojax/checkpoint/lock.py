@@ -6,14 +6,13 @@ import contextlib
 import os
 import platform
 import secrets
-import warnings
 from collections.abc import Iterator
 from typing import IO
 
 import jax
 from etils import epath
 
-from dbojax._helpers import _check, _files
+from dbojax._helpers import _check, _files, _warnings
 from dbojax.checkpoint import hosts, paths
 
 NAME = "dbojax.lock"  # stays after the run, and marks `history.csv` as ours
@@ -49,7 +48,7 @@ def _lock(file: IO[str]) -> bool:
     """Lock a file; return False if another process has."""
     if (is_locked := _files.lock(file)) is None:
         message = f"{file.name} cannot be locked. Start only one run there at a time."
-        warnings.warn(message, stacklevel=2)
+        _warnings.warn(message)
     return is_locked is not False
 
 
@@ -62,10 +61,9 @@ def _sign(file: IO[str], token: str) -> None:
     """Write the host, since on network file systems a lock may hold on one only."""
     host = _read(file).rpartition(" ")[0]
     if host not in ("", platform.node()):
-        warnings.warn(
+        _warnings.warn(
             f"A run on the host {host} wrote to {os.path.dirname(file.name)} and did "
-            "not end. Check that it is not running anymore.",
-            stacklevel=2,
+            "not end. Check that it is not running anymore."
         )
     file.truncate(0)
     file.write(token)

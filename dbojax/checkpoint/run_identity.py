@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import ast
-import warnings
 from importlib import import_module
 from typing import Any
 
 import jax
 import numpy as np
 
-from dbojax._helpers import _trees
+from dbojax._helpers import _trees, _warnings
 from dbojax._tracing.fingerprint import digest, named
 from dbojax.base import State, Tree
 from dbojax.checkpoint._forms import Forms
@@ -104,19 +103,17 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
         if moved:
             advice = "This may be due to other devices. If not, use another directory."
         message = f"Changed since the checkpoint: {', '.join(changed)}. {advice}"
-        warnings.warn(message, stacklevel=6)
+        _warnings.warn(message)
     elif over and saved["method"] != ours["method"] and not jax.process_index():
-        warnings.warn(
+        _warnings.warn(
             f"{where} holds a run that another version of dbojax finished. Its result "
-            f"is returned, but may be of another method. {FROM_SCRATCH}",
-            stacklevel=6,
+            f"is returned, but may be of another method. {FROM_SCRATCH}"
         )
     elif not (moved or jax.process_index() or _same_first_step(saved, ours)):
         outcome = "Its stored result is returned" if over else "It continues"
-        warnings.warn(
+        _warnings.warn(
             f"{where} holds a run whose first step had other results: a solver outside "
-            f"JAX has changed, or lacks a fixed seed. {outcome}. {FROM_SCRATCH}",
-            stacklevel=6,
+            f"JAX has changed, or lacks a fixed seed. {outcome}. {FROM_SCRATCH}"
         )
 
 

@@ -6,14 +6,13 @@ import bisect
 import json
 import random
 import sys
-import warnings
 from collections.abc import Sequence
 from typing import Any
 
 import jax
 import numpy as np
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Tree
 from dbojax.checkpoint._forms import Forms
 from dbojax.checkpoint.manifest import (
@@ -112,7 +111,7 @@ def _skip(name: str, leaf: Any) -> None:
     _check.that(not (has_state or isinstance(leaf, _GENERATOR)), _refusal(name, kind))
     if not callable(leaf):
         message = f"`tree{name}` is a {kind}, which is not saved."
-        warnings.warn(f"{message} `restore` takes it from its template.", stacklevel=4)
+        _warnings.warn(f"{message} `restore` takes it from its template.")
 
 
 def _refusal(name: str, kind: str) -> str:
@@ -241,4 +240,4 @@ def _warn_if_tied(node: Any, like: Tree, position: int) -> None:
     if nnx and isinstance(node, nnx.Variable):
         name = named(like)[position][0]
         message = f"`{name}` is tied in this model, but was not in the checkpoint."
-        warnings.warn(f"{message} It is restored as a separate weight.", stacklevel=2)
+        _warnings.warn(f"{message} It is restored as a separate weight.")

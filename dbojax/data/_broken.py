@@ -5,7 +5,6 @@ A process examines only its own nodes, and sends nothing.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -15,9 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax._helpers import _trees
+from dbojax._helpers import _trees, _warnings
 from dbojax._tracing.cache import jit
-from dbojax.base import Problem, Tree, by_level
+from dbojax.base import Problem, Tree, by_level, has_lower
 from dbojax.data.datasets import is_padded, unweighted
 from dbojax.data.padding import of_this_process
 
@@ -37,17 +36,20 @@ class Examiner:
 
     def __init__(self, problem: Problem | None, x: Tree, y: Tree):
         f, g = problem or (None, None)
+        g = g if problem and has_lower(problem) else None
         self.point = x, y
         self.upper, self.lower, self.second = (
-            jit(functools.partial(_gradient_norms, h))
-            for h in (f, g, functools.partial(_slope, g))
+            h and jit(functools.partial(_gradient_norms, h))
+            for h in (f, g, g and functools.partial(_slope, g))
         )
 
     def not_finite(self, batch: Tree, second: bool = True) -> str:
         """Name the nodes with a NaN; ``second`` includes second derivatives of g."""
         upper, lower = by_level(batch)
         trials = [("lower", self.lower, lower), ("upper", self.upper, upper)]
-        for name, program, stacked in trials + [("lower", self.second, lower)] * second:
+        if second:
+            trials.append(("lower", self.second, lower))
+        for name, program, stacked in trials:
             samples, numbers = own_rows(stacked)
             filled = jax.tree.map(_filled, samples, is_leaf=is_padded)
             bad = missing = _has_missing(filled, len(numbers))
@@ -87,15 +89,16 @@ class Examiner:
             if (far := ratios > trials[what][2] * _noise(rows)).any():
                 return (
                     f"At the start, the {what} is up to {ratios[far].max():.3g} times "
-                    f"the median at {listed(numbers[far])}. Look there for other "
-                    f"units, or for a code of missing values such as -999. {_RESTART}"
+                    f"the median at {listed(numbers[far])}. If these data should be "
+                    "like the others', look for other units, or for a code of missing "
+                    "values such as -999."
                 )
         return ""
 
-    def _norms(self, program: Callable, samples: Tree) -> Any:
+    def _norms(self, program: Callable | None, samples: Tree) -> Any:
         # A method may run with an objective that JAX cannot differentiate, or none.
-        with contextlib.suppress(Exception):
-            return np.asarray(program(*self.point, samples), float)
+        with _warnings.optional_check():
+            return program and np.asarray(program(*self.point, samples), float)
 
 
 def _slope(g: Any, x: Tree, y: Tree, samples: Tree) -> Any:
@@ -165,7 +168,7 @@ def _ratios(sizes: np.ndarray) -> np.ndarray:
 @np.errstate(all="ignore")
 def has_large_entries(data: Tree) -> bool:
     """Return whether a node's first samples stand out, which compiles no objective."""
-    for leaf in _numeric(data):
+    for leaf in _numeric(without_masks(data)):
         if leaf.ndim > 1 and leaf.size and getattr(leaf, "is_fully_addressable", True):
             width = max(16, 2**18 * leaf.shape[1] // leaf.size)
             head = np.abs(leaf[: 2**14, :width] if leaf.size > 2**18 else leaf)
@@ -174,6 +177,12 @@ def has_large_entries(data: Tree) -> bool:
             if (_ratios(squares) > _LARGE**2).any():
                 return True
     return False
+
+
+def without_masks(data: Tree) -> list:
+    """Return the parts of data without their masks, which may hold large weights."""
+    parts = jax.tree.leaves(data, is_padded)
+    return [part._replace(mask=None) if is_padded(part) else part for part in parts]
 
 
 def own_rows(stacked: Tree) -> tuple[Tree, np.ndarray]:
@@ -185,5 +194,6 @@ def own_rows(stacked: Tree) -> tuple[Tree, np.ndarray]:
 
 def listed(numbers: Sequence[int] | np.ndarray) -> str:
     """Return e.g. "node 7" or "nodes 0, 1, 2"."""
-    more = f" and {len(numbers) - 8} more" * (len(numbers) > 8)
-    return f"node{'s' * (len(numbers) > 1)} {', '.join(map(str, numbers[:8]))}{more}"
+    more = f" and {len(numbers) - 8} more" if len(numbers) > 8 else ""
+    noun = "nodes" if len(numbers) > 1 else "node"
+    return f"{noun} {', '.join(map(str, numbers[:8]))}{more}"

@@ -5,9 +5,8 @@ from __future__ import annotations
 import codecs
 import contextlib
 import re
-import warnings
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 
 # Byte-order marks; that of UTF-32 begins like that of UTF-16.
 _MARKS = {
@@ -75,8 +74,5 @@ def _as_western(content: bytes, path: str, encoding: str | None, first: int) -> 
         raise ValueError(f"{fault} {_ADVICE}")
     text = content.decode("cp1252")
     shown = text[max(0, first - 20) : first + 20]
-    warnings.warn(
-        f"{fault} It is read as cp1252: {shown!r}. Check this. {_ADVICE}",
-        stacklevel=4,
-    )
+    _warnings.warn(f"{fault} It is read as cp1252: {shown!r}. Check this. {_ADVICE}")
     return text

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from dbojax._helpers import _check
-from dbojax.base import Batch, IndexedBatch, InnerBatches, Tree
+from dbojax.base import AS_LOWER, Batch, IndexedBatch, InnerBatches, Tree
 from dbojax.data import _scaling, tables
 from dbojax.data.padding import Shard, pad, weigh
 from dbojax.data.partitions import (
@@ -307,34 +307,41 @@ def is_padded(part: Any) -> bool:
     return isinstance(part, Shard | Samples)
 
 
-def _map_weighted(f: Callable, batch: Tree) -> Tree:
-    """Map the parts that may hold weights; without any, return the same object."""
-    parts, structure = jax.tree.flatten(batch, is_padded)
-    new = [f(a) if is_padded(a) and a.mask.dtype != bool else a for a in parts]
-    return batch if all(map(operator.is_, new, parts)) else structure.unflatten(new)
-
-
 def unweighted(samples: Tree) -> Tree:
     """Remove the nodes' weights from the data of a problem that each solves alone.
 
     There, a weight would change the balance between the loss and its regularization.
+    Without any weights, the result is the same object.
     """
-    return _map_weighted(
-        lambda a: a._replace(mask=(a.mask != 0).astype(a.mask.dtype)), samples
-    )
+
+    def plain(part: Any) -> Any:
+        if not is_padded(part) or part.mask.dtype == bool:
+            return part
+        return part._replace(mask=(part.mask != 0).astype(part.mask.dtype))
+
+    parts, structure = jax.tree.flatten(samples, is_padded)
+    new = list(map(plain, parts))
+    return samples if all(map(operator.is_, new, parts)) else structure.unflatten(new)
 
 
-def for_personal(batch: Tree) -> Tree:
-    """Return the batch of a step, whose lower level `by_level` gives `unweighted`."""
+def for_personal(batch: Tree) -> tuple[Tree, Callable[[Callable], Callable]]:
+    """Return a step's batch, and a decorator for the functions that read it.
+
+    In those, `by_level` gives an `unweighted` lower level.
+    """
     if isinstance(batch, InnerBatches):
-        return InnerBatches(*map(for_personal, batch))
+        (outer, first), (inner, second) = map(for_personal, batch)
+        return InnerBatches(outer, inner), lambda f: first(second(f))
+    upper, lower = batch if isinstance(batch, Batch) else (batch, batch)
+    if (own := unweighted(lower)) is lower:
+        return batch, lambda f: f
     if isinstance(batch, Batch | IndexedBatch):
-        upper, lower = batch if isinstance(batch, Batch) else (batch, batch)
-        return batch if (own := unweighted(lower)) is lower else Batch(upper, own)
+        return Batch(upper, own), lambda f: f
     # A user's solver expects the samples of both levels as they were, not a `Batch`.
-    return _map_weighted(lambda a: _of_both_levels(type(a))(*a), batch)
+    return batch, _lower_unweighted()
 
 
-@functools.cache
-def _of_both_levels(kind: type) -> type:
-    return type(kind.__name__, (kind,), {"_as_lower": lambda a: unweighted(kind(*a))})
+@contextlib.contextmanager
+def _lower_unweighted() -> Iterator[None]:
+    with AS_LOWER(unweighted):
+        yield

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 from dbojax._helpers._text import for_terminal
 from dbojax.data import (
     _directories,
@@ -83,7 +82,7 @@ def load(
         source, label=label, ignore=ignore, side=side, label_type=label_type, test=test
     )
     if found.notes:
-        warnings.warn(for_terminal(f"{source}: {' '.join(found.notes)}"), stacklevel=2)
+        _warnings.warn(for_terminal(f"{source}: {' '.join(found.notes)}"))
     return found.train, found.test
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import re
-import warnings
 from collections.abc import Iterator, Sequence
 from numbers import Number
 from typing import Any, NamedTuple
@@ -17,7 +16,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Tree
 
 __all__ = [
@@ -131,7 +130,7 @@ def _check_order(part: Part, first: Part) -> None:
         return  # labels of another kind say nothing about the order
     renumbered = any(index.tolist() == list(range(len(index))) for index in (a, b))
     _check.that(renumbered, message)
-    warnings.warn(message, stacklevel=4)
+    _warnings.warn(message)
 
 
 def check_columns(part: Part, first: Part) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import optax
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax._tracing import cache, fingerprint, kept
 from dbojax.base import RoundProtocol
 
@@ -50,10 +50,10 @@ def _traced(protocol: RoundProtocol) -> dict[str, str]:
         own["draws"] = fingerprint.digest(protocol.draws())[:16]
     if protocol.rehearse is None:
         return own
-    try:
-        with jax.default_matmul_precision(None):
-            program, read = cache.trace(protocol.rehearse)
-    except Exception:  # a user's oracle may need the real data
+    program, read = None, []
+    with _warnings.optional_check(), jax.default_matmul_precision(None):
+        program, read = cache.trace(protocol.rehearse)
+    if program is None:  # a user's oracle may need the real data
         return own
     numbers = Counter[float]()
     return own | {

@@ -13,7 +13,6 @@ import subprocess
 import sys
 import threading
 import time
-import warnings
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import PathFinder
@@ -24,7 +23,7 @@ import jax
 from jax.experimental import multihost_utils
 from jax.extend.backend import register_backend_factory
 
-from dbojax._helpers import _check, _private_jax
+from dbojax._helpers import _check, _private_jax, _warnings
 from dbojax.nodes import _departures
 
 __all__ = ["launch", "start"]
@@ -266,11 +265,10 @@ def _listen_on_the_network(local: bool = False) -> None:
     try:
         address, cpu_client = _private_jax.gloo()
     except _private_jax.MOVED as error:
-        warnings.warn(
+        _warnings.warn(
             f"dbojax cannot choose the network interface in JAX {jax.__version__}: "
             f"{error}. To use the CPUs of several hosts, the name of each host must "
-            "resolve to an address that the others can reach.",
-            stacklevel=3,
+            "resolve to an address that the others can reach."
         )
         return
     own = _own_address(address) if cpu_client else None

@@ -11,7 +11,6 @@ import collections
 import functools
 import math
 import os
-import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -20,7 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from etils import epath
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Payload, RoundProtocol, State, Tree
 from dbojax.checkpoint import listing, paths, restore, save
 from dbojax.distributed import _guards, _identity, _tagged
@@ -119,7 +118,7 @@ class Server:
         """The trained variables. Before the first round, reading them warns."""
         if not self.round and not self._sent:
             message = f"{self.checkpoint} holds no round, so the model is untrained."
-            warnings.warn(message, stacklevel=2)
+            _warnings.warn(message)
         return self.protocol.model(self._ledger.state)
 
     def requests(self, connected: Iterable[int]) -> dict[int, Packet]:

@@ -161,7 +161,7 @@ def at_clients(
 
         try:
             return jax.vmap(one)(slots.clients, slots.kept, *slots.read(rows))
-        except Exception as error:
+        except Exception as error:  # of a user's objective; it is raised again
             if round_.local.extracted and slots.kept:
                 units = round_.channel.fleet.levels[number].kept
                 error.add_note(

@@ -16,8 +16,9 @@ import numpy as np
 import optax
 
 from dbojax import _joined
-from dbojax._helpers import _pairings, _trees
+from dbojax._helpers import _trees
 from dbojax._helpers._staging import Stages, finish, stages, together
+from dbojax._pairings import rules as pairings
 from dbojax.base import Compressor, Oracle, Payload, State, Tree, Variables
 from dbojax.compressors.direct import for_joined
 from dbojax.federated._clients import Client, Local, Round, checking_client, open_round
@@ -126,8 +127,8 @@ def downlink_checker(method: Method) -> Callable[[Variables], None]:
     levels = [level for level in fleet.levels if level.participants]
     kept = {} if method.local.keep else kept_like(levels[-1])
     of_all, of_bounded = (
-        _pairings.checker(functools.partial(rule, method.downlink))
-        for rule in (_pairings.of_submodels, _pairings.of_clipped)
+        pairings.checker(functools.partial(rule, method.downlink))
+        for rule in (pairings.of_submodels, pairings.of_clipped)
     )
 
     def parts(server: Variables, kept: Tree) -> dict[str, Tree]:

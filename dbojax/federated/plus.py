@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from typing import Unpack
 
 import numpy as np
 
-from dbojax._helpers import _check, _printing
+from dbojax._helpers import _check, _printing, _warnings
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Algorithm, Compressor, Problem, Tree
 from dbojax.federated.rabo import rafbo
@@ -89,12 +88,11 @@ def rafbo_plus(
         settings.setdefault("error_feedback", True)
     chosen = labels is not None or settings.get("rule") or settings.get("keep")
     if not chosen and np.min(capacities) < 1:
-        warnings.warn(
+        _warnings.warn(
             "Without `labels`, a small client holds unrelated entries of x and y, and "
             "computes with zeros for the others, which biases x. Give entries that "
             'belong together one group, e.g. `labels=("unit", "unit")`, or pass '
-            "`keep=True`.",
-            stacklevel=3,
+            "`keep=True`."
         )
     return rafbo(
         problem,

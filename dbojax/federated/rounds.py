@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -14,9 +13,10 @@ import numpy as np
 import optax
 
 from dbojax import _joined, channels, nodes
-from dbojax._helpers import _check, _pairings, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._traits import declare
+from dbojax._pairings import rules as pairings
 from dbojax.algorithms._step_sizes import as_optimizer, is_transform, size_at
 from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import Step, StepSize
@@ -278,10 +278,10 @@ def _bias(
 ) -> str | None:
     """Judge the uplink, which averages the clients' moves."""
     if isinstance(channel.uplink, Channel):
-        return _pairings.of_directions("federated", channel.uplink, like, n)
+        return pairings.of_directions("federated", channel.uplink, like, n)
     if feeds_back or channel.compressor is None:
         return None
-    return _pairings.of_moves(channels.server(channel.compressor), like, n)
+    return pairings.of_moves(channels.server(channel.compressor), like, n)
 
 
 @_printing.as_call
@@ -433,7 +433,7 @@ def federated(
         bounds,
         downlink,
     )
-    check = _pairings.checker(functools.partial(_bias, channel, error_feedback))
+    check = pairings.checker(functools.partial(_bias, channel, error_feedback))
     check_downlink = _stages.downlink_checker(method)
 
     def init(x, y):
@@ -467,11 +467,10 @@ def federated(
 
     def stages(x, y):  # for `dbo.federated.protocol`
         if error_feedback:
-            warnings.warn(
+            _warnings.warn(
                 "Clients on separate hosts keep no error feedback, so a biased "
                 "compressor leaves an error in x. Use an unbiased one, e.g. `qsgd`.",
                 BiasWarning,
-                stacklevel=2,
             )
         return method
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -12,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _joined
-from dbojax._helpers import _check, _hashing, _trees
+from dbojax._helpers import _check, _hashing, _trees, _warnings
 from dbojax.base import Channel, Compressor, Tree
 from dbojax.federated import rules
 from dbojax.federated.labels import WHOLE as WHOLE
@@ -170,13 +169,12 @@ def _warn_of_order(uses: list[_Use], units: dict[str, int]) -> None:
             ),
         }
         if factor > 1 and (hint := next(filter(hints.get, hints), None)):
-            warnings.warn(
+            _warnings.warn(
                 f'An axis labeled "{long.axis}" is {factor} times as long as its '
                 f'group, and is cut as "{factor}*{long.axis}": all units, {factor} '
                 f"times over. The shapes suggest that {hint}. If the entries of a unit "
                 f'are consecutive, write "{name}*{factor * span}"; if not, write '
-                f'"{factor}*{long.axis}".',
-                stacklevel=3,
+                f'"{factor}*{long.axis}".'
             )
 
 
@@ -417,11 +415,10 @@ def _warn_of_size(layout: Layout, levels: Sequence[Level]) -> None:
         if share > capacity + margin and whole.sum() > margin * total:
             largest = (leaves[i][0] for i in np.argsort(-whole)[:3] if whole[i])
             names = ["xy"[p[0].idx] + jax.tree_util.keystr(p[1:]) for p in largest]
-            warnings.warn(
+            _warnings.warn(
                 f"A client of capacity {capacity:g} holds {share:.0%} of x and y, "
                 f"because {whole.sum() / total:.0%} of them are never cut, above all "
-                f"{', '.join(names)}. Give their axes groups in `labels`.",
-                stacklevel=3,
+                f"{', '.join(names)}. Give their axes groups in `labels`."
             )
             return
 

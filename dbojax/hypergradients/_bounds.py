@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
 import jax
@@ -11,7 +10,7 @@ import numpy as np
 from jax.core import Tracer
 
 from dbojax import _joined
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Tree
 
 Bounds = tuple[Any, Any]  # (low, high), each None, a number, or a tree or prefix like x
@@ -27,10 +26,9 @@ def as_pair(bounds: Any, x: Tree) -> Bounds | None:
         return low, high
     if _is_ambiguous(bounds, x):
         (a, b), (c, d) = bounds
-        warnings.warn(
+        _warnings.warn(
             f"`bounds` is read as (low, high), so `x[0]` lies in {a, c} and `x[1]` in "
-            f"{b, d}. Pass a `scipy.optimize.Bounds(low, high)` to be explicit.",
-            stacklevel=3,
+            f"{b, d}. Pass a `scipy.optimize.Bounds(low, high)` to be explicit."
         )
     return bounds
 

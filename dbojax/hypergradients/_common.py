@@ -7,7 +7,8 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check, _derivatives, _pairings, _trees
+from dbojax._helpers import _check, _derivatives, _trees
+from dbojax._pairings import rules as pairings
 from dbojax._tracing import rules
 from dbojax.base import Calls, Cost, Info, Problem, State, Tree
 from dbojax.hypergradients import linear
@@ -34,7 +35,7 @@ def check_objective(f: Callable, name: str, x: Tree, y: Tree, batch: Tree) -> No
     _check.order(f, f"problem.{name}", "x", "y", "batch")
     try:
         value = jax.eval_shape(f, x, y, batch)
-    except Exception as error:
+    except Exception as error:  # of a user's objective; it is raised again
         shapes = jax.tree.map(lambda leaf: getattr(leaf, "shape", ()), (x, y, batch))
         raise TypeError(
             f"`problem.{name}(x, y, batch)` fails for one node's shapes {shapes}: "
@@ -72,7 +73,7 @@ def check_solver(inner: Solver, key: jax.Array, x: Tree, y: Tree, batch: Tree) -
         error.add_note("For a solver outside JAX, see `dbo.hypergradients.black_box`.")
         raise
     if is_rounded:
-        _pairings.warn(_pairings.ROUNDED_SOLVER)
+        pairings.warn(pairings.ROUNDED_SOLVER)
 
 
 def stores_x(inner: Inner, x: Tree, y: Tree) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import threading
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -14,8 +13,8 @@ import numpy as np
 from jax.custom_derivatives import SymbolicZero
 from jax.experimental.buffer_callback import buffer_callback
 
-from dbojax._helpers import _check, _trees
-from dbojax.base import Tree
+from dbojax._helpers import _check, _trees, _warnings
+from dbojax.base import AS_LOWER, Tree
 from dbojax.hypergradients import _bounds, _differences
 from dbojax.hypergradients._bounds import Bounds
 from dbojax.hypergradients.inner import Inner, Solver
@@ -34,7 +33,7 @@ def _result(function: Callable, like: Tree, arguments: Tree, note: str) -> Tree:
     """Call a function on copies, which it may overwrite; add a note if it fails."""
     try:
         found = function(*jax.tree.map(lambda a: np.asarray(a).copy(), arguments))
-    except Exception as error:
+    except Exception as error:  # of a user's solver; it is raised again
         if note:
             raise RuntimeError(f"{type(error).__name__}: {error}\n{note}") from error
         raise
@@ -46,11 +45,13 @@ def _result(function: Callable, like: Tree, arguments: Tree, note: str) -> Tree:
 def called(function: Callable, y: Tree, *arguments: Tree, note: str = "") -> Tree:
     """Call a function of NumPy arrays from a program; its result is like y."""
     like, x64 = jax.eval_shape(lambda a: a, y), jax.enable_x64.value
+    as_lower = AS_LOWER.value
 
     def call(*arguments: Tree) -> Tree:
         advice = 'Use `jax.config.update("jax_enable_x64", True)`, and no context.'
         _check.that(jax.enable_x64.value >= x64, f"Callbacks lack float64. {advice}")
-        return _result(function, like, arguments, note)
+        with AS_LOWER(as_lower):
+            return _result(function, like, arguments, note)
 
     def write(context: Any, out: Tree, *arguments: Tree) -> None:
         with jax.enable_x64(x64):  # this thread lacks the caller's context
@@ -222,7 +223,7 @@ def black_box(
     if step is not None:
         _check.positive(step, "step")
 
-    warn = functools.cache(warnings.warn)  # scikit-learn resets Python's own record
+    warn = _warnings.once()  # scikit-learn resets Python's own record
     derivative = functools.partial(_derivative, fit, step, warn)
 
     def inside(x: Tree, box: Tree) -> Tree:

@@ -10,8 +10,9 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check, _pairings, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._derivatives import split
+from dbojax._pairings import rules as pairings
 from dbojax.base import Hypergradient, Problem, State
 from dbojax.hypergradients import _common
 from dbojax.hypergradients import directions as sampling
@@ -99,7 +100,7 @@ def online_forward_gradient(
         x, start = _common.prepare(problem, x, y, batch)
         _common.check_state(state, init, x, start)
         if episode > 1 and _common.stores_x(inner, x, start):
-            _pairings.warn(_pairings.STORED_X)
+            pairings.warn(pairings.STORED_X)
         fresh = jax.random.bits(sampling.direction_key(key), (), jnp.uint32)
         seed = jnp.where(state.age == 0, fresh, state.seed)
         draw = sampling.drawn(law, jax.random.key(seed), x, directions)

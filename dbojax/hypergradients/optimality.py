@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -12,7 +11,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import nodes
-from dbojax._helpers import _check, _precision, _trees
+from dbojax._helpers import _check, _precision, _trees, _warnings
 from dbojax._tracing import cache as programs
 from dbojax.base import Batch, Problem, Tree, by_level
 from dbojax.data._broken import Examiner
@@ -86,7 +85,7 @@ def optimality(
     found = measure(x, y, data, limits)
     has_failed = not _trees.is_traced(found) and not found.ok
     if has_failed and (cause := examiner.not_finite(stacked)):
-        warnings.warn(cause, stacklevel=2)
+        _warnings.warn(cause)
     return found
 
 

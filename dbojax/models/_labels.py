@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
@@ -11,6 +10,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from dbojax._helpers import _warnings
 from dbojax.base import Tree
 from dbojax.federated.labels import WHOLE, Axis, parse
 from dbojax.models._layers import HEADS, IN, OUT, Adapter, at, unchanged
@@ -64,11 +64,10 @@ def _is_even(group: Group, wiring: Wiring) -> bool:
     """Return whether any of the units can stand in any place, and warn otherwise."""
     for edge in wiring.edges:
         if edge.target in group.axes and not edge.is_even:
-            warnings.warn(
+            _warnings.warn(
                 f"The units of `{'/'.join(map(str, edge.source))}` stay whole. The "
                 "model treats them by their places, as sinusoidal or rotary positions "
-                "do, so a sub-model would compute something else.",
-                stacklevel=5,
+                "do, so a sub-model would compute something else."
             )
             return False
     return True
@@ -81,14 +80,13 @@ def _explain(params: Tree, wiring: Wiring) -> None:
         tuple(k.key for k in keys) for keys, _ in jax.tree.leaves_with_path(params)
     )
     if others := ["/".join(map(str, path)) for path in paths if path not in known]:
-        warnings.warn(
+        _warnings.warn(
             f"No units can be pruned, since parameters like {others[:4]} have a fixed "
             "width. That holds for tied weights, "
             "for batch normalization with stored statistics (call it "
             "in training mode), for layers in `scan` or `remat` (wrap `model.apply` "
             "in `jax.checkpoint`), and for LoRA and layers of your own (write their "
-            'labels by hand, e.g. "_ rank" and "rank _").',
-            stacklevel=5,
+            'labels by hand, e.g. "_ rank" and "rank _").'
         )
 
 

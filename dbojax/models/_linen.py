@@ -36,7 +36,7 @@ def initial(
         is_array = isinstance(leaf, jax.Array | np.ndarray)
         return jax.eval_shape(lambda a: a, leaf) if is_array else leaf
 
-    with contextlib.suppress(Exception):  # e.g. a variable depends on the inputs
+    with contextlib.suppress(Exception):  # a user's module may need real inputs
         return module.lazy_init(key, *jax.tree.map(abstract, example), **kwargs)
     return module.init(key, *example, **kwargs)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import warnings
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
@@ -11,7 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 from dbojax.models._layers import Adapter, Path, at
 
 
@@ -84,4 +83,4 @@ def _warn_if_frozen(paths: Sequence[Path], frozen: dict, names: Sequence[str]) -
         if _divided(tree, names)[1]:
             a, b = ("/".join(map(str, path)) for path in (other, stored))
             message = f"`{a}` stays frozen, since it is shared with `{b}`."
-            warnings.warn(f"{message} To train both, name `{b}`.", stacklevel=4)
+            _warnings.warn(f"{message} To train both, name `{b}`.")

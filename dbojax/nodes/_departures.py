@@ -54,7 +54,7 @@ def exchange(of_all: bool = True) -> Iterator[None]:
     threading.Thread(target=_guard, args=(_entered, done), daemon=True).start()
     try:
         yield
-    except BaseException:
+    except BaseException:  # also an interrupt; it is raised again
         _entered -= 1  # the others may still wait in it
         raise
     finally:

@@ -60,7 +60,8 @@ def taken(rows: jax.Array | None, tree: Tree) -> Tree:
 def on_demand(batch: Tree, of_nodes: Callable[[jax.Array], Tree]) -> Tree:
     """Return a batch, a named tuple, whose rows `taken` computes by ``of_nodes``.
 
-    The compiler drops the whole batch if nothing else reads it. Any copy is plain.
+    The compiler drops the whole batch if nothing else reads it. JAX rebuilds it as
+    the plain type, so users' code, which runs under ``vmap``, gets that.
     """
     batch = _with_attributes(type(batch))(*batch)
     declare(batch, rows=of_nodes)
@@ -69,7 +70,9 @@ def on_demand(batch: Tree, of_nodes: Callable[[jax.Array], Tree]) -> Tree:
 
 @functools.cache
 def _with_attributes(kind: type) -> type:
-    return type(kind.__name__, (kind,), {})
+    own = type(kind.__name__, (kind,), {})
+    jax.tree_util.register_pytree_node(own, lambda a: (a, None), lambda _, a: kind(*a))
+    return own
 
 
 def written(rows: jax.Array, tree: Tree, new: Tree) -> Tree:

@@ -16,7 +16,6 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from dbojax._helpers import _check, _trees
-from dbojax._helpers._traits import declared
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import Tree
 from dbojax.nodes import _departures
@@ -121,11 +120,6 @@ def summary(tree: Tree, stacked: bool = False) -> list[list[float]]:
         own = (sums / np.sqrt(squares) + size) / rtol
         total = total + (own if len(total) in (1, len(own)) else own[:1])
     return np.round([total.min(0), total.max(0)], 2).tolist()
-
-
-def replicas(method: Any) -> tuple[str, ...]:
-    """Return the fields of a method's state whose rows are equal by construction."""
-    return declared(getattr(method, "init", method)).replicas
 
 
 @functools.cache

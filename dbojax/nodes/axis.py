@@ -11,7 +11,6 @@ import contextlib
 import contextvars
 import functools
 import math
-import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -21,7 +20,7 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Participation, Tree
 from dbojax.nodes import routes
 from dbojax.nodes.flooding import Flooding
@@ -89,12 +88,17 @@ def is_mapped() -> bool:
 def devices(tree: Tree) -> int:
     """Return the number of devices among which the nodes are divided."""
     mesh = mesh_of(tree)
-    return 1 if mesh is None else mesh.shape[_SETTING.get()[0]]
+    return 1 if mesh is None else mesh.shape[_name()]
+
+
+def _name() -> Any:
+    """Return the node axis; a closure that read `_SETTING` could not be pickled."""
+    return _SETTING.get()[0]
 
 
 def _inside() -> str | None:
     """Return the name of the node axis inside a `shard_map` over it, else None."""
-    axis, _ = _SETTING.get()
+    axis = _name()
     return axis if axis in jax.sharding.get_abstract_mesh().manual_axes else None
 
 
@@ -119,11 +123,10 @@ def _mapped_axes() -> dict[Any, int]:
 @functools.cache  # a single step would repeat it dozens of times
 def _warn_of_other_axis(axis: str, other: Any) -> None:
     name = "no name" if str(other).startswith("_internal") else f"the name {other!r}"
-    warnings.warn(
+    _warnings.warn(
         f"The axis of this `pmap` or `shard_map` has {name}, so each device solves a "
         f"separate problem. To connect the devices' nodes, write `axis_name={axis!r}`. "
-        "For independent runs, call it inside `with dbo.nodes.along(None):`.",
-        stacklevel=2,
+        "For independent runs, call it inside `with dbo.nodes.along(None):`."
     )
 
 
@@ -149,7 +152,7 @@ def has_other_axes(tree: Tree) -> bool:
 
 def other_axes(tree: Tree) -> tuple[str, ...]:
     """Return the automatic axes of the nodes' mesh that may shard one node's leaves."""
-    mesh, nodes = mesh_of(tree), _SETTING.get()[0]
+    mesh, nodes = mesh_of(tree), _name()
     if mesh is None or mesh.explicit_axes:
         return ()
     return tuple(a for a in mesh.auto_axes if a != nodes and mesh.shape[a] > 1)
@@ -165,7 +168,7 @@ def on_blocks(f: Callable, equal: bool = False) -> Callable:
     """
 
     def mapped(*args, **shared):
-        axis, mesh = _SETTING.get()[0], mesh_of(args)
+        axis, mesh = _name(), mesh_of(args)
         if mesh is None or _inside():
             return f(*args, **shared)
         _check_explicit(mesh, axis, args)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from zlib import crc32
@@ -15,7 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from dbojax._helpers import _check, _hashing, _trees
+from dbojax._helpers import _check, _hashing, _trees, _warnings
+from dbojax._helpers._traits import facts
 from dbojax._tracing import cache as programs
 from dbojax.base import Algorithm, InnerBatches, Participation, State, Tree
 from dbojax.nodes import _departures, _sites
@@ -134,11 +134,10 @@ def mesh(
         advice = f"Take a multiple of {blocks} nodes"
         if rest:
             advice = f"Take axes whose lengths multiply to {len(available)}"
-        warnings.warn(
+        _warnings.warn(
             f"`mesh` leaves {idle} of {len(available)} devices idle, because each "
             f"device needs an equal share of the {n} nodes. {advice}, or confirm this "
-            f"mesh with `dbo.mesh(..., devices=jax.devices()[:{found.size}])`.",
-            stacklevel=2,
+            f"mesh with `dbo.mesh(..., devices=jax.devices()[:{found.size}])`."
         )
     return found
 
@@ -329,7 +328,7 @@ def _compare_starts(
     remote = _sites.spans_all(jax.NamedSharding(mesh, jax.P()))
     if n is not None and not remote:
         return
-    replicas, items, averaged = _sites.replicas(method), {}, []
+    replicas, items, averaged = facts(method).replicas, {}, []
     if remote:
         state = begin.eval_shape(*starts.values())
         items = {"`n`": str(n), "The state of `method`": _sites.shapes(state)}
@@ -346,7 +345,7 @@ def _compare_starts(
         f"{text} All nodes must start at the same values, with the same method.",
     )
     if found:
-        warnings.warn(f"{text} The server starts at the mean.", stacklevel=3)
+        _warnings.warn(f"{text} The server starts at the mean.")
 
 
 def _layouts(tree: Tree, mesh: jax.sharding.Mesh, stacked: bool) -> dict[tuple, tuple]:

@@ -110,7 +110,7 @@ def split_of(
         return None
     try:
         program = inlined(lambda *a: optimizer.update(*a, **extra), like, state, like)
-    except Exception:  # it needs further arguments, or will say itself what is wrong
+    except Exception:  # a user's optimizer may need further arguments, in any way
         return None
     leaves = jax.tree.leaves(like)
     count, own = len(leaves), range(len(leaves))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,7 +11,7 @@ import optax
 
 from dbojax import _joined
 from dbojax import nodes as node_axis
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Participation, Traffic, Tree
 from dbojax.channels import server
 
@@ -48,10 +47,9 @@ def find_mesh(
             f"`axis_name={names[0]!r}`."
         )
     if others and _trees.is_traced(leaves) and jax.device_count() > 1:
-        warnings.warn(
+        _warnings.warn(
             "The optimizer sees no mesh, so every device computes all workers. If your "
-            "batch is sharded, create it with `mesh=mesh`.",
-            stacklevel=3,
+            "batch is sharded, create it with `mesh=mesh`."
         )
     return None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from typing import Any, NamedTuple, Unpack
 
 import jax
@@ -11,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _joined, nodes
-from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax._helpers._memory import is_large, settled
 from dbojax.base import Compressor, State, Traffic, Tree
 from dbojax.channels._codec import Link, Received, ServerState
@@ -24,6 +23,7 @@ from dbojax.optim import _in_chunks
 from dbojax.optim._guards import guarded
 from dbojax.optim._places import counted, entrywise, find_mesh
 from dbojax.optim._sides import Sides, server_params, sides_of, with_sides
+from dbojax.optim._states import for_nnx
 from dbojax.optim.communicate import Place, communicate, sending
 
 _OMITTED: Any = ...
@@ -113,10 +113,9 @@ def cd_adam_plus(
 
 def _compressor(given: Any, name: str, default: Compressor) -> Compressor:
     if given is None:
-        warnings.warn(
+        _warnings.warn(
             f"`cd_adam_plus({name}=None)` compresses with the default. To send "
-            "everything, pass `dbo.compressors.identity()`; otherwise omit it.",
-            stacklevel=4,
+            "everything, pass `dbo.compressors.identity()`; otherwise omit it."
         )
     if given is None or given is _OMITTED:
         return default
@@ -133,7 +132,7 @@ def _at_server(
     optimizer: optax.GradientTransformation, server: Server, chunks: bool, place: Place
 ) -> optax.GradientTransformationExtraArgs:
     """Return :func:`communicate`, with an optimizer between the two links."""
-    name, warn_once = place.get("axis_name", "nodes"), functools.cache(_warn_of_cost)
+    name, warn_once = place.get("axis_name", "nodes"), _warnings.once()
     guard = guarded(optax.identity())
 
     def send(key, gradients, channel, finite, mask, *, optimize, lost):
@@ -162,7 +161,7 @@ def _at_server(
             if split := _in_chunks.split_of(optimizer, params):
                 with nodes.along(name, mesh):
                     return _ServedState(memory, split.with_rows(inner, memory.skipped))
-            warn_once(memory.traffic, len(memory.skipped))
+            warn_once(_unsplit(memory.traffic, len(memory.skipped)))
         return _ServedState(exchange.init(params), inner)
 
     def init(params) -> Any:
@@ -183,7 +182,7 @@ def _at_server(
         after = (entrywise(guard, place),)
         return sides_of(exchange)._replace(at_server=_tolerant(optimizer), after=after)
 
-    return with_sides(optax.GradientTransformationExtraArgs(init, update), sides)
+    return with_sides(for_nnx(init, update), sides)
 
 
 def _steps(
@@ -212,15 +211,14 @@ def _steps(
     return split.at_workers(update, state, arrived)
 
 
-def _warn_of_cost(traffic: Traffic, n: int) -> None:
+def _unsplit(traffic: Traffic, n: int) -> str:
     sent, reported = (n - 1) * traffic.message, traffic.message + traffic.down
-    warnings.warn(
+    return (
         "`cd_adam_plus` cannot split this optimizer among the workers, so each sends "
         f"its message to all others: up to {sent} bytes per step, which is "
         f"{sent / reported:.1f} times what `Traffic` reports. Use an optimizer that "
         "treats each entry by itself, such as AdamW. Put `optax.clip_by_global_norm` "
-        "first in its chain, and chain other transforms after `cd_adam_plus`.",
-        stacklevel=4,
+        "first in its chain, and chain other transforms after `cd_adam_plus`."
     )
 
 

@@ -1,12 +1,15 @@
-"""Support of ``optax.tree`` and ``flax.serialization`` for the states of optimizers."""
+"""Support of ``optax.tree`` and flax for the states of optimizers."""
 
 from __future__ import annotations
 
 import functools
+import sys
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from dbojax.base import Channel, Traffic, Tree
 
@@ -58,12 +61,51 @@ def memory_like(channel: Channel, placeholder: Any) -> Any:
     )
 
 
+def for_nnx(init: Callable, update: Callable) -> optax.GradientTransformationExtraArgs:
+    """Return a transform whose stacked state hides the parameters' NNX annotations.
+
+    ``nnx.Optimizer`` would apply the sharding of a kernel's rows to the worker axis.
+    """
+
+    def hiding_init(params: Tree) -> Any:
+        return _renamed(init(params), "out_sharding", "row_sharding", params)
+
+    @functools.wraps(update)
+    def hiding_update(updates: Tree, state: Any, *args: Any, **extra: Any) -> Any:
+        shown = _renamed(state, "row_sharding", "out_sharding")
+        updates, new = update(updates, shown, *args, **extra)
+        if shown is not state:
+            new = jax.tree.structure(state).unflatten(jax.tree.leaves(new))
+        return updates, new
+
+    return optax.GradientTransformationExtraArgs(hiding_init, hiding_update)
+
+
+def _renamed(state: Any, old: str, new: str, params: Tree = ()) -> Any:
+    """Rename an annotation, except in variables that are like one of ``params``."""
+    variable: Any = getattr(sys.modules.get("flax.nnx"), "Variable", ())
+
+    def has_it(node: Any) -> bool:
+        return isinstance(node, variable) and old in node.get_metadata()
+
+    def kinds(tree: Tree) -> list[tuple[Any, tuple]]:
+        found = filter(has_it, jax.tree.leaves(tree, has_it))
+        return [(node, (node.get_metadata(old), node.shape)) for node in found]
+
+    kept, copy = [kind for _, kind in kinds(params)], jax.tree.map(lambda a: a, state)
+    stacked = [node for node, kind in kinds(copy) if kind not in kept]
+    for node in stacked:
+        node.set_metadata(new, node.get_metadata(old))
+        node.del_metadata(old)
+    return copy if stacked else state
+
+
 @functools.cache
 def register_with_flax() -> None:
     """Let ``flax.serialization`` save and restore `Traffic`, if flax is installed."""
     try:
         from flax import serialization
-    except Exception:  # not installed, or made for another version of JAX
+    except (ImportError, AttributeError):  # absent, or made for another version of JAX
         return
     serialization.register_serialization_state(
         Traffic, Traffic._asdict, lambda _, saved: Traffic(**saved)

@@ -14,8 +14,9 @@ import optax
 
 from dbojax import _joined
 from dbojax import nodes as node_axis
-from dbojax._helpers import _check, _pairings, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._memory import needs_buckets
+from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import checked
 from dbojax._tracing import cache as programs
 from dbojax.base import Channel, State, Traffic, Tree
@@ -23,6 +24,7 @@ from dbojax.channels import ServerState
 from dbojax.optim._places import find_mesh, is_apart, leave_out
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
+    for_nnx,
     is_placeholder,
     memory_like,
     register_with_flax,
@@ -118,7 +120,7 @@ def communicate(
 
     if place is None:
         place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
-    rule = functools.partial(_pairings.of_updates, channel)
+    rule = functools.partial(pairings.of_updates, channel)
     return sending(channel._replace(init=checked(channel.init, rule)), send, place)
 
 
@@ -296,7 +298,7 @@ def _stacked(
             out = _trees.first(out) if apart and not shared else out
             return _joined.split((out, state))
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    return for_nnx(init, update)
 
 
 def _is_finite(update: Tree) -> jax.Array:
@@ -357,7 +359,13 @@ def _fitting(state, start, rows, updates):
     wanted = jax.eval_shape(start, jax.random.key(0), rows)
     wanted = wanted._replace(skipped=state.skipped)
     same = _own_shapes(_joined.split(wanted)) == _own_shapes(state)
-    _check.that(same and _joined.fits(wanted, state), _misfit(state, updates))
+    advice = _misfit(state, updates)
+    if same and getattr(state, "traffic", None) != getattr(wanted, "traffic", None):
+        advice = (
+            "The state counts other bytes. If it is of another compressor, continue "
+            f"with `dbo.migrate(state, tx.init(params))`. Otherwise: {advice}"
+        )
+    _check.that(same and _joined.fits(wanted, state), advice)
     return wanted
 
 

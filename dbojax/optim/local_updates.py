@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -14,7 +13,7 @@ import optax
 from jax.core import Tracer
 
 from dbojax import nodes as node_axis
-from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax._helpers._traits import declared
 from dbojax._strategies.parts import optimizer_states
 from dbojax._tracing import cache as programs
@@ -323,12 +322,11 @@ def _warn_of_losses(channel, values, memory, traffic):
     if channel.kind != "server" or jax.tree.leaves(memory):
         return
     if traffic.message < whole / _FORGETFUL:
-        warnings.warn(
+        _warnings.warn(
             f"Each message holds {100 * traffic.message / whole:.2g} % of the bytes of "
             "the changes, and the workers forget the rest. Write "
             "`dbo.channels.ef14(compressor)`, which adds it to the next message.",
             BiasWarning,
-            stacklevel=4,
         )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import warnings
 from typing import Any, NamedTuple, Unpack
 
 import jax
@@ -13,7 +12,7 @@ import numpy as np
 import optax
 
 from dbojax import nodes as node_axis
-from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax._tracing.constants import with_rate
 from dbojax.base import Traffic, Tree
 from dbojax.optim._guards import check_decays, guarded, positive_rate
@@ -230,13 +229,12 @@ def _warn_of_stacks(params: Tree) -> None:
     """Warn of leaves that may be stacked matrices, and are compressed as one."""
     shapes = [leaf.shape for leaf in jax.tree.leaves(params) if leaf.ndim == 3]
     if shapes:
-        warnings.warn(
+        _warnings.warn(
             f"A leaf {shapes[0]} is compressed as the kernel of a convolution, whose "
             "last axis counts columns. If its first axis counts matrices, "
             "write `dimension_numbers=optax.contrib.MuonDimensionNumbers(-2, -1)`; for "
             "the heads of an attention layer `MuonDimensionNumbers(0, (1, 2))`; for a "
-            "convolution `MuonDimensionNumbers((0, 1), 2)`.",
-            stacklevel=5,
+            "convolution `MuonDimensionNumbers((0, 1), 2)`."
         )
 
 

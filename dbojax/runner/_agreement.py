@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections import Counter
 from collections.abc import Callable
 from importlib import import_module
@@ -11,7 +10,8 @@ from typing import Any
 
 import jax
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
+from dbojax._helpers._traits import facts
 from dbojax._tracing import cache, constants, fingerprint
 from dbojax.base import Algorithm, State, Traffic
 from dbojax.nodes import _sites
@@ -72,8 +72,8 @@ def require(
         errors = _settings(every, sent)
     _check.that(not errors, " ".join([*errors, ADVICE]))
     if found:
-        cause = " Only a site's own data may be the cause." * (_STEP in found)
-        warnings.warn(" ".join(found.values()) + cause, stacklevel=3)
+        cause = " Only a site's own data may be the cause." if _STEP in found else ""
+        _warnings.warn(" ".join(found.values()) + cause)
     return any(changes)
 
 
@@ -85,7 +85,7 @@ def drift(method: Any, state: State) -> str:
         f"The sites disagree after the last step. {' '.join(found.values())} Check "
         "what callbacks change, and use the same kind of processor at all sites."
     )
-    warnings.warn(message, stacklevel=3)
+    _warnings.warn(message)
     return message
 
 
@@ -94,7 +94,7 @@ def _copies(method: Any, state: State) -> dict[str, Any]:
     fields = [(f".{n}", getattr(state, n)) for n in getattr(state, "_fields", ())]
     items = {}
     for name, part in fields or [("", state)]:
-        stacked = name[1:] in _sites.replicas(method)
+        stacked = name[1:] in facts(method).replicas
         leaves = [a for a in jax.tree.leaves(part) if stacked or a.is_fully_replicated]
         items[f"`state{name}`"] = _sites.summary(leaves, stacked)
     return items

@@ -1,4 +1,4 @@
-"""Interrupts that wait for the end of a chunk, and runs that continue from there."""
+"""Interrupts that wait for the end of a chunk."""
 
 from __future__ import annotations
 
@@ -10,14 +10,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import jax
-import numpy as np
 
-from dbojax._helpers import _check
-from dbojax._tracing.fingerprint import digest
 from dbojax.base import State
 from dbojax.runner.history import History
-
-_MARKED = 2**18  # entries of a state that `mark` reads, at most
 
 
 @contextlib.contextmanager
@@ -43,32 +38,14 @@ def deferred(last_step: int) -> Iterator[None]:
         signal.signal(signal.SIGINT, note)
     try:
         yield
+    except KeyboardInterrupt:  # the second one
+        is_due = False
+        raise
     finally:
         if signal.getsignal(signal.SIGINT) is note:
             signal.signal(signal.SIGINT, default)
-        if is_due and not isinstance(sys.exception(), KeyboardInterrupt):
+        if is_due:
             raise KeyboardInterrupt
-
-
-def mark(key: jax.Array, state: State) -> tuple[str, str]:
-    """Return digests of a run's key, and of the smallest arrays of its state."""
-    leaves = [
-        a for a in jax.tree.leaves(state) if getattr(a, "is_fully_addressable", 1)
-    ]
-    leaves.sort(key=lambda leaf: leaf.size)
-    count = np.searchsorted(np.cumsum([a.size for a in leaves]), _MARKED, "right")
-    return digest(key), digest(leaves[:count])
-
-
-def check_mark(history: History, given: tuple[str, str]) -> None:
-    """Check that a key and a state are those at the end of a history, if it knows."""
-    key, state = history._mark or given
-    _check.that(key == given[0], "`resume` is the history of a run with another `key`.")
-    _check.that(
-        state == given[1],
-        f"`state` is not the state after the {len(history)} steps of `resume`. Pass "
-        "the state that came with that history, e.g. `stop.state`.",
-    )
 
 
 def attach(stop: Any, state: State | None, history: History, is_saved: bool) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
+import itertools
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,24 +11,23 @@ import jax
 import numpy as np
 
 from dbojax import _joined
-from dbojax._helpers import _trees
-from dbojax._helpers._traits import declared
+from dbojax._helpers import _trees, _warnings
+from dbojax._helpers._lower_level import lower_level
 from dbojax._tracing import cache as programs
+from dbojax._tracing import rules
 from dbojax.base import InnerBatches, State, Tree
 from dbojax.data import _broken
 from dbojax.runner.batches import Source
 from dbojax.runner.history import History
 
 _LAG = 2  # steps that a NaN may take from a batch to the metrics
-_FIRST = 8  # steps whose gradients are compared; a single minibatch is too noisy
-_MOST = 256  # of a run that failed, since few minibatches may miss a single bad row
-# No batch is so unusual that its examination may cost the result, or hide the error.
-_if_possible = contextlib.suppress(Exception)
+_FIRST = 8  # batches whose gradients are compared; a single minibatch is too noisy
+_LAST = 20  # batches before a failure, in which a NaN is sought
 
 
-def start_of(step: Any, state: State) -> tuple:
-    """Return the problem of a step, and the stacked x and y; () if they are unknown."""
-    problem = getattr(declared(step).lower_level, "problem", None)
+def start_of(method: Any, state: State) -> tuple:
+    """Return the problem of a method, and the stacked x and y; () if unknown."""
+    problem = lower_level(method).problem
     is_known = problem and hasattr(state, "x") and hasattr(state, "y")
     return (problem, state.x, state.y) if is_known else ()
 
@@ -42,47 +41,51 @@ class Suspects:
 
     def advice(self, step: int, usual: str) -> str:
         """Return the advice after a divergence in this step."""
-        if (found := self.not_finite(step)) and self.start:
-            return found
-        found = found or self.too_large(has_failed=True)
-        if not found and jax.process_count() > 1:
-            return f"{usual} Another process may name a node with broken data."
-        return f"{found} If they are sound: {usual}" if found else usual
+        if found := self.not_finite(step):
+            return found if self.start else f"{found} If they are sound: {usual}"
+        if not (found := self.too_large()) and jax.process_count() > 1:
+            found = "Another process may name a node with broken data."
+        return f"{usual} {found}".strip()
 
     def not_finite(self, step: int) -> str:
         """Name the nodes with a NaN that the metrics of a step may have noticed."""
         first = max(0, step - self.history.measure - _LAG)
-        with _if_possible:
-            for batch in self._batches(first, step):
+        with _warnings.optional_check():
+            for batch in self._batches(range(first, step)[::-1], _LAST):
                 if found := self._examiner.not_finite(batch, second=not first):
                     return found
         return ""
 
-    def too_large(self, has_failed: bool) -> str:
+    def too_large(self) -> str:
         """Name the nodes whose first gradients are far above the others'."""
-        is_drawn = self.source.on_host or self.draw
-        for steps in [_FIRST, _MOST] if has_failed and is_drawn else [_FIRST]:
-            with _if_possible:
-                if self.start and (
-                    found := self._examiner.too_large(self._batches(0, steps))
-                ):
-                    return found
+        with _warnings.optional_check():
+            if self.start:
+                batches = self._batches(range(len(self.history)), _FIRST)
+                return self._examiner.too_large(batches)
         return ""
 
     def after(self, state: State) -> tuple[str, ...]:
-        """Return the findings of a finished run; sound data compile no objective."""
+        """Name the nodes that a finished run has skipped or distrusted."""
         found, ok = [], np.nan_to_num(self.history.get("ok", 1), nan=1)
-        with _if_possible:
+        with _warnings.optional_check():
             found += _skipped(state)
-            if self.start and (found or ok.min() < 1):
-                worst = np.atleast_1d(ok).argmin(0).max()
-                found.insert(0, self.not_finite(int(worst) + 1))
-            data = self.source.data
-            if self.start and self.source.on_host:
-                data = next(self._batches(0, 1))
-            if self.start and _broken.has_large_entries(data):
-                found.append(self.too_large(bool(self.history.problems())))
+        if self.start and (found or ok.min() < 1):
+            worst = np.atleast_1d(ok).argmin(0).max()
+            found.insert(0, self.not_finite(int(worst) + 1))
         return tuple(filter(None, found))
+
+    def outliers(self) -> str:
+        """Return `too_large` if the data stand out; others compile no objective."""
+        if not self.start:
+            return ""
+        source = self.source
+        with _warnings.optional_check():
+            data = next(source.reloaded(0)) if source.on_host else source.data
+            is_large = _broken.has_large_entries(data)
+            if is_large and source.sampler:  # its arrays include the masks
+                is_large = _broken.has_large_entries(self._sampled())
+            return self.too_large() if is_large else ""
+        return ""
 
     @functools.cached_property
     def _examiner(self) -> _broken.Examiner:
@@ -90,23 +93,37 @@ class Suspects:
         first = jax.tree.map(lambda a: np.array(_broken.own_rows(a)[0][0]), point)
         return _broken.Examiner(problem, *_joined.split(first))
 
-    def _batches(self, first: int, end: int) -> Iterator[Tree]:
-        """Yield the stacked batches of some steps, with those of their inner rounds."""
-        source, steps = self.source, range(first, min(end, len(self.history)))
-        drawn, draw = [source.data], self.draw
+    def _sampled(self) -> list:
+        """Return the arrays from which the sampler draws, without the masks."""
+        given: Any = self.source.sampler, self.key.ravel()[0], np.int32(0)
+        draw, arrays = programs.trace(*given)
+        used = rules.read_leaves(
+            lambda read: _broken.without_masks(draw(read, *given[1:])), arrays
+        )
+        return list(itertools.compress(arrays, used))
+
+    def _batches(self, steps: range, most: int) -> Iterator[Tree]:
+        """Yield stacked batches of some steps, at most so many of each run."""
+        source, draw = self.source, self.draw
+        drawn = [source.data]
         if source.on_host:
-            drawn = (_trees.first(source.fetch(t, 1)[1]) for t in steps)
+            drawn = (batch for t in steps for batch in source.reloaded(t))
         # A draw from the data of several processes might send them.
         elif draw and all(getattr(a, "is_fully_addressable", 1) for a in source.data):
             keys = [jax.random.split(key)[1] for key in self.key.ravel()]
             drawn = (draw(key, np.int32(t)) for t in steps for key in keys)
+            most *= len(keys)
         elif draw:
             drawn = ([a] for a in source.data if _broken.of_this_process(a)[1])
-        for batch in drawn:
-            if isinstance(batch, InnerBatches):
-                leaves, structure = jax.tree.flatten(batch.inner)
-                yield from map(structure.unflatten, zip(*leaves, strict=True))
-            yield batch.outer if isinstance(batch, InnerBatches) else batch
+        return itertools.islice((b for batch in drawn for b in _rounds(batch)), most)
+
+
+def _rounds(batch: Tree) -> Iterator[Tree]:
+    """Yield the batches of a step's inner rounds, and then its own."""
+    if isinstance(batch, InnerBatches):
+        leaves, structure = jax.tree.flatten(batch.inner)
+        yield from map(structure.unflatten, zip(*leaves, strict=True))
+    yield batch.outer if isinstance(batch, InnerBatches) else batch
 
 
 def _skipped(state: State) -> list[str]:

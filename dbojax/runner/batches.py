@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -11,7 +11,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import checkify
 
-from dbojax._helpers import _check, _pairings, _trees
+from dbojax._helpers import _check, _trees
+from dbojax._pairings import rules as pairings
 from dbojax._tracing import cache as programs
 from dbojax.base import InnerBatches, State, Tree
 from dbojax.data.samplers import fresh_rounds
@@ -53,23 +54,32 @@ def for_local_steps(batches: Any, count: int | None, axis: int = 0) -> Any:
     if count is None:
         return batches
 
-    def moved(batch: InnerBatches) -> InnerBatches:
-        inner = jax.tree.map(lambda a: jnp.moveaxis(a, 0, axis), batch.inner)
-        return batch._replace(inner=inner)
-
-    def load(step: int) -> InnerBatches:
-        inner = stacked(batches.batch_at, range(step * count, (step + 1) * count))
-        return moved(InnerBatches(_trees.first(inner), inner))
-
     def draw(key: jax.Array, step: Any) -> InnerBatches:
         if isinstance(batch := batches(key, step), InnerBatches):
             return batch
-        return moved(fresh_rounds(batches, count)(key, step))
+        return _moved(fresh_rounds(batches, count)(key, step), axis)
 
     if isinstance(batches, FromHost):
         is_ready = isinstance(_loaded(batches.batch_at, 0), InnerBatches)
+        load = _InnerLoader(batches.batch_at, count, axis)
         return batches if is_ready else FromHost(load)
     return draw if callable(batches) else batches
+
+
+class _InnerLoader(NamedTuple):
+    batch_at: Callable[[int], Tree]
+    length: int
+    axis: int
+
+    def __call__(self, step: int) -> InnerBatches:
+        first = step * self.length
+        inner = stacked(self.batch_at, range(first, first + self.length))
+        return _moved(InnerBatches(_trees.first(inner), inner), self.axis)
+
+
+def _moved(batch: InnerBatches, axis: int) -> InnerBatches:
+    inner = jax.tree.map(lambda a: jnp.moveaxis(a, 0, axis), batch.inner)
+    return batch._replace(inner=inner)
 
 
 class Source(NamedTuple):
@@ -80,7 +90,19 @@ class Source(NamedTuple):
     fetch: Callable[..., Tree]
     data: Tree  # arrays that determine the batches; None for batches from the host
     sampler: Callable | None = None  # (key, step) -> batch
-    on_host: bool = False
+    loader: Callable[[int], Tree] | None = None  # step -> batch
+
+    @property
+    def on_host(self) -> bool:
+        """True if the batches are loaded on the host."""
+        return self.loader is not None
+
+    def reloaded(self, step: int) -> Iterator[Tree]:
+        """Load the batches of a step again, each only when it is needed."""
+        own: Any = self.loader
+        batch_at, count = own[:2] if isinstance(own, _InnerLoader) else (own, 1)
+        for t in range(step * count, (step + 1) * count):
+            yield _trees.first(stacked(batch_at, range(t, t + 1)))
 
 
 def source(batches: Tree | Callable, key: jax.Array, replicated, last: int) -> Source:
@@ -92,7 +114,7 @@ def source(batches: Tree | Callable, key: jax.Array, replicated, last: int) -> S
             steps = range(first, first + length)
             return np.int32(first), stacked(batches.batch_at, steps, rows)
 
-        return Source(fetch, None, on_host=True)
+        return Source(fetch, None, loader=batches.batch_at)
     if not callable(batches):
         advice = "For batches that are loaded on the host, write "
         advice += "`dbo.from_host(batch_at)`."
@@ -118,7 +140,7 @@ def check_rounds(source: Source, key: jax.Array, rounds: int) -> None:
     """Warn if the inner rounds of a step would share a minibatch."""
     is_drawn = rounds > 1 and (source.sampler or source.on_host)
     if is_drawn and not isinstance(batch_types(source, key), InnerBatches):
-        _pairings.warn(_pairings.of_repeated_batch(rounds))
+        pairings.warn(pairings.of_repeated_batch(rounds))
 
 
 def traced_sampler(

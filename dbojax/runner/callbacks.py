@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import os
 import time
-import warnings
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -13,7 +12,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from dbojax._helpers import _check, _columns, _progress
+from dbojax._helpers import _check, _columns, _progress, _warnings
 from dbojax._helpers._text import for_terminal
 from dbojax.base import State
 from dbojax.runner.history import History, Stop, mean_and_std, name_of
@@ -195,7 +194,7 @@ def early_stopping(name: str, patience: int) -> Callable:
             return
         if values[known[-1]] >= values[known[0]]:
             advice = "If larger values are better, return the negative."
-            warnings.warn(f"`{name}` has not decreased. {advice}", stacklevel=2)
+            _warnings.warn(f"`{name}` has not decreased. {advice}")
         raise Stop
 
     return Watcher(stop)

@@ -205,7 +205,8 @@ def diverged(
     else:
         advice = growth.advice(step)
         advice = advice or "Lower the step sizes. A schedule below 0 gives NaN."
-        advice += _OF_GOSSIP * (step > 1 and has_copies(state))
+        if step > 1 and has_copies(state):
+            advice += _OF_GOSSIP
     if step == 1:
         advice = (
             "Check the start and the batches: a derivative of an objective may not be "

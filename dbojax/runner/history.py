@@ -50,6 +50,8 @@ class History(Mapping[str, np.ndarray]):
     _drift = ""  # how the replicas of several processes differ at the end
     _mark: tuple[str, ...] = ()  # digests of the run's key and of its last state
     _suspects: tuple[str, ...] = ()  # sentences about nodes with broken data
+    _outliers = ""  # the nodes whose first gradients are far above the others'
+    _is_stopped = False  # whether a callback ended the run as an interrupt came
 
     def __init__(self, columns: Mapping[str, Any] | None = None, num_steps: int = 0):
         self._columns: dict[str, np.ndarray] = {}  # longer than `_rows`, see `_room`
@@ -89,7 +91,7 @@ class History(Mapping[str, np.ndarray]):
             ),
             ("costs:", [n for n in costs if self[n][-1].any()]),
         ):
-            lines += [title] * bool(own)
+            lines += [title] if own else []
             lines += [f"  {n:{width}}  {_last(self[n], n == diverged)}" for n in own]
         problems = self.problems() if len(self) and "step" in self else []
         lines.append("problems:" if problems else "problems: none found")
@@ -156,8 +158,8 @@ class History(Mapping[str, np.ndarray]):
         They concern a loss that ends not finite or well above its best (the column
         ``hyperobjective``, or else ``upper``, ``lower`` or ``loss``), hypergradients
         that were zero or had a large error, a lower variable that is far from its
-        solution, and runs that are all alike. Nodes that were skipped, or whose data
-        and first gradients are far above the others', come first.
+        solution, and runs that are all alike. Nodes that were skipped come first, and
+        those whose data and first gradients are far above the others' come last.
 
         C²DFB+ and EF-SOBA+ also report steps of x that were too large for f, a z that
         diverges, the residuals of y and z, the nodes' disagreement, an upper loss above
@@ -175,7 +177,7 @@ class History(Mapping[str, np.ndarray]):
         found = [*self._suspects, *problems_of(own, self.runs), self._drift]
         if name := self._diverged():
             found.append(f"The run diverged: the last `{name}` is not finite.")
-        return list(filter(None, found))
+        return list(filter(None, [*found, self._outliers]))
 
     def _diverged(self) -> str:
         """Return the name of the loss if a run's last value of it is not finite."""

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import lower_level
-from dbojax._helpers._traits import declared
+from dbojax._helpers._traits import declare, facts
 from dbojax.base import Algorithm, State, Tree
 
 
@@ -27,7 +27,7 @@ def sweep(
             jnp.arange(runs))``.
         batch_axis: 0 if each run has a batch of its own. None: all runs get the same
             batch. A sampler is called once per run in both cases, each with its own
-            key.
+            key. For that, wrap the ``step`` that ``build`` returns, not the sweep's.
 
     Returns:
         A method whose variables, state, solution and metrics have the runs on axis 0.
@@ -57,17 +57,31 @@ def sweep(
         return jax.vmap(one)(jnp.arange(runs), settings, x, y)
 
     step = SweepStep(build, settings, runs, batch_axis)
-    # `run` recognizes the step by its type, so it must not be wrapped.
-    return Algorithm(init, step).with_solution(step.solution)._replace(step=step)
+    declare(init, solution=step.solution, sweep=step)
+    return Algorithm(init, step)
 
 
-def batches_of(method: Any) -> tuple[int | None, int]:
-    """Return the numbers of local steps and inner rounds of a method, or of a step."""
-    step = getattr(method, "step", method)
-    if isinstance(step, SweepStep):
-        return step.batches()
-    level = lower_level(Algorithm(getattr(method, "init", step), step))
-    return declared(step).local_steps, level.rounds
+class Needs(NamedTuple):
+    """The minibatches that one step of a method takes."""
+
+    local_steps: int | None
+    rounds: int  # of its longest inner phase
+    axis: int = 0  # of these in `InnerBatches.inner`; a sweep's runs may come first
+
+    @property
+    def fresh(self) -> int | None:
+        """The number of inner batches that gives each step or round its own."""
+        return self.local_steps or (self.rounds if self.rounds > 1 else None)
+
+
+def batches_of(method: Any) -> Needs:
+    """Return the needs of a method, of a sweep, or of a step alone."""
+    step, own = getattr(method, "step", method), facts(method)
+    if not (runs := step if isinstance(step, SweepStep) else own.sweep):
+        return Needs(own.local_steps, lower_level(method).rounds)
+    found, row = [], jax.tree.map(lambda a: jnp.asarray(a)[0], runs.settings)
+    jax.eval_shape(lambda row: found.append(batches_of(runs.build(row))), row)
+    return found[0]._replace(axis=int(runs.batch_axis == 0))
 
 
 class SweepStep(NamedTuple):
@@ -95,13 +109,6 @@ class SweepStep(NamedTuple):
         """Return x and the estimate of y*(x) of each run."""
         each = jax.vmap(lambda row, state: self.build(row).solution(state))
         return each(self.settings, state)
-
-    def batches(self) -> tuple[int | None, int]:
-        """Return the numbers of local steps and inner rounds, which all runs share."""
-        found = []
-        row = jax.tree.map(lambda a: jnp.asarray(a)[0], self.settings)
-        jax.eval_shape(lambda row: found.append(self.build(row)), row)
-        return batches_of(found[0])
 
     def drawing(self, sampler: Callable) -> tuple[SweepStep, Callable]:
         """Return the step, and a sampler that draws a batch for each run."""

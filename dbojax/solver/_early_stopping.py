@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import math
 import os
-import warnings
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -14,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import nodes
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax._tracing import cache
 from dbojax.base import Traffic, Tree, Variables
 from dbojax.checkpoint import paths, restore, save
@@ -88,7 +87,7 @@ class EarlyStopping:
         if not finite:
             if _holdout.LOSS in run.history:
                 message = "No held-out loss is finite, so x is the last iterate."
-                warnings.warn(message, stacklevel=3)
+                _warnings.warn(message)
             return run
         best = min(finite, key=lambda each: each.loss)
         size, n = jnp.result_type(float).itemsize, nodes.count(self.held)

@@ -14,13 +14,13 @@ import optax
 from dbojax import algorithms, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._lower_level import lower_level
-from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
 from dbojax.base import Algorithm, Batch, Problem, State, Tree, Variables, by_level
 from dbojax.data import samplers
 from dbojax.hypergradients._bounds import Bounds
 from dbojax.nodes._summaries import common_mean
 from dbojax.runner import batches
+from dbojax.runner.sweeps import batches_of
 from dbojax.solver._node import Node
 from dbojax.solver._personal import own_data
 
@@ -82,16 +82,13 @@ def prepared(
     _check.that(not level.other, f"This `method` {level.other}. Run it with `dbo.run`.")
     state = _initial(method, node, data)
     own = bool(taken.get("personal") or level.personal(method.solution(state)[1]))
-    _check.that(
-        personal in (None, own),
-        f"`personal={personal}` does not fit this `method`, which has "
-        f"{'a y for each node' if own else 'one y for all nodes'}."
-        + " Omit `method` for Newton's method, or take `dbo.algorithms.personal`."
-        * (not own),
-    )
+    if personal not in (None, own):
+        advice = "Omit `method` for Newton's method, or take `dbo.algorithms.personal`."
+        has = "a y for each node." if own else f"one y for all nodes. {advice}"
+        raise ValueError(f"`{personal=}` does not fit this `method`, which has {has}")
     data = own_data(data) if own else data
     sampler = _sampler(build, data, batch_size, bool(keyed))
-    sampler = batches.for_local_steps(sampler, declared(method.step).local_steps)
+    sampler = batches.for_local_steps(sampler, batches_of(method).fresh)
     return Method(method, state, data, sampler, own, "steps" in taken, bool(keyed))
 
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import functools
 import os
-import warnings
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 import jax
 import numpy as np
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Algorithm, Problem, Tree, by_level, has_lower
 from dbojax.data import _broken, _holdout
 from dbojax.data.padding import check_padding
@@ -266,9 +265,9 @@ def minimize(
     has_failed = status != _status.SUCCESS and not asked_for
     if stacked and run.end != End.INTERRUPTED:
         found = _broken_nodes(stacked, has_failed)
-        message += f" {found}" * (found not in message)
+        message = message if found in message else f"{message} {found}"
     if has_failed:
-        warnings.warn(f"`minimize` ended with {status!r}. {message}", stacklevel=2)
+        _warnings.warn(f"`minimize` ended with {status!r}. {message}")
     costs = run.traffic, check.traffic
     return Solution(run.x, y, loss, status, message, run.history, *costs, run)
 

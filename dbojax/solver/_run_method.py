@@ -15,8 +15,8 @@ from dbojax._helpers import _check
 from dbojax._helpers._traits import declare
 from dbojax.base import Algorithm, State, Traffic, Variables
 from dbojax.runner import History, batches
+from dbojax.runner._chunks import take_step
 from dbojax.runner.callbacks import Watcher, call
-from dbojax.runner.loop import take_step
 from dbojax.solver._method import Method
 from dbojax.solver._solution import End, Run
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import functools
 import math
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax._helpers._lower_level import lower_level
 from dbojax._tracing import cache
 from dbojax.base import Algorithm, Problem, State, Tree, has_lower
@@ -131,7 +130,8 @@ class Truth:
         if self._inner and self._ends_elsewhere(self._inner, end):
             return (
                 "the inner solver starts afresh and ends away from the minimum of g, "
-                "so it defines F. That needs its derivative in reverse mode."
+                "so it defines F. That needs its derivative in reverse mode. If you "
+                "wrapped the oracle, write `dbo.Traits.of(oracle).on(wrapper)`."
             )
         return ""
 
@@ -217,7 +217,7 @@ def true_scores(
         _check.that(not _trees.is_traced((x, y)), message)
         found = truth(x, y).at(x, y, bounds or level.bounds)
         if found.fault:
-            warnings.warn(f"The true scores are NaN: {found.fault}", stacklevel=2)
+            _warnings.warn(f"The true scores are NaN: {found.fault}")
         return found.scores
 
     return evaluate

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 
 import jax
@@ -10,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import nodes
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 from dbojax.base import Channel, Compressor, Hypergradient, Problem
 
 _SAMPLES = 2000  # messages of each vector, for the means of random compressors
@@ -74,12 +73,11 @@ def check_compressor(compressor: Compressor, size: int = 24, seed: int = 0) -> N
     try:
         got = jax.eval_shape(received, jax.random.key(seed), tree)
         _check.like(got, tree, "decompress(...)", "like")
-    except Exception as error:  # it may still serve a variable that is one vector
-        warnings.warn(
+    except Exception as error:  # of a user's compressor, which may serve one vector
+        _warnings.warn(
             f"The compressor fails on a tree of {4 * size + 1} entries, as it would on "
             f"a network: {error!r}. Write it for vectors of any length, and build it "
-            "with `dbo.compressors.from_vectors(compress, decompress, ...)`.",
-            stacklevel=2,
+            "with `dbo.compressors.from_vectors(compress, decompress, ...)`."
         )
 
 

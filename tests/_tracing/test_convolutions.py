@@ -14,7 +14,7 @@ import dbojax as dbo
 from dbojax._helpers import _convolutions
 from dbojax._tracing import cache, kept
 from dbojax.bench.engine import executables
-from dbojax.runner import loop
+from dbojax.runner import _chunks
 
 
 def slow_convolutions(program):
@@ -101,13 +101,13 @@ def test_volumes_are_convolved_as_planes():
 
 @pytest.mark.parametrize("devices", [1, 2])
 def test_the_loop_of_run_is_fast_and_gathers_nothing(key, monkeypatch, devices):
-    programs, build = [], loop._Steps._compiled
+    programs, build = [], _chunks.Steps._compiled
 
     def spy(*args):
         programs.append(build(*args))
         return programs[-1]
 
-    monkeypatch.setattr(loop._Steps, "_compiled", spy)
+    monkeypatch.setattr(_chunks.Steps, "_compiled", spy)
     start = tuple(arrays(*PLAIN))
     placed = dbo.place(start, dbo.mesh(2)) if devices > 1 else start
     end, _ = dbo.run(lambda key, s, batch: (gradients(*s), {}), key, placed, (), 1)

@@ -11,7 +11,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax.checkpoint import lock, run_identity
-from dbojax.runner import loop
+from dbojax.runner import _resuming
 from tests.helpers.runs import noisy, quiet, same, same_history, sampler, start
 
 DATA = jnp.cos(jnp.arange(168.0)).reshape(8, 7, 3)
@@ -182,7 +182,7 @@ def test_a_folder_opens_on_a_processor_that_rounds_differently(
     def elsewhere(*args):
         return run_identity.identity(*args) | {"rounding": "other"}
 
-    monkeypatch.setattr(loop, "identity", elsewhere)
+    monkeypatch.setattr(_resuming, "identity", elsewhere)
     rounded = start * (1 + 1e-15)
     assert len(dbo.run(halving, key, rounded, None, 10, **given)[1]) == 10
     with pytest.raises(ValueError, match="another method or other data"):

@@ -16,7 +16,7 @@ from jax.experimental.multihost_utils import process_allgather, sync_global_devi
 import dbojax as dbo
 from benchmarks.performance.network import hosts
 from dbojax.nodes import _sites
-from dbojax.runner import loop
+from dbojax.runner import _chunks
 
 if __name__ == "__main__":  # pytest imports this file, too
     dbo.processes.start()
@@ -80,7 +80,7 @@ def report(name, **options):
     """Return what is raised before the first step; both sites must agree."""
     COSTS.clear()
     with (
-        mock.patch.object(loop._Steps, "trace", side_effect=FirstStep),
+        mock.patch.object(_chunks.Steps, "trace", side_effect=FirstStep),
         pytest.raises((FirstStep, ValueError, UserWarning)) as raised,
     ):
         run(name, **options)

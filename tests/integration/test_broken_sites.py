@@ -2,7 +2,6 @@
 
 import functools
 import pickle
-import types
 
 import jax
 import jax.numpy as jnp
@@ -11,11 +10,11 @@ import optax
 import pytest
 
 import dbojax as dbo
+from dbojax.algorithms.compose import local_update
 from dbojax.base import by_level
 from dbojax.data import samplers
 from dbojax.data._broken import Examiner
 from dbojax.data.datasets import for_personal
-from dbojax.runner import _suspects
 
 A, H, SERVER, N = dbo.algorithms, dbo.hypergradients, dbo.channels.server(), 8
 RATES, slow = {"upper_step": 0.05, "lower_step": 0.05}, pytest.mark.slow
@@ -60,7 +59,7 @@ def test_a_run_names_the_site(name):
     method = METHODS[name]()
     assert "node" not in str(run(method, with_cell(1))[1].problems())
     history = pickle.loads(pickle.dumps(run(method, with_cell(-999))[1]))
-    assert "times the median at node 7." in history.problems()[0]
+    assert "times the median at node 7." in history.problems()[-1]
     with pytest.raises(dbo.DivergedError, match=r"lower batch .* at node 7") as caught:
         run(method, nan_in_step_31)
     assert "step sizes" not in str(caught.value)
@@ -87,21 +86,35 @@ def test_a_divergence_accuses_only_a_site_that_stands_out(key):
     for value in 1, -999:
         with pytest.raises(dbo.DivergedError, match="Lower") as caught:
             dbo.run(method, key, start, dbo.place(with_cell(value), mesh), 60)
-        assert ("at node 7." in str(caught.value)) == (value < 0)
+        assert ("at node 7." in str(caught.value).partition("Lower")[2]) == (value < 0)
+        assert "node" not in str(caught.value).partition("Lower")[0]
 
 
-def test_a_failed_run_finds_a_row_that_its_first_minibatches_missed():
-    def late(key, t):
-        return with_cell(jnp.where(t == 30, -1e6, 1))
+@pytest.mark.parametrize(("local_steps", "measure"), [(None, 50), (40, 1)])
+def test_a_divergence_reloads_at_most_32_batches(local_steps, measure):
+    loaded, data = [], jax.device_get(with_cell(1))
+    move = dbo.strategies.allreduce(SERVER, optax.sgd(30.0))
+    parts = NEAR, dbo.oracles.soba(NEAR), A.Phase(move, move, move)
+    method = A.compose(*parts, local_steps=local_steps)
+    batches = dbo.from_host(lambda step: loaded.append(step) or data)
+    with pytest.raises(dbo.DivergedError, match="Lower"):
+        run(method, batches, 1000, measure=measure)
+    assert 8 < len(loaded) - len(set(loaded)) <= 32
 
-    suspects = _suspects.Suspects(
-        (NEAR, *jnp.zeros((2, N, 1))),
-        types.SimpleNamespace(sampler=late, on_host=False, data=[]),
-        jax.random.key(0),
-        dbo.History({"step": np.arange(60)}),
-    )
-    assert not suspects.too_large(has_failed=False)
-    assert "at node 7." in suspects.too_large(has_failed=True)
+
+def test_large_weights_start_no_examination_and_a_busy_site_gets_no_order(monkeypatch):
+    method, calls = A.single_level(NEAR, optax.sgd(0.05)), []
+    sites = [np.ones(m) for m in (2, 2, 100)]
+    data = dbo.shards(sites, sites, by_size=True).lower
+    with monkeypatch.context() as patch:
+        patch.setattr(Examiner, "too_large", lambda *_: calls.append(None))
+        for batches in data, samplers.minibatches(data, 2):
+            run(method, batches, n=3)
+    assert not calls
+    busy = data._replace(data=data.data.at[2].mul(60))
+    (said,) = run(method, samplers.minibatches(busy, 2), n=3)[1].problems()
+    assert "at node 2. If these data should be like" in said
+    assert "remove" not in said
 
 
 def test_weights_empty_sites_and_handled_nans_accuse_nobody():
@@ -195,10 +208,36 @@ def test_every_form_of_a_batch_loses_only_its_lower_weights():
     data = unequal()
     indexed = dbo.IndexedBatch(None, data.upper, None)
     for batch in data, data.upper, {"rows": data.upper}, indexed:
-        for each in for_personal(dbo.InnerBatches(batch, batch)):
-            masks = [jax.tree.leaves(own)[1][:, 0] for own in by_level(each)]
+        both, reading = for_personal(dbo.InnerBatches(batch, batch))
+        for each in both:
+            masks = [jax.tree.leaves(own)[1][:, 0] for own in reading(by_level)(each)]
             np.testing.assert_allclose(masks, [[1.8, 0.2], [1, 1]])
-    assert isinstance(for_personal(data.upper), dbo.Shard)
+    jitted = jax.jit(lambda batch: by_level(batch)[1].mask[0, 0])
+    _, reading = for_personal(data.upper)
+    assert [f(data.upper) for f in (jitted, reading(jitted), jitted)] == [1.8, 1, 1.8]
+
+
+def test_all_code_of_the_user_gets_plain_shards(key):
+    seen = set()
+
+    def watched(function):
+        return lambda *args: seen.add(type(args[-1])) or function(*args)
+
+    problem, soba = dbo.Problem(*map(watched, NEAR)), dbo.oracles.soba(NEAR)
+    oracle = soba._replace(directions=watched(soba.directions))
+    own = A.single_loop(
+        problem,
+        x=dbo.strategies.allreduce(SERVER, optax.sgd(0.1)),
+        **dict.fromkeys("yz", local_update()),
+        oracle=oracle,
+    )
+    inner = watched(H.descent(problem, optax.sgd(0.1), 2))
+    for method in own, A.fg2u(problem, upper_step=0.1, inner=inner, directions=1):
+        start = jax.eval_shape(method.init, *jnp.zeros((2, 2)))
+        jax.eval_shape(method.step, key, start, unequal().upper)
+    few = A.soba(problem, channel=SERVER, participants=2, oracle=oracle, **RATES)
+    run(few, samplers.minibatches(list(ROWS), 2, ragged=True), 2)
+    assert seen == {dbo.Shard}
 
 
 @pytest.mark.parametrize("name", ["fg2u", pytest.param("fg2u_plus", marks=slow)])

@@ -20,6 +20,7 @@ A, F, H, S = dbo.algorithms, dbo.federated, dbo.hypergradients, dbo.strategies
 NO_MESH = "The optimizer sees no mesh"  # the tests have eight devices
 pytestmark = pytest.mark.filterwarnings(f"ignore:{NO_MESH}")
 STEPS, NOISY_STEPS = 1000, 6000
+MOST_NOISE = 0.04  # of a variable, that the spread of the seeds may excuse
 SERVER, RING = dbo.channels.server(), dbo.topology.ring(N)
 RATES, PLUS = (
     {"upper_step": 0.3, "lower_step": 0.2},
@@ -110,6 +111,7 @@ ROWS = {
     "c_soba": Row(lambda: RATES),
     "cm_soba": Row(lambda: RATES),
     "compose/local": Row(lambda: moves(0.1) | {"local_steps": 5}),
+    "compose/participants": Row(lambda: moves(0.03) | HALF | {"local_steps": 5}),
     "compose/personal": Row(lambda: moves(0.3, True), personal=True),
     "d_soba": Row(
         lambda: {"channel": gossip(dbo.topology.complete(N))} | decaying(), noisy=True
@@ -160,6 +162,7 @@ ROWS = {
 AVERAGED = "ef_soba/noisy", "ef_soba_plus/noisy", "personal/noisy", "rafbo_plus/noisy"
 AVERAGED += "c2dfb_plus/noisy", "ef_soba_plus/minibatches"
 CHEAP = "compose/personal", "ef_soba_plus/penalty", "rabo", "saba", "single_level"
+CHEAP += ("compose/participants",)
 
 
 def composed(problem, x, y, z, **options):
@@ -204,8 +207,9 @@ def assert_laws(titles, measure, personal, tolerance=5e-3):
         x = np.reshape(found.get("x", X0), (-1, 2))[0]
         goals = expected(LAWS[title], personal, x) | goals
         for name, value in jax.device_get(found).items():
-            error = np.abs(value - goals[name]) - 2 * goals.get(f"noise {name}", 0)
-            error = error.max() / np.abs(goals[name]).max()
+            scale = np.abs(goals[name]).max()
+            noise = np.minimum(2 * goals.get(f"noise {name}", 0), MOST_NOISE * scale)
+            error = (np.abs(value - goals[name]) - noise).max() / scale
             said += [] if error < tolerance else [f"{name} is off by {error:.2g}"]
         faults += [f"{title}: {each}" for each in said]
     assert not faults, "\n".join(faults)
@@ -232,6 +236,8 @@ def test_a_method(name, key):
     row = ROWS[name]
     method = methods()[name.split("/")[0]](PROBLEM, **row.options())
     start, step = method.init(*dbo.replicate((X0, Y0), N)), jax.jit(method.step)
+    if "participants" in row.options():  # `jit` would hide the fast path from `run`
+        step = method
 
     def measure(law):
         steps = NOISY_STEPS if row.noisy else STEPS

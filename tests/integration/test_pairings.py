@@ -15,6 +15,7 @@ from dbojax import algorithms as A
 from dbojax import channels as C
 from dbojax import compressors as Q
 from dbojax import strategies as S
+from dbojax._pairings import probes
 from dbojax.bench.engine import serving
 from tests.helpers.pairings import (
     PROBLEM,
@@ -124,9 +125,6 @@ def test_optimizers_are_judged_by_their_behavior():
 def test_nothing_is_said_where_adam_is_right_or_cannot_be_probed():
     assert not said(S.diffusion_cta(C.local(), ADAM).init, V)
     assert not said(S.diffusion_cta(C.server(), ADAM).init, V[:1])
-    assert not said(
-        jax.eval_shape, lambda a: S.nids(GOSSIP, optax.adam(a)).init(V), 0.1
-    )
     calls = []
     logging = optax.stateless(lambda d, _: jax.debug.callback(calls.append, d) or d)
     assert not said(S.nids(GOSSIP, optax.chain(logging, ADAM)).init, V)
@@ -243,3 +241,61 @@ def test_workers_of_a_benchmark_keep_the_category():
     with serving._captured(events.append):
         warnings.warn("biased", dbo.BiasWarning, stacklevel=1)
     assert events[0][1][:2] == ("biased", dbo.BiasWarning)
+
+
+def test_a_traced_setting_changes_no_verdict():
+    for name, make in OPTIMIZERS.items():
+        method = dbo.sweep(lambda a, tx=make: composed(S.nids(GOSSIP, tx(a))), [0, 0.1])
+        text = said(jax.eval_shape, method.init, *np.zeros((2, 2, N, D)))
+        assert ("not linear" in text) == (name in ("adam", "clipped"))
+
+    def start(radius):
+        x = S.projected(
+            SHARED, lambda v: optax.projections.projection_l2_ball(v, radius)
+        )
+        return composed(x, SHARED, local_steps=2).init(V, V)
+
+    assert "projection of x" in said(jax.eval_shape, start, 1.0)
+
+
+def test_a_probe_is_not_unrolled_without_jit():
+    calls = []
+
+    def update(*args):
+        calls.append(None)
+        if len(calls) > 20:
+            pytest.fail("The probe calls the optimizer for each of its steps.")
+        return ADAM.update(*args)
+
+    with jax.disable_jit():
+        assert "not linear" in said(
+            S.nids(GOSSIP, ADAM._replace(update=update)).init, V
+        )
+
+
+def test_a_loop_that_may_not_end_is_not_probed():
+    def onto_ball(v):  # a bisection would hang, where this one would only warn
+        return jax.lax.while_loop(lambda v: v @ v > 1, lambda v: v / 2, v)
+
+    assert not at_init(composed(S.projected(SHARED, onto_ball), SHARED, local_steps=2))
+
+
+def test_a_probe_may_fail_only_in_a_part_of_the_user(monkeypatch, caplog):
+    fixed_shapes = optax.stateless(lambda d, _: d.reshape(300))
+    assert not said(S.nids(GOSSIP, fixed_shapes).init, np.zeros((N, 300)))
+    assert "cannot reshape" in caplog.text
+    monkeypatch.setattr(probes, "_samples", None)
+    with pytest.raises(pytest.fail.Exception, match="built-in parts"):
+        S.nids(GOSSIP, ADAM).init(V)
+
+
+def test_only_a_minimax_oracle_may_project_y_alone():
+    def directions(key, x, y, z, memory, batch):
+        return (y, -x, z), memory
+
+    calls = dbo.Calls(gradients=1), dbo.Calls(gradients=1), dbo.Calls()
+    minimax = dbo.Oracle(lambda x, y: ((), ()), directions, calls)
+    y = S.projected(SHARED, optax.projections.projection_simplex)
+    assert not at_init(composed(SHARED, y, S.fixed(), minimax))
+    for oracle in dbo.oracles.soba(PROBLEM), dbo.oracles.neumann(PROBLEM, 3):
+        assert "y is projected" in said(composed, SHARED, y, SHARED, oracle)

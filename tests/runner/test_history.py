@@ -41,3 +41,14 @@ def test_frames_and_tensorboard_have_each_seed_and_their_statistics(key, tmp_pat
         assert [event.step for event in events.Scalars(tag)] == [2, 4]
         values = [event.value for event in events.Scalars(tag)]
         np.testing.assert_allclose(values, summary[column][1::2], rtol=1e-6)
+
+
+def test_a_loss_that_blew_up_in_the_first_steps_is_a_problem():
+    def problems(first, later):
+        return dbo.History(
+            {"step": np.arange(1, 51), "loss": np.r_[first, later]}
+        ).problems()
+
+    (said,) = problems(2.4, np.linspace(48_000, 46_988, 49))
+    assert "4.71e+04 above" in said
+    assert not problems(0.01, np.tile([0.1, 2.0], 25)[1:])  # a lucky first minibatch

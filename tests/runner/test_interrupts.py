@@ -152,3 +152,23 @@ def test_other_handlers_and_threads_are_left_alone():
     signal.signal(signal.SIGINT, lambda *_: calls.append("own"))
     _, history = dbo.run(*given, every=10, callbacks=[pressing(20)])
     assert (calls, len(history)) == ([30, "own"], 30)
+
+
+def test_a_run_that_resumes_in_the_handler_stops_again_and_repeats_no_callback():
+    seen = []
+
+    def press(state, history):
+        seen.append(len(history))
+        signal.raise_signal(signal.SIGINT)
+        if len(history) == 20:
+            raise dbo.Stop
+
+    options = {"every": 10, "callbacks": [press]}
+    try:
+        dbo.run(walk, KEY, jnp.ones(3), sampler, 50, **options)
+    except KeyboardInterrupt as first:
+        stop = stopped(
+            walk, KEY, first.state, sampler, 50, resume=first.history, **options
+        )
+    _, history = dbo.run(walk, KEY, stop.state, sampler, 50, resume=stop.history)
+    assert (seen, len(history)) == ([10, 20], 20)  # the `Stop` is not lost

@@ -10,20 +10,22 @@ import pytest
 
 import dbojax as dbo
 from dbojax._tracing import cache, constants
-from dbojax.runner import loop
+from dbojax.runner import _chunks
 
 
 @pytest.fixture
 def loops(monkeypatch):
     """The rows of metrics in each loop that is built during the test."""
-    built, chunk = [], loop._chunk
+    built, chunk = [], _chunks._chunk
 
     def counted(*args, **kwargs):
         built.append(args[3])
         return chunk(*args, **kwargs)
 
-    monkeypatch.setattr(loop, "_chunk", counted)
-    monkeypatch.setattr(loop, "_jitted", functools.cache(loop._jitted.__wrapped__))
+    monkeypatch.setattr(_chunks, "_chunk", counted)
+    monkeypatch.setattr(
+        _chunks, "_jitted", functools.cache(_chunks._jitted.__wrapped__)
+    )
     return built
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 
 ACTIVATIONS = {
     "gelu": lambda x: jax.nn.gelu(x, approximate=False),
@@ -190,7 +189,7 @@ def tensors(name: str | os.PathLike, directory: Path, dtype: Any) -> dict[str, A
         files = sorted(set(_json(directory / _INDEX).get("weight_map", {}).values()))
     elif (directory / _INDEX).is_file():  # saving in shards leaves the old file
         message = f"{name} also has shards. As in transformers, `{_WHOLE}` is read."
-        warnings.warn(message, stacklevel=3)
+        _warnings.warn(message)
     directory = fetch(name, files)
     if files == [_WHOLE] and not (directory / _WHOLE).is_file():
         files = sorted(file.name for file in directory.glob("*.safetensors"))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import itertools
 import os
-import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -19,7 +18,7 @@ import numpy as np
 
 from dbojax._applications.language import _pretrained
 from dbojax._applications.language.texts import Text, split_answer
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 from dbojax.base import Tree
 
 __all__ = ["Config", "Model", "load"]
@@ -121,10 +120,9 @@ class Model(NamedTuple):
             lost = int((~mask.any(axis=1)).sum())
             answers = f" {lost} of them lose their whole answer." * (lost > 0)
             more = f" Write `length={longest}`, or `--length {longest}` in the command."
-            warnings.warn(
+            _warnings.warn(
                 f"{cut} of {len(encoded)} texts have more than {length} tokens, and "
-                f"the rest of them is ignored.{answers}{more * (length < longest)}",
-                stacklevel=2,
+                f"the rest of them is ignored.{answers}{more * (length < longest)}"
             )
         return {"tokens": tokens, "mask": mask}
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from dbojax._applications.language import text_files
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 from dbojax.data._decoding import decoded
 from dbojax.data._records import MOST_BYTES
 
@@ -57,7 +56,7 @@ def read(
     _check.that(documents, f"{root} holds no text.{reason}")
     if faults:
         message = f"Skipped {len(faults)} of {len(files)} files in {root}.{reason}"
-        warnings.warn(message, stacklevel=2)
+        _warnings.warn(message)
     return documents
 
 

@@ -8,7 +8,6 @@ import gc
 import json
 import os
 import re
-import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,7 +19,7 @@ from dbojax._applications.language.texts import (
     split_answer,
     whole,
 )
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _warnings
 from dbojax._helpers._text import for_terminal
 from dbojax.data import _records
 from dbojax.data._records import Records, is_conversation
@@ -165,7 +164,7 @@ def load(
     if lost:
         where = f"the first in {records.unit} {lost[0]}"
         message = f"{file}: skipped {len(lost)} records, {where}. They have {fault}."
-        warnings.warn(message, stacklevel=3)
+        _warnings.warn(message)
     ignored = [name for name in records.columns if name not in columns]
     skipped = len(records.rows) - len(texts)
     return Corpus(texts, numbers, records.format, columns, ignored, skipped)
@@ -240,10 +239,9 @@ def _text_column(file: Path, records: Records, named: str | None) -> str:
     _check.that(len(long) == 1, message)
     others = [n for n in prose if n != long[0] and 2 * prose[n] > len(records.rows)]
     if others and long[0] != named:
-        warnings.warn(
+        _warnings.warn(
             f"{file}: the texts are in {long[0]!r}; {_listed(others)} are ignored. "
-            "Name the columns `prompt` and `completion`, or choose with `--column`.",
-            stacklevel=5,
+            "Name the columns `prompt` and `completion`, or choose with `--column`."
         )
     return long[0]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -15,7 +14,7 @@ from dbojax._applications.metagradients import replay
 from dbojax._applications.metagradients.cost import tests_at_once
 from dbojax._applications.metagradients.replay import LOST, all_finite
 from dbojax._applications.metagradients.training import Training
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Tree
 
 _GROWTH = 30  # healthy runs amplify changes of the initial parameters less than this
@@ -89,7 +88,7 @@ def influence(
             "If inputs are large, divide them by their standard deviation."
         )
         message = f"All scores are zero: no sample changes the metrics. {advice}"
-        warnings.warn(message, stacklevel=2)
+        _warnings.warn(message)
     return scores
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import functools
-import warnings
 import weakref
 from collections.abc import Callable
 from typing import NamedTuple
@@ -14,7 +13,7 @@ import numpy as np
 from etils import epath
 from jax.core import Tracer
 
-from dbojax._helpers import _trees
+from dbojax._helpers import _trees, _warnings
 from dbojax._legacy import formats, training_states
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import State, Tree
@@ -56,7 +55,7 @@ def _attempt(path: epath.Path, read: Callable) -> list[np.ndarray] | None:
     except Exception as error:  # damaged files raise all kinds
         if path.exists():
             message = f"{path} is damaged, and is computed again: {error}"
-            warnings.warn(message, stacklevel=2)
+            _warnings.warn(message)
         return None
 
 

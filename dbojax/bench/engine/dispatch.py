@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from dbojax._helpers import _warnings
 from dbojax.bench.engine import parcels, serving
 from dbojax.bench.engine.executors import Worker
 from dbojax.bench.engine.training import lacks_memory
@@ -26,6 +27,7 @@ class Call:
     make: Callable[[], tuple]  # returns the function and its arguments
     context: Callable[[], Any]  # the settings of JAX
     advance: Callable[[int], Any]
+    title: str  # of its row
     result: Any = None
     error: BaseException | None = None  # that the function has raised in a worker
     lost: str = ""  # the cause, if the last of its workers has failed
@@ -35,7 +37,7 @@ class Call:
 
     def here(self) -> None:
         """Make the call in this process."""
-        with self.context():
+        with self.context(), _warnings.about(self.title):
             f, *arguments = self.make()
             self.result, self.error, self.company = f(self.advance, *arguments), None, 1
 
@@ -89,7 +91,7 @@ class Dispatcher:
             made = call.make()
             try:
                 request = worker.request(*made)
-            except Exception as error:
+            except Exception as error:  # a user's object may refuse pickling in any way
                 raise Unsendable(error) from error
         call.began, call.company = time.monotonic(), len(self.workers)
         self.busy[worker] = call, worker.submit(request)
@@ -147,7 +149,10 @@ class Dispatcher:
         for kind, value in events:
             if kind == "steps":
                 call.advance(value)
-            elif kind == "warning":
+            elif kind == "warning" and issubclass(value[1], UserWarning):
+                with _warnings.about(call.title):
+                    _warnings.warn(*value[:2])
+            elif kind == "warning":  # filters hide a library's deprecations by module
                 warnings.warn_explicit(*value, registry=self._warned)
             else:
                 getattr(sys, kind).write(value)

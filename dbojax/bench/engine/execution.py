@@ -111,7 +111,7 @@ class Engine:
                 own = self._nearest(unchecked, worker, last)
                 unchecked.remove(own)
                 make = functools.partial(_check, own.row, own in kept)
-                call = Call(make, own.row.context, lambda steps: None)
+                call = Call(make, own.row.context, lambda steps: None, own.row.title)
                 last[worker] = own.row.tasks
                 calls[call] = own
                 if worker is not None:
@@ -248,7 +248,7 @@ class Engine:
             place = row.group, row.code, own.stored or (), self.store.runs
             return batches.compute, batches.Batch(row.trainer, runs, own.width, *place)
 
-        call = Call(make, row.context, functools.partial(self._advance, own))
+        call = Call(make, row.context, functools.partial(self._advance, own), row.title)
         self._calls[call] = own, numbers
         if row.trainer not in self._seconds and not own.stored:
             self._compiling[own] = _text.for_terminal(row.title)

@@ -16,8 +16,6 @@ from typing import Any
 
 import jax
 
-from dbojax import compressors
-from dbojax.base import Compressor
 from dbojax.bench.engine import own_code, pytrees
 
 _JITTED: Any = type(jax.jit(abs))
@@ -56,7 +54,7 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
     import cloudpickle
 
     parcels: dict[str, bytes] = {}
-    constants, own = _constants(), own_code.modules()
+    own = own_code.modules()
     registered: set[type] = set()  # the classes that are sent with their registration
 
     class Pickler(cloudpickle.Pickler):
@@ -82,7 +80,7 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
 
         def persistent_id(self, obj: Any) -> Any:
             if not isinstance(obj, Shared) or obj is self.top:
-                return constants.get(id(obj))
+                return None
             if obj.token not in known and obj.token not in parcels:
                 parcels[obj.token] = dumps(obj)
             return obj.token
@@ -104,9 +102,6 @@ def unpack(data: bytes, parcels: Mapping[str, bytes], kept: dict[str, Shared]) -
 
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, pid: Any) -> Any:
-            if not isinstance(pid, str):
-                function, *arguments = pid
-                return function(*arguments)
             if pid not in kept:
                 if pid not in parcels:
                     raise Missing
@@ -124,19 +119,6 @@ def _restore(jitted: Any, state: tuple[Any, dict[str, Any]]) -> None:
     vars(jitted).update(state[1])
 
 
-def _constants() -> dict[int, tuple]:
-    """Return by id the compressors that the package knows by identity, as calls."""
-    found: dict[int, tuple] = {
-        id(make()): (_made, make.__name__)
-        for make in (compressors.identity, compressors.blockwise)
-    }
-    for name, module in list(sys.modules.items()):
-        for key, value in vars(module).items() if name.startswith("dbojax.") else ():
-            if isinstance(value, Compressor):
-                found[id(value)] = _constant, name, key
-    return found
-
-
 def _sentinel(node: Any, own: Collection[str]) -> tuple[str, str] | None:
     """Return the module and name of a library's empty node, which may need identity.
 
@@ -147,10 +129,6 @@ def _sentinel(node: Any, own: Collection[str]) -> tuple[str, str] | None:
         return None
     names = getattr(sys.modules.get(module), "__dict__", {})
     return next(((module, name) for name in names if names[name] is node), None)
-
-
-def _made(name: str) -> Compressor:
-    return getattr(compressors, name)()
 
 
 def _constant(module: str, name: str) -> Any:

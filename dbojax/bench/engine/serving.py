@@ -89,11 +89,11 @@ def serve(request: Request) -> Reply:
             f, *arguments = parcels.unpack(request.call, request.parcels, kept)
             result = f(lambda steps: told(("steps", steps)), *arguments)
             return Reply(parcels.pack(result)[0], [], events)
-    except Exception as error:
+    except Exception as error:  # the caller raises it again
         frames: Any = [(*f,)[:3] for f in traceback.extract_tb(error.__traceback__)]
         try:
             parcels.unpack(packed := parcels.pack(error)[0], {}, {})
-        except Exception:
+        except Exception:  # a user's error may fail to unpickle in any way
             packed = parcels.pack(RuntimeError(f"{type(error).__name__}: {error}"))[0]
         return Reply(packed, frames, events)
 

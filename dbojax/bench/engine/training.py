@@ -26,7 +26,7 @@ from dbojax.bench.engine.parcels import Shared
 from dbojax.bench.engine.programs import Program, Traced
 from dbojax.data import _holdout
 from dbojax.runner import batches as batching
-from dbojax.runner.loop import take_step
+from dbojax.runner._chunks import take_step
 from dbojax.solver import _truth
 
 # Bytes of a chunk's batches up to which a program of their own draws them. All methods
@@ -257,7 +257,7 @@ class Trainer(Shared):
         if len(runs) <= self.cache.get("fitting", len(runs)):
             try:
                 return self._train(runs, advance, place(runs))
-            except Exception as error:
+            except (MemoryError, RuntimeError, ValueError) as error:
                 if len(runs) == 1 or not lacks_memory(error):
                     raise
             self.cache["fitting"] = half

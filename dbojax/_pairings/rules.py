@@ -6,21 +6,21 @@ returns the text of a `BiasWarning`, or nothing.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
 from typing import Any
 
 import jax
 import optax
 
-from dbojax._helpers import _probes, _trees
+from dbojax._helpers import _trees, _warnings
 from dbojax._helpers._traits import declared
+from dbojax._pairings import probes
 from dbojax.base import BiasWarning, Channel, Compressor, Oracle, Tree
 
 Rule = Callable[[Tree, int], str | None]
 
-_TOLERANCE = _probes.Errors(bias=5e-3, floor=5e-3, loss=5e-3)
-_EXACT = _probes.Errors(0.0, 0.0, 0.0)
+_TOLERANCE = probes.Errors(bias=5e-3, floor=5e-3, loss=5e-3)
+_EXACT = probes.Errors(0.0, 0.0, 0.0)
 _ALLREDUCE = (
     "With a server, use `dbo.strategies.allreduce`, e.g. over `dbo.channels.ef21`."
 )
@@ -48,7 +48,7 @@ class Descent(optax.GradientTransformationExtraArgs):
 def warn(cause: str | None) -> None:
     """Warn of a cause, if there is one."""
     if cause:
-        warnings.warn(cause, BiasWarning, stacklevel=2)
+        _warnings.warn(cause, BiasWarning)
 
 
 def checker(*rules: Rule) -> Callable[[Tree, int, bool], None]:
@@ -72,7 +72,7 @@ def checker(*rules: Rule) -> Callable[[Tree, int, bool], None]:
 
 def of_optimizer(tx: optax.GradientTransformation, like: Tree, n: int) -> str | None:
     """Judge a transform whose updates are added to a variable."""
-    if _probes.reshapes(tx, like):
+    if probes.reshapes(tx, like):
         return (
             "The optimizer returns updates of other shapes than its directions, so "
             "entries do not move along their own direction. It gets one direction, "
@@ -87,7 +87,7 @@ def of_local_step(
 ) -> str | None:
     """Judge a transform that gets each node's own direction."""
     is_alone = n == 1 or channel.kind == "local"
-    if is_alone or isinstance(tx, Descent) or not _probes.is_nonlinear(tx, like):
+    if is_alone or isinstance(tx, Descent) or not probes.is_nonlinear(tx, like):
         return None
     return (
         f"`{name}` gives each node's own direction to an optimizer that is not linear, "
@@ -124,7 +124,7 @@ def of_submodels(downlink: Compressor | None, like: Tree, n: int) -> str | None:
     if downlink.delta and downlink.delta(size) > 0.99:  # such as half precision
         return None
     # `blockwise(unbiased=True)` declares nothing, and is biased on short vectors.
-    if not downlink.delta and (_probes.distortion(downlink, like) or [0])[0] < 0.02:
+    if not downlink.delta and (probes.distortion(downlink, like) or [0])[0] < 0.02:
         return None
     return (
         f"`downlink` is biased on {size} entries, and compresses the variables "
@@ -135,7 +135,7 @@ def of_submodels(downlink: Compressor | None, like: Tree, n: int) -> str | None:
 
 def of_clipped(downlink: Compressor | None, like: Tree, n: int) -> str | None:
     """Judge the compressor of an x that the clients clip to its bounds."""
-    found = downlink and _probes.distortion(downlink, like)
+    found = downlink and probes.distortion(downlink, like)
     if not found or found[1] < 0.05:
         return None
     return (
@@ -149,7 +149,7 @@ def of_updates(channel: Channel, like: Tree, n: int) -> str | None:
     """Judge the channel of `communicate`, which never exchanges the parameters."""
     if channel.kind in ("server", "local"):
         return of_directions("communicate", channel, like, n)
-    if (_probes.errors(channel, like, n) or _EXACT).bias <= _TOLERANCE.bias:
+    if (probes.errors(channel, like, n) or _EXACT).bias <= _TOLERANCE.bias:
         return None
     return (
         "`communicate` over gossip mixes the updates, but not the parameters. On "
@@ -193,8 +193,8 @@ def _has_error(error: str, channel: Channel, like: Tree, n: int) -> bool:
     links = declared(channel.exchange).codecs
     if links and all(_is_free_of(error, link, size) for link in links):
         return False
-    found = _probes.errors(channel, like, n)
-    if links and size > _probes.ENTRIES and max(found or _EXACT) < 1e-5:
+    found = probes.errors(channel, like, n)
+    if links and size > probes.ENTRIES and max(found or _EXACT) < 1e-5:
         # E.g. `top_k(1000)`, which keeps all entries of the probe.
         return any(
             not _is_free_of(error, link, size) and _squared_error(link, size) > 0.1
@@ -222,7 +222,7 @@ def _squared_error(link: Any, size: int) -> float:
 
 def of_local_projection(name: str, project: Callable, like: Tree, n: int) -> str | None:
     """Judge the projection of a variable that takes local steps."""
-    if n == 1 or not _probes.couples(project, like):
+    if n == 1 or not probes.couples(project, like):
         return None
     return (
         f"`local_steps` miss the optimum wherever the projection of {name} is active, "
@@ -233,7 +233,9 @@ def of_local_projection(name: str, project: Callable, like: Tree, n: int) -> str
 
 def of_projected_y(oracle: Oracle, of_y: Any, of_z: Any) -> str | None:
     """Judge the projections of y and z, each of which may be None."""
-    if not of_y or (oracle.solution == "z" and of_z):
+    of_x, _, calls_of_z = oracle.calls
+    is_minimax = not (any(calls_of_z) or of_x.products or of_x.solves)
+    if not of_y or is_minimax or (oracle.solution == "z" and of_z):
         return None
     return (
         "y is projected, but z ignores that constraint, so the hypergradient is "

@@ -1,7 +1,8 @@
 """Measure what an optimizer, a projection or a channel does to tiny arrays.
 
 Each probe takes the shapes of one node's variable. Its result is None if the part
-cannot run on its own, e.g. with traced settings, fixed shapes or extra arguments.
+cannot run on its own, e.g. with fixed shapes or extra arguments, or if it is unsafe to
+run; see `_computed`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax._helpers import _trees
+from dbojax._helpers import _trees, _warnings
 from dbojax._tracing import cache as programs
 from dbojax._tracing import rules
 from dbojax.base import Channel, Compressor, State, Tree
@@ -30,21 +31,34 @@ _BLOCKS, _EXCHANGES = 16, 2048  # in which top-1 sends each entry several times
 
 
 def optional(probe: Callable[P, T]) -> Callable[P, T | None]:
-    """Let a probe return None in place of any error."""
+    """Let a probe return None if a part fails in it."""
 
     @functools.wraps(probe)
     def attempt(*args: P.args, **kwargs: P.kwargs) -> T | None:
-        try:
+        # Without `jit`, tracing would unroll the thousands of steps of a scan.
+        with _warnings.optional_check(), jax.disable_jit(False):
             return probe(*args, **kwargs)
-        except Exception:  # a fault of the part shows in the real call
-            return None
 
     return attempt
 
 
-def _computed(f: Callable, *args: Tree) -> Tree:
-    """Return ``f(*args)`` in NumPy, also while the caller is traced."""
-    return jax.tree.map(lambda a: np.asarray(a, float), programs.jit(f).now(*args))
+def _computed(f: Callable, *args: Tree, traced: float | None = None) -> Any:
+    """Return ``f(*args)`` in NumPy, also while the caller is traced.
+
+    ``traced`` stands for each traced float that f reads, such as the rate of a sweep.
+    The result is None if another traced value remains, if f has effects, or if it has
+    a ``while_loop``, which may never end on our inputs.
+    """
+
+    def concrete(a: Any) -> Any:
+        is_float = _trees.is_traced(a) and jnp.issubdtype(a.dtype, jnp.floating)
+        return np.full(a.shape, traced, a.dtype) if traced and is_float else a
+
+    program, read = programs.trace(f, *args)
+    read = list(map(concrete, read))
+    if _trees.is_traced(read) or not program.is_harmless:
+        return None
+    return jax.tree.map(lambda a: np.asarray(a, float), program.now(read, *args))
 
 
 def _samples(like: Tree, *front: int) -> Tree:
@@ -102,7 +116,7 @@ def is_nonlinear(tx: optax.GradientTransformation, like: Tree) -> bool:
 
     two = _samples(like, 2, _UPDATES)
     three = jax.tree.map(lambda a: _LARGE * np.stack([*a, a.mean(0)], 1), two)
-    found = jax.tree.leaves(_computed(gaps, three, _samples(like)))
+    found = jax.tree.leaves(_computed(gaps, three, _samples(like), traced=0.5))
     return any(gap > allowed for leaf in found for gap, allowed in leaf.sum(1))
 
 
@@ -122,7 +136,7 @@ def couples(project: Callable[[Tree], Tree], like: Tree) -> bool:
         gap = _trees.difference(project(mixed(a, b)), apart)
         return jnp.any(abs(_trees.ravel(gap)) > 1e-3 * abs(_trees.ravel(apart)))
 
-    return bool(_computed(jax.vmap(gaps), _samples(like, 16, 3)).any())
+    return bool(np.any(_computed(jax.vmap(gaps), _samples(like, 16, 3), traced=0.5)))
 
 
 class Errors(NamedTuple):
@@ -134,8 +148,10 @@ class Errors(NamedTuple):
 
 
 @optional
-def errors(channel: Channel, like: Tree, n: int) -> Errors:
+def errors(channel: Channel, like: Tree, n: int) -> Errors | None:
     """Send three sequences of values from n workers."""
+    if channel.kind != "server" and n > 256:  # a graph cannot be probed with fewer
+        return None
     if _trees.size(like) > ENTRIES:
         like = jax.ShapeDtypeStruct((ENTRIES,), np.float32)
 
@@ -150,13 +166,15 @@ def errors(channel: Channel, like: Tree, n: int) -> Errors:
         return jax.lax.scan(send, start, (keys, factors))[1]
 
     # The errors of two opposite values would cancel, and those of many average out.
-    is_kept = 3 <= n <= 32 if channel.kind == "server" else n <= 256
+    is_kept = 3 <= n <= 32 or channel.kind != "server"
     v = _samples(like, n if is_kept else 8)
     v = jax.tree.map(lambda a: np.stack([a - a.mean(0), 0 * a + a[0], a]), v)
     factors = np.ones((3, _EXCHANGES), np.float32)
     factors[2] = np.pad([0, 1, -0.3, -0.7], (0, _EXCHANGES - 4))
     each = functools.partial(jax.lax.map, lambda given: means(*given))
-    balanced, agreed, pulse = _computed(each, (v, factors))
+    if (found := _computed(each, (v, factors))) is None:
+        return None
+    balanced, agreed, pulse = found
     value = np.concatenate([leaf[1, 0].ravel() for leaf in jax.tree.leaves(v)])
     late = slice(_EXCHANGES // 2, None)
     floor = _floor(agreed[late] - value) / _rms(value)
@@ -164,7 +182,7 @@ def errors(channel: Channel, like: Tree, n: int) -> Errors:
 
 
 @optional
-def distortion(compressor: Compressor, like: Tree) -> tuple[float, float]:
+def distortion(compressor: Compressor, like: Tree) -> tuple[float, float] | None:
     """Return the bias of a compressor and its error, relative to the value.
 
     A short leaf stays a leaf of its own, since ``per_leaf`` would compress it alone.
@@ -181,6 +199,8 @@ def distortion(compressor: Compressor, like: Tree) -> tuple[float, float]:
         return jax.lax.map(error, jax.random.split(jax.random.key(0), _EXCHANGES))
 
     found = jax.tree.leaves(_computed(errors, np.split(flat, short) if short else flat))
+    if not found:
+        return None
     return max(map(_bias, found)) / _rms(flat), max(map(_rms, found)) / _rms(flat)
 
 

@@ -1,0 +1,1 @@
+"""The rules of `BiasWarning`, and the probes that they consult."""

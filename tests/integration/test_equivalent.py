@@ -1,0 +1,34 @@
+"""One method gives one result, however it is run."""
+
+import functools
+import random
+
+import chex
+import pytest
+
+from tests.integration.equivalent import METHODS, WAYS, Program
+from tests.runner.test_interrupts import default_handler  # noqa: F401
+
+pytestmark = pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
+program = functools.lru_cache(1)(Program)  # the ways of a seed share its plain run
+IN_GATE = 7  # programs; they include the five systems
+
+
+def comparisons():
+    """Deal the ways to three programs of each method, so that it meets them all."""
+    for seed in range(3 * len(METHODS)):
+        turn, method = divmod(seed, len(METHODS))
+        first = 3 * ((turn + method) % 3)
+        marks = () if seed < IN_GATE else pytest.mark.slow
+        for way in WAYS[first : first + 3]:
+            name = f"{seed}-{list(METHODS)[method]}-{way.__name__}"
+            yield pytest.param(seed, way, id=name, marks=marks)
+
+
+@pytest.mark.parametrize(("seed", "way"), list(comparisons()))
+def test_two_ways_agree(seed, way):
+    print(drawn := program(seed))
+    drawn.rng = random.Random(seed)
+    found, expected = way(drawn)
+    assert found[1:] == expected[1:]
+    chex.assert_trees_all_close(found.iterates, expected.iterates, rtol=0, atol=1e-9)
