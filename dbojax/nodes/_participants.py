@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -70,7 +71,7 @@ def on_demand(batch: Tree, of_nodes: Callable[[jax.Array], Tree]) -> Tree:
 
 @functools.cache
 def _with_attributes(kind: type) -> type:
-    own = type(kind.__name__, (kind,), {})
+    own: Any = type(kind.__name__, (kind,), {})
     jax.tree_util.register_pytree_node(own, lambda a: (a, None), lambda _, a: kind(*a))
     return own
 

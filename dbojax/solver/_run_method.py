@@ -12,7 +12,7 @@ import numpy as np
 
 from dbojax import _joined, runner
 from dbojax._helpers import _check
-from dbojax._helpers._traits import declare
+from dbojax._helpers._traits import declare, facts
 from dbojax.base import Algorithm, State, Traffic, Variables
 from dbojax.runner import History, batches
 from dbojax.runner._chunks import take_step
@@ -46,11 +46,12 @@ def run_method(
         return take_step(method.step, sampler, t, key, state, prepared.data)
 
     declare(step, joined_state=functools.partial(_joined.joined_state, method.step))
+    declare(step, replicas=facts(method).replicas)
     end, advice = End.BUDGET, ""
     try:
         if done < steps:
             watchers = [Watcher(record.keep)] + [runner.progress()] * progress
-            whole = Algorithm(method.init, step)
+            whole = Algorithm(lambda x, y: state, step)  # it draws its own minibatches
             given = whole, key, state, lambda key, t: done + t, steps - done
             runner.run(
                 *given,

@@ -42,7 +42,8 @@ def test_every_public_name_is_still_there_and_takes_the_same_arguments(release):
         module = importlib.import_module(path)
         for name, old in texts.items():
             new = now(module, name, old)
-            if path.startswith("dbojax.bench"):  # None is False outside of a notebook
+            # None is False outside of a notebook.
+            if path.startswith("dbojax.bench") and "progress=False" in old:
                 new = new.replace(
                     "resume=True, progress=None", "resume=True, progress=False"
                 )

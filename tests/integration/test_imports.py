@@ -18,14 +18,14 @@ PACKAGE = Path(dbojax.__file__).parent
 LAYERS = (
     *(
         "_lazy",
+        "_text",
+        "_warnings",
         "_private_jax",
         "_thread_pool",
         "_convolutions",
         "_files",
-        "_text",
         "_columns",
         "_printing",
-        "_warnings",
         "_unique",
         "_traits",
         "_staging",

@@ -42,6 +42,7 @@ def test_a_wrapper_gets_zeros_for_absent_nodes_on_any_devices():
     chex.assert_trees_all_close(end(method), end(method, place=on_mesh), atol=1e-12)
 
 
+@pytest.mark.usefixtures("failing_checks")  # the probe meets the same error
 def test_participants_pass_through_keywords_or_the_error_names_the_mask():
     plain, wrapped = (
         composed(s, participants=2) for s in (SHARED, wrappers(SHARED)[1])
