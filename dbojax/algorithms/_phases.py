@@ -197,7 +197,8 @@ def check_batch(problem: Problem, state: State, batch: Tree, rounds: int = 1) ->
         outer = batch.outer
     _check.stacked(outer, "batch", n)
     upper, lower = by_level(outer)
-    if outer is not batch and Estimated.within(state.memory):
+    is_estimated = Estimated.within(getattr(state, "memory", ()))
+    if outer is not batch and is_estimated:
         # The inner solver of the estimator gets the inner batches.
         lower = by_level(nodes.one(batch.inner))[1]
     x, y = _joined.split(nodes.one((state.x, state.y)))
@@ -206,4 +207,4 @@ def check_batch(problem: Problem, state: State, batch: Tree, rounds: int = 1) ->
         check_objective(problem.lower, "lower", x, y, nodes.one(lower))
     else:
         message = "This method needs `problem.lower`; `personal` and `fg2u` do without."
-        _check.that(Estimated.within(state.memory), message)
+        _check.that(is_estimated, message)

@@ -166,6 +166,7 @@ def _listed() -> str:
         "methods with a server": methods("server"),
         "federated methods": methods("clients"),
         "single-level methods": methods("server", bilevel=False),
+        "single-level methods over a graph": methods("graph", bilevel=False),
         "compressors": forms(components.COMPRESSORS),
         "graphs": forms(components.GRAPHS, 1),
         "partitions": [

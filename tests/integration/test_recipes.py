@@ -1,4 +1,4 @@
-"""The gallery of `examples/recipes`: solutions, biases, costs, trees and meshes."""
+"""The gallery of `dbojax.recipes`: solutions, biases, costs, trees and meshes."""
 
 import ast
 import inspect
@@ -172,19 +172,74 @@ def test_trees_on_eight_devices_equal_those_on_one(name):
     chex.assert_trees_all_close(one[:3], eight[:3], atol=1e-12)
 
 
-def test_the_gallery_is_tested_short_public_and_on_its_page():
+def test_the_gallery_is_tested_short_public_and_on_its_page(capsys):
     assert len(RECIPES) >= 20
     assert RECIPES.keys() == COSTS.keys() == EXACT.keys() | BIASED.keys()
     page = (ROOT / "docs/howto/recipes.rst").read_text("utf-8")
     assert set(re.findall(r"^   \* - ``(\w+)``", page, re.M)) == RECIPES.keys()
-    for name, recipe in RECIPES.items():
-        source = inspect.getsource(recipe.build)
+    assert sorted(RECIPES) == dbo.recipes.__all__
+    for name, entry in RECIPES.items():
+        recipe = getattr(dbo.recipes, name)
+        assert entry is dbo.bench.METHODS[name]
+        assert entry.factory is recipe
+        source = inspect.getsource(recipe)
         text = ast.parse(source).body[0].body[0]
         lines = source.splitlines()[text.end_lineno :]
         assert len(list(filter(None, lines))) <= 15, name
-        assert re.search(r"[Cc]hecked\s+against", recipe.build.__doc__), name
-    for file in (ROOT / "examples/recipes").glob("*.py"):
-        assert not re.search(r"(\.|import )_(?!replace\b|_)", file.read_text("utf-8"))
+        assert recipe.__doc__.startswith(f"{entry.label}: ")
+        dbo.cite(recipe)
+        cited = capsys.readouterr().out
+        assert re.match(rf"recipes.{name}\n.+ Checked against", cited)
+    for file in ROOT.glob("*/recipes/*.py"):
+        code = file.read_text("utf-8")
+        if file.parts[-3] == "dbojax":  # own modules, argument checks and `repr`
+            own = r"recipes\._|_helpers import _check(, _printing)?\n"
+            code = re.sub(rf"dbojax\.({own})", "", code)
+        assert not re.search(r"(\.|import )_(?!replace\b|_)", code), file
+
+
+def called(name, size, **keywords):
+    recipe = getattr(dbo.recipes, name)
+    common = {"graph": dbo.topology.ring(rows.N), "nodes": rows.N, "upper_step": size}
+    takes = inspect.signature(recipe).parameters
+    given = {key: value for key, value in common.items() if key in takes}
+    return recipe(rows.PROBLEM, lower_step=size, **given, **keywords)
+
+
+@pytest.mark.filterwarnings("ignore:y is shared:dbojax.BiasWarning")
+@pytest.mark.parametrize("name", cases(RECIPES, gate=("lead_penalty",)))
+def test_another_step_size_compiles_nothing(name, compilations):
+    first = rows.run(called(name, 0.05), 2)
+    compilations.clear()
+    second = rows.run(method := called(name, 0.02), 2)
+    assert not compilations
+    assert (first.y["w"] != second.y["w"]).all()
+    assert repr(method).startswith(f"{name}(")
+
+
+@pytest.mark.parametrize(
+    "name", cases(["amigo", "stocbio", "f2sa", "dsgda_gt"], gate=("amigo",))
+)
+def test_a_schedule_counts_steps_and_not_inner_rounds(name):
+    constant, scheduled = (
+        rows.run(called(name, size, inner_steps=3), 2)
+        for size in (0.0625, lambda t: jnp.where(t < 2, 0.0625, 0.0))
+    )
+    chex.assert_trees_all_close(constant[:3], scheduled[:3], atol=1e-12)
+
+
+def test_a_setting_without_an_upper_step_freezes_x():
+    state = rows.run(server.amigo.build(setting(rows.PROBLEM, rows.N, 0, 0.1)), 2)
+    chex.assert_trees_all_equal(state.x, rows.START[0])
+
+
+@pytest.mark.parametrize(
+    "case", ["sldbo radius", "srba period", "stocbio terms", "diamond delay"]
+)
+def test_an_error_names_the_keyword(case):
+    name, keyword = case.split()
+    with pytest.raises(ValueError, match=f"`{keyword}` must be"):
+        called(name, 0.1, **{keyword: 0})
 
 
 @pytest.mark.slow
@@ -197,7 +252,7 @@ def test_the_gallery_is_tested_short_public_and_on_its_page():
         ("classification", "one_level.py:lead one_level.py:dasha"),
     ],
 )
-def test_the_benchmark_takes_them_by_name(task, names):
+def test_the_benchmark_takes_them_by_path(task, names):
     methods = [f"{ROOT}/examples/recipes/{name}" for name in names.split()]
     sizes = dict.fromkeys(methods, (0.1, 0.05))
     options = {"steps": 40, "seeds": 1, "nodes": 4, "controls": "none", "jobs": 1}

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from dbojax import recipes
 from dbojax._helpers import _check
 from dbojax.base import Compressor
 from dbojax.bench import _names
@@ -82,6 +83,8 @@ class Entry:
         """False if the experiment's consensus step is known to have no effect."""
         if self.method not in METHODS.values():
             return True
+        if self.method.factory in (recipes.lead, recipes.deepsqueeze):  # also if dense
+            return "gamma" not in self.keywords
         is_compressed = self.method.network == "graph" and self.compressor is not None
         return (
             is_compressed and bool(self.method.tuned) and "gamma" not in self.keywords
