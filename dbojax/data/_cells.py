@@ -36,6 +36,7 @@ _DAYS = [
 _TIMES = "%H:%M", "%H:%M:%S", "%I:%M %p", "%I:%M:%S %p"
 _DATES = [*_DAYS, *_TIMES, *(f"{day} {time}" for day in _DAYS for time in _TIMES)]
 _ISO = "ISO 8601"
+_KEY_BYTES = 32  # of a UUID or a hash, at most
 _YEAR_1000 = -354_285  # in days; `strptime` also takes "12" for the year 12
 
 
@@ -67,6 +68,28 @@ def strings(cells: Cells) -> Cells:
     except pa.ArrowException:  # lists, structures or bytes
         texts = ["" if cell is None else str(cell) for cell in cells.to_pylist()]
         return pa.chunked_array([texts], pa.string())
+
+
+def joined(columns: Iterable[Cells]) -> Cells:
+    """Concatenate columns of any types, as strings."""
+    chunks = [chunk for cells in columns for chunk in strings(cells).chunks]
+    return pa.chunked_array(chunks, pa.string())
+
+
+def is_opaque(cells: Cells) -> bool:
+    """Return whether a column holds structures, or long bytes that are no text."""
+    if cells.null_count == len(cells):
+        return False
+    if pa.types.is_nested(cells.type):
+        is_list = hasattr(cells.type, "value_type") and not pa.types.is_map(cells.type)
+        return not is_list or is_opaque(pc.list_flatten(cells))
+    if "binary" not in str(cells.type):
+        return False
+    cells = cells.drop_null().cast(pa.large_binary())
+    with contextlib.suppress(pa.ArrowInvalid):
+        if not matches(cells.cast(pa.large_string()), r".*[\x00-\x08].*").any():
+            return False
+    return pc.max(pc.binary_length(cells)).as_py() > _KEY_BYTES
 
 
 def distinct(cells: Cells) -> tuple[Cells, np.ndarray]:
@@ -206,6 +229,13 @@ def dates(
             reason = "whose day or month may come first. Save dates as 2024-01-31"
             raise AmbiguityError(differs[codes].argmax(), reason)
     return Values(days[codes], forms[0])
+
+
+def in_iso(found: Values) -> Cells:
+    """Return the cells of dates or times of day in ISO 8601."""
+    seconds = pa.array(np.round(found.values * 86400), from_pandas=True).cast("int64")
+    form = "%H:%M:%S" if found.notation in _TIMES else "%Y-%m-%d %H:%M:%S"
+    return strings(pa.chunked_array([pc.strftime(seconds.cast("timestamp[s]"), form)]))
 
 
 def date_readings(texts: Cells) -> dict[str, np.ndarray]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from dbojax.data._contents import listed
 
 TRAIN, TEST, VALIDATION = range(3)
-_PARTS = "train(ing)?", "test(ing)?", "val|valid|validation|dev|eval|evaluation"
+PARTS = "train(ing)?", "test(ing)?", "val|valid|validation|dev|eval|evaluation"
 _AFFIXED = r"(.*[\W_])?({})([\W_]?(set|data|images|\d+))?"  # seg_train, test_set
 _WRAPPERS = {"images", "image", "imgs", "img"}
 _OF_SYSTEMS = ".", "__MACOSX", "Thumbs.db", "desktop.ini"
@@ -84,7 +84,7 @@ def skipped(names: Collection[PurePosixPath], reason: str) -> list[str]:
 
 def part_of(name: str, affixed: bool = True) -> int | None:
     """Return the part that a name stands for."""
-    forms = (_AFFIXED.format(words) if affixed else words for words in _PARTS)
+    forms = (_AFFIXED.format(words) if affixed else words for words in PARTS)
     fitting = (part for part, f in enumerate(forms) if re.fullmatch(f, name.lower()))
     return next(fitting, None)
 

@@ -6,8 +6,11 @@ column *shows* one if its cells allow no other, and is *ambiguous* if they allow
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -16,11 +19,14 @@ from dbojax.data import _cells
 from dbojax.data._arrow import pa
 from dbojax.data._cells import Cells, matches, pc
 from dbojax.data._columns import Column
-from dbojax.data.table_files import Table, cells_of, marks_of
+from dbojax.data._encoder import each_column
+from dbojax.data.table_files import Table, cells_of, marks_of, with_column
 
 _MARKS = {".", ","}
 _FIRST_ROWS = 64  # usually enough to show a spelling
 _DAY = r"\d\d?[/-]\d\d?[/-]\d\d(\d\d)?( .*)?"
+
+_Place = tuple[int, str]  # the number of a table, and a column's name in it
 
 
 class _Allowed(NamedTuple):
@@ -174,3 +180,83 @@ def _note(table: Table, name: str, row: int, spelling: str) -> str:
         first = "day" if spelling.startswith("%d") else "month"
         how = f"the {first} first. Save dates as 2024-01-31"
     return f"{table.cell(name, row)}, which is ambiguous and was read with {how}."
+
+
+def of_clients(
+    tables: Sequence[Table], ignore: Collection[str], notes: list[str]
+) -> list[Table]:
+    """Return tables that spell each column alike, so that their cells can be joined.
+
+    An ambiguous column follows its table's other columns, or else the other tables.
+    """
+    tables, columns = list(tables), _irregular(tables, ignore)
+    allowed: list[dict[str, _Allowed]] = [{} for _ in tables]
+    for i, name in itertools.chain(*columns):
+        allowed[i][name] = _allowed(cells_of(tables[i], name))
+    shown = [_shown(own) | marks_of(t) for own, t in zip(allowed, tables, strict=True)]
+    for column in columns:
+        spelled = {(i, name): shown[i].get(name, "") for i, name in column}
+        usual = {*spelled.values()}
+        for i, name in column:
+            both, row = allowed[i][name]
+            choices = both & {*shown[i].values()}, both & usual
+            choice = next((min(each) for each in choices if len(each) == 1), "")
+            if choice and not spelled[i, name]:
+                spelled[i, name] = choice
+                if not (choice == "." and "." in _text(tables[i], name, row)):
+                    notes.append(_note(tables[i], name, row, choice))
+        _respell(tables, spelled)
+    return tables
+
+
+def _irregular(tables: Sequence[Table], ignore: Collection[str]) -> list[list[_Place]]:
+    """Return the columns that may hold numbers or dates in several notations.
+
+    Only these are parsed table by table, which is ten times slower for small tables.
+    """
+    columns = defaultdict(dict)
+    for i, table in enumerate(tables):
+        names = dict.fromkeys(table.columns)
+        for name in ignore:
+            with contextlib.suppress(ValueError):  # a test table may lack it
+                names.pop(table.name_of(name), None)
+        for name, cells in each_column(table, names, lambda _, cells: cells).items():
+            columns[name.casefold()][i, name] = cells
+    wordless, marks = [], set()
+    for column in columns.values():
+        texts = _cells.distinct(_cells.joined(column.values()))[0]
+        is_word = matches(texts, r"\D*")
+        if all(map(_cells.is_missing, texts.filter(is_word).to_pylist())):
+            wordless.append((list(column), texts.filter(~is_word)))
+            marks |= {m for m in _MARKS if matches(texts, rf"[^{m}]*[{m}]\d+").any()}
+    plain = _cells.NUMBER.replace(r"\.", f"[{min(marks, default='.')}]")
+    plain = plain if len(marks) < 2 else r"-?\d+"
+    return [places for places, texts in wordless if not matches(texts, plain).all()]
+
+
+def _respell(tables: list[Table], spelled: Mapping[_Place, str]) -> None:
+    """Read a column in each table, and replace it if the tables' notations differ."""
+    found = {(i, n): _values(tables[i], n, own) for (i, n), own in spelled.items()}
+    found = {place: values for place, values in found.items() if values}
+    whole = _cells.joined(cells_of(tables[i], name) for i, name in found)
+    spellings = {*spelled.values()} - {""}
+    texts, mark = _cells.distinct(whole)[0], min(spellings & _MARKS, default="")
+    fits = _cells.with_mark(texts, mark or ".") or _cells.date_readings(texts)
+    for (i, name), values in found.items():
+        if fits and len(spellings) < 2:
+            new = cells_of(tables[i], name), mark
+        elif isinstance(values.notation, str):
+            new = _cells.in_iso(values), ""
+        else:
+            new = pa.chunked_array([pa.array(values.values, from_pandas=True)]), "."
+        tables[i] = with_column(tables[i], name, *new)
+
+
+def _values(table: Table, name: str, spelling: str) -> _cells.Values | None:
+    """Return a column of numbers or dates; an error names an ambiguous cell."""
+
+    def read(_: str, cells: Cells) -> _cells.Values | None:
+        numbers = _cells.numbers(cells, mark=spelling)
+        return numbers or _cells.dates(*_cells.distinct(cells), order=spelling)
+
+    return each_column(table, [name], read)[name]

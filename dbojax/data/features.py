@@ -254,5 +254,6 @@ def _clients(tables: Sequence[Table], name: str) -> list[np.ndarray]:
     for table in tables:
         if name.casefold() in map(str.casefold, table.columns):
             numbers = _columns.numbered(cells_of(table, table.name_of(name)), known)
-            found.append(np.array([*known.values(), ""], object)[numbers])
+            if name != CLIENT or (numbers >= 0).any():  # else all share the test rows
+                found.append(np.array([*known.values(), ""], object)[numbers])
     return found

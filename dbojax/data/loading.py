@@ -12,7 +12,7 @@ import numpy as np
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_terminal
 from dbojax.data import (
-    _directories,
+    _client_tables,
     catalog,
     features,
     formats,
@@ -26,8 +26,6 @@ from dbojax.data.features import LabelType
 from dbojax.data.formats import Labeled
 
 __all__ = ["load", "names", "read"]
-
-_TABLES = ".csv", ".tsv", ".tab", ".parquet", ".pq", ".xlsx", ".xls"
 
 
 def names() -> list[str]:
@@ -108,7 +106,8 @@ def read(
         test: see :func:`load`.
         clients: ``"column:NAME"`` for a column of a table, which is then no feature;
             ``"qid"`` for a LIBSVM file; or ``"directory"`` if ``source`` holds a
-            directory of images or of tables, or one table, for each client.
+            directory of images or of tables, or one table, for each client. Tables
+            such as ``a_test.csv`` or ``test/a.csv`` are the test data of client a.
 
     Examples:
         >>> print(read("digits"))
@@ -171,7 +170,8 @@ def _tables(
         "directory with the tables of each client.",
     )
     if path.is_dir():
-        tables, column = _client_tables(path, label), table_files.CLIENT
+        tables = _client_tables.read(path, label, ignore, paths[1:])
+        column = table_files.CLIENT
         _check.that(len(tables) + len(paths) < 4, f"{path} has its own `test` tables.")
     else:
         codes = [label, column] if column else [label]
@@ -180,24 +180,8 @@ def _tables(
     return features.contents(tables, label, ignore, label_type, column)
 
 
-def _client_tables(path: Path, label: str) -> list[table_files.Table]:
-    """Join the tables a.csv or a/*.csv of all clients; a/test.csv holds test data."""
-    with _directories.files(path) as files:
-        found = [name for name in files if _is_table(Path(name))]
-    _check.that(found, f"{path} has no tables. Leave out `label` for images.")
-    parts: dict[bool, list] = {False: []}
-    for name in found:
-        client, *below = *name.parts[:-1], name.name.partition(".")[0]
-        is_test = _directories.TEST in map(_directories.part_of, below)
-        parts.setdefault(is_test, []).append((path / name, client))
-    _check.that(parts[False], f"{path} has only test tables.")
-    train, *test = (table_files.joined(path, part, label) for part in parts.values())
-    notes = _directories.skipped(files.keys() - found, "that are no tables")
-    return [train._replace(notes=(*train.notes, *notes)), *test]
-
-
 def _is_table(path: Path) -> bool:
-    return any(suffix.lower() in _TABLES for suffix in path.suffixes)
+    return any(suffix.lower() in _client_tables.SUFFIXES for suffix in path.suffixes)
 
 
 def _without_table(

@@ -110,9 +110,16 @@ def renamed(table: Table, names: Sequence[str]) -> Table:
     return table._replace(columns=_Columns(columns, marks))
 
 
-def joined(path: Path, files: Sequence[tuple[Path, str]], label: str) -> Table:
-    """Read and join the tables of clients, whose names make the column `CLIENT`."""
-    tables, values = [read(file, label) for file, _ in files], [v for _, v in files]
+def with_column(table: Table, name: str, cells: Cells, mark: str) -> Table:
+    """Return a table with other cells in a column, and their decimal mark, if any."""
+    columns = {own: cells_of(table, own) for own in table.columns} | {name: cells}
+    marks = marks_of(table) | ({name: mark} if mark else {})
+    return table._replace(columns=_Columns(columns, marks))
+
+
+def joined(path: Path, clients: Sequence[tuple[Table, str]]) -> Table:
+    """Join the tables of clients, whose names make the column `CLIENT`."""
+    tables, values = zip(*clients, strict=True)
     first, sizes = tables[0], [len(table.lines) for table in tables]
     for table in tables:
         _check.that(
@@ -120,20 +127,17 @@ def joined(path: Path, files: Sequence[tuple[Path, str]], label: str) -> Table:
             f"{table.path} has the columns {list(table.columns)[:20]}, and "
             f"{first.path} has {list(first.columns)[:20]}. All need the same.",
         )
-    columns = {}
+    columns, marks = {}, {}
     for name in first.columns:
-        parts = (_cells.strings(cells_of(t, t.name_of(name))) for t in tables)
-        chunks = [chunk for part in parts for chunk in part.chunks]
-        columns[name] = pa.chunked_array(chunks, pa.string())
+        columns[name] = _cells.joined(cells_of(t, t.name_of(name)) for t in tables)
+        if len(own := {marks_of(t).get(t.name_of(name)) for t in tables} - {None}) == 1:
+            marks[name] = own.pop()
     numbers = np.repeat(np.arange(len(tables)), sizes)
     columns[CLIENT] = pa.chunked_array([values]).take(numbers)
     lines = np.concatenate([table.lines for table in tables])
     notes = tuple(note for table in tables for note in table.notes)
     paths = np.array([table.path for table in tables], object)[numbers]
-    typed = (n for n in first.columns if all(n in marks_of(t) for t in tables))
-    return Table(
-        path, _Columns(columns, dict.fromkeys(typed, ".")), lines, notes, paths
-    )
+    return Table(path, _Columns(columns, marks), lines, notes, paths)
 
 
 def read(
@@ -377,8 +381,11 @@ def _typed(path: Path, names: list[str], columns: list, rows: int) -> Table:
             marks[names[place]] = "."
         if pa.types.is_time(column.type):  # no notation has fractions of a second
             column = column.cast(pa.time32("s"), safe=False)
-        is_float = pa.types.is_floating(column.type)
-        columns[place] = column.cast("float64") if is_float else _cells.strings(column)
+        if pa.types.is_floating(column.type):
+            column = column.cast("float64")
+        elif not _cells.is_opaque(column):  # those are refused unless they are ignored
+            column = _cells.strings(column)
+        columns[place] = column
     return _table(path, names, columns, np.arange(1, rows + 1), [], marks)
 
 

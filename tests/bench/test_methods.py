@@ -36,19 +36,19 @@ def test_a_method_is_traced_or_refused_with_its_reason(name, batch_size):
         parts = traced()
         state, costs = parts.step.results
         assert jax.tree.structure(state) == jax.tree.structure(parts.init.results)
-        assert costs["traffic"].total > 0
+        assert (costs["traffic"].total == 0) == (name == "unrolled_alone")
 
 
 @pytest.mark.parametrize(
-    ("task", "name", "sizes"),
+    ("task", "model", "name", "sizes"),
     [
-        ("classification", "adam_local+none", (0, 0.03)),
-        ("coefficients", "lead_penalty", (0.1, 0.3)),
+        ("classification", "linear", "adam_local+none", (0, 0.03)),
+        ("coefficients", None, "lead_penalty", (0.1, 0.3)),
     ],
 )
-def test_a_method_learns_by_its_name_on_minibatches(task, name, sizes):
+def test_a_method_learns_by_its_name_on_minibatches(task, model, name, sizes):
     experiment = bench.Experiment(
-        task=task, model="linear", methods=[name], step_sizes={name: sizes}, steps=60,
+        task=task, model=model, methods=[name], step_sizes={name: sizes}, steps=60,
         batch_size=32, evaluations=1, seeds=1, jobs=1, controls="none",
     )  # fmt: skip
     [outcome] = bench.run(experiment).comparisons[0].outcomes

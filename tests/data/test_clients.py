@@ -1,6 +1,8 @@
 """Natural clients: from a column, from directories, or from LIBSVM's qid."""
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from dbojax import data
@@ -69,3 +71,131 @@ def test_a_clients_tables_have_parts_and_their_own_lines(tmp_path):
     (tmp_path / "b/train.csv").write_text("1.5,no\n3 kg,yes\n")
     with pytest.raises(ValueError, match=r"b.train\.csv, line 2"):
         data.read(tmp_path, label=-1, clients="directory")
+
+
+def folder(path, tables):
+    for name, text in tables.items():
+        (path / name).parent.mkdir(parents=True, exist_ok=True)
+        (path / name).write_text(text)
+    return path
+
+
+def numbered(path, names):
+    """Write tables whose x is their position in `names`."""
+    return folder(path, {n: f"x,y\n{i},a\n{i},b\n" for i, n in enumerate(names)})
+
+
+def read(path, **options):
+    return data.read(path, label="y", clients="directory", **options)
+
+
+# Each table's client. "?" marks test data, "*" those of all, and "-" is left out.
+LAYOUTS = {
+    "c_1_train c_1_test c_2_train c_2_test": "c_1 ?c_1 c_2 ?c_2",
+    "train/0 train/1 test/0 test/1": "0 1 ?0 ?1",
+    "a b test": "a b ?*",
+    "a/train_a a/test_a b/train_b b/test_b": "a ?a b ?b",
+    "st.anna st.georg west": "st.anna st.georg west",
+    "10.0.0.1 10.0.0.2 1.1 1.10": "10.0.0.1 10.0.0.2 1.1 1.10",
+    "a/2023 a/2024 a/test/2025 b/2024": "a a ?a b",
+    "a A-Test b": "a ?a b",
+    "a.train a.val a.test b.train c.test": "a a ?a b ?",
+    "siteATrain siteATest TrainB TestB train3 test3": "siteA ?siteA B ?B 3 ?3",
+    "train/train_0 train/train_1 test/test_0": "0 1 ?0",
+    "Training/a/1 Training/a/2 Training/b/1 test_set/b/1": "a a b ?b",
+    "train/0 train/1 test validation": "0 1 ?* -",
+    "a_train/rows a_test/rows b_train/rows": "a ?a b",
+    "a_train/train a_test/test b_train/train": "a ?a b",
+    "a/rows b/rows test/rows val/rows": "a b ?* -",
+    "test_lab val_d_oise attest train_hub": "test_lab val_d_oise attest train_hub",
+    "test_lab/train test_lab/test b/train": "test_lab ?test_lab b",
+    "train/test_lab test/test_lab train/b": "test_lab ?test_lab b",
+    "train_val_d_oise test_val_d_oise train_b": "val_d_oise ?val_d_oise b",
+    "a/blood_test_results b/blood_test_results": "a b",
+    "blood_test urine_test": "blood_test urine_test",
+    "dev/rows prod/rows": "dev prod",
+    "bus car train": "bus car train",
+}
+
+
+@pytest.mark.parametrize(("names", "expected"), LAYOUTS.items())
+def test_paths_give_the_clients_and_the_parts(tmp_path, names, expected):
+    found = read(numbered(tmp_path, [f"{name}.csv" for name in names.split()]))
+    places = dict(zip(found.train.inputs[:, 0], found.clients, strict=True))
+    for row, [x] in enumerate(found.test.inputs if found.test else ()):
+        assert x not in found.train.inputs
+        places[x] = (
+            "?*" if found.test_clients is None else f"?{found.test_clients[row]}"
+        )
+    assert [places.get(i, "-") for i in range(len(names.split()))] == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("names", "message"),
+    [
+        ("a.csv b.csv global_test.csv", "global_test.csv may be a client or test data"),
+        ("train.csv test.csv", "train.csv names no client"),
+        ("a/test.csv b/test.csv", "only test tables"),
+    ],
+)
+def test_an_unclear_layout_is_refused(tmp_path, names, message):
+    with pytest.raises(ValueError, match=message):
+        read(numbered(tmp_path, names.split()))
+
+
+def test_a_given_test_table_and_a_readme_are_no_clients(tmp_path):
+    numbered(tmp_path, ["p.a.data", "p.b.data", "new.data", "README.txt"])
+    found = read(tmp_path, test=tmp_path / "new.data")
+    assert set(found.clients) == {"p.a", "p.b"}
+    assert found.test.inputs.tolist() == [[2], [2]]
+    assert "README.txt" in str(found)
+
+
+def sites(path, *columns):
+    """Write a table for each "first second other": two cells of x, and one of z."""
+    text = "x;z;y\n{0};{2};a\n{1};{2};b\n"
+    return folder(
+        path, {f"{i}.csv": text.format(*c.split()) for i, c in enumerate(columns)}
+    )
+
+
+@pytest.mark.parametrize(
+    ("columns", "values"),
+    [
+        (["1.5 2.5 0", "1,5 1.000,5 0", "3 ? 0"], [1.5, 2.5, 1.5, 1000.5, 3, 2.5]),
+        (["1.5 2.5 0.5", "1,250 2,500 0,5"], [1.5, 2.5, 1.25, 2.5]),
+        (["900 800 0.5", "1.250 2.500 0,5"], [900, 800, 1250, 2500]),
+        (["1,5 2,5 0", "1,250 2,500 0"], [1.5, 2.5, 1.25, 2.5]),
+        (["1970-01-02 ? 0", "04.01.1970 01.02.1970 0"], [1, 3, 3, 31]),
+        (["13/01/1970 01/02/1970 0", "01/13/1970 01/02/1970 0"], [12, 31, 12, 1]),
+        (["13/01/1970 01/02/1970 0", "02/01/1970 01/02/1970 0"], [12, 31, 1, 31]),
+        (["06:00 12:00 0", "18:00:00 03:00:00 0"], [0.25, 0.5, 0.75, 0.125]),
+    ],
+)
+def test_each_client_has_its_own_notation(tmp_path, columns, values):
+    assert read(sites(tmp_path, *columns)).train.inputs[:, 0].tolist() == values
+
+
+def test_an_ambiguous_cell_of_a_client_is_named_unless_it_is_ignored(tmp_path):
+    sites(tmp_path, "1970-01-02 1970-01-03 0", "02/01/1970 01/02/1970 1")
+    with pytest.raises(ValueError, match=r"1\.csv, line 2.* day or month"):
+        read(tmp_path)
+    assert read(tmp_path, ignore=["X"]).feature_names == ["z"]
+
+
+IMAGE = b"\x89PNG a few words" * 4
+
+
+@pytest.mark.parametrize(
+    "cell", [{"bytes": IMAGE}, IMAGE, [IMAGE], bytes(64)], ids=type
+)
+def test_parquet_structures_and_binary_data_are_no_text(tmp_path, cell):
+    columns = {"image": [None, cell, cell, cell], "y": [0, 1, 0, 1]}
+    columns["key"] = [bytes([255, i] * 8) for i in range(4)]
+    columns["kind"] = [b"a" * 40, b"b"] * 2
+    pq.write_table(pa.table(columns), file := tmp_path / "a.parquet")
+    for path, clients in (file, None), (tmp_path, "directory"):
+        with pytest.raises(ValueError, match=r"line 2: column 'image'.* binary data"):
+            data.read(path, label="y", clients=clients)
+        found = data.read(path, label="y", clients=clients, ignore=["image"])
+        assert found.feature_names == ["kind=" + "a" * 40, "kind=b"]
