@@ -14,6 +14,7 @@ from dbojax._helpers import _check
 from dbojax.data import _cells
 from dbojax.data._cells import AmbiguityError, Cells, matches, pc
 
+SHORT_YEARS = "two-digit years, read as 1969 to 2068"
 _WORDS_OF_TEXT = 3  # a column whose cells have more words on average is text
 _FEW = 12  # so many numbers or amounts may be names of categories, as in 1, 2, "3+"
 # Numbers with units, currencies or separators, and dates in no known form.
@@ -75,7 +76,7 @@ class Column(NamedTuple):
             return _cells.numbers(cells, tuple(self.notation), spelled)
 
         values, notation = read(cells) or (_only_gaps(cells, read), None)
-        notes = ["two-digit years, read as 1969 to 2068"] * ("%y" in str(notation))
+        notes = [SHORT_YEARS] if "%y" in str(notation) else []
         if (gaps := np.isnan(values)).any():
             notes += [f"{gaps.sum()} missing, filled with the median {self.median:g}"]
             values = np.where(gaps, self.median, values)

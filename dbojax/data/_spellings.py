@@ -18,7 +18,7 @@ import numpy as np
 from dbojax.data import _cells
 from dbojax.data._arrow import pa
 from dbojax.data._cells import Cells, matches, pc
-from dbojax.data._columns import Column
+from dbojax.data._columns import SHORT_YEARS, Column
 from dbojax.data._encoder import each_column
 from dbojax.data.table_files import Table, cells_of, marks_of, with_column
 
@@ -205,7 +205,7 @@ def of_clients(
                 spelled[i, name] = choice
                 if not (choice == "." and "." in _text(tables[i], name, row)):
                     notes.append(_note(tables[i], name, row, choice))
-        _respell(tables, spelled)
+        _respell(tables, spelled, notes)
     return tables
 
 
@@ -230,11 +230,14 @@ def _irregular(tables: Sequence[Table], ignore: Collection[str]) -> list[list[_P
             wordless.append((list(column), texts.filter(~is_word)))
             marks |= {m for m in _MARKS if matches(texts, rf"[^{m}]*[{m}]\d+").any()}
     plain = _cells.NUMBER.replace(r"\.", f"[{min(marks, default='.')}]")
-    plain = plain if len(marks) < 2 else r"-?\d+"
+    if len(marks) > 1:
+        plain = r"-?\d+"
     return [places for places, texts in wordless if not matches(texts, plain).all()]
 
 
-def _respell(tables: list[Table], spelled: Mapping[_Place, str]) -> None:
+def _respell(
+    tables: list[Table], spelled: Mapping[_Place, str], notes: list[str]
+) -> None:
     """Read a column in each table, and replace it if the tables' notations differ."""
     found = {(i, n): _values(tables[i], n, own) for (i, n), own in spelled.items()}
     found = {place: values for place, values in found.items() if values}
@@ -247,6 +250,8 @@ def _respell(tables: list[Table], spelled: Mapping[_Place, str]) -> None:
             new = cells_of(tables[i], name), mark
         elif isinstance(values.notation, str):
             new = _cells.in_iso(values), ""
+            if "%y" in values.notation:
+                notes.append(f"In {tables[i].path.name}, {name!r} has {SHORT_YEARS}.")
         else:
             new = pa.chunked_array([pa.array(values.values, from_pandas=True)]), "."
         tables[i] = with_column(tables[i], name, *new)

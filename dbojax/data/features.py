@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
@@ -79,7 +80,7 @@ def contents(
 
     def fit(name: str, cells: Cells) -> Any:
         if name == label:
-            return _labels(cells, label_type, spelled.get(name, ""))
+            return _labels(cells, label_type, spelled.get(name, ""), train.files)
         return _columns.fit(name, cells, spelled.get(name, ""))
 
     columns = each_column(train, [label, *names], fit, [label])
@@ -151,7 +152,7 @@ def _with_values(table: Table, names: list[str | None], notes: list[str]) -> Tab
     return table
 
 
-def _labels(cells: Cells, kind: LabelType | None, mark: str) -> _Labels:
+def _labels(cells: Cells, kind: LabelType | None, mark: str, files: Any) -> _Labels:
     """Read the labels as numbers, unless they are names or that would merge codes."""
     if found := _cells.numbers(cells, mark=mark):
         labels, notation = found
@@ -159,10 +160,11 @@ def _labels(cells: Cells, kind: LabelType | None, mark: str) -> _Labels:
             raise AmbiguityError(gaps.argmax(), "among numbers. Leave the cell empty")
         kind = kind or _guessed_type(labels)
         if kind == "number":
-            _check_targets(labels)
+            _check_totals(labels, files)
             return _Labels(labels, kind, notation, {})
         if spellings := _class_names(cells, labels):
             _check_classes(labels)
+            _check_totals(labels, files)
             return _Labels(labels, kind, notation, spellings)
     texts, codes = _cells.distinct(cells)
     if kind == "number":
@@ -199,13 +201,17 @@ def _guessed_type(numbers: np.ndarray) -> LabelType:
     return "number" if many or (numbers[:-1] % 1).any() else "class"
 
 
-def _check_targets(numbers: np.ndarray) -> None:
-    for row in (0, len(numbers) - 1):
-        value, others = numbers[row], np.delete(numbers, row)
+def _check_totals(numbers: np.ndarray, files: Any) -> None:
+    """Reject a file's first or last label if it is the sum of the others."""
+    starts = [] if files is None else np.flatnonzero(files[1:] != files[:-1]) + 1
+    tables = np.split(np.arange(len(numbers)), starts)
+    usual = np.concatenate([numbers[rows[1:-1]] for rows in tables])
+    for rows, end in itertools.product(tables, (0, -1)):
+        value, others = numbers[rows[end]], np.delete(numbers[rows], end)
         is_sum = len(others) > 3 and np.isclose(value, others.sum(), 1e-4, 0)
-        if is_sum and value and value not in others:
+        if is_sum and value and value not in others and value not in usual:
             reason = "the sum of all other rows. Delete the row of totals"
-            raise AmbiguityError(row, reason)
+            raise AmbiguityError(rows[end], reason)
 
 
 def _single_rows(labels: np.ndarray) -> np.ndarray:

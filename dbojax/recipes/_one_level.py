@@ -26,8 +26,9 @@ def _published(
 ) -> tuple:
     """Send each node's compressed v to its neighbors; return it and its traffic."""
     message = nodes.vmap(compressor.compress)(nodes.keys(key, v), v)
-    read = partial(compressor.decompress, like=nodes.one(v))
-    return mixing.publish(mix, message, read), mix.traffic(message)
+    like = nodes.one(v)
+    sent = mixing.publish(mix, message, lambda own: compressor.decompress(own, like))
+    return sent, mix.traffic(message)
 
 
 @_printing.as_call

@@ -183,6 +183,23 @@ def test_an_ambiguous_cell_of_a_client_is_named_unless_it_is_ignored(tmp_path):
     assert read(tmp_path, ignore=["X"]).feature_names == ["z"]
 
 
+def test_the_report_tells_how_doubtful_cells_were_read(tmp_path):
+    sites(tmp_path, "1970-01-02 1970-01-03 1.000,5", "02.01.70 03.01.70 1,250")
+    notes = " ".join(read(tmp_path).notes)
+    assert "In 1.csv, 'x' has two-digit years" in notes
+    assert "'1,250', which is ambiguous and was read with ','" in notes
+
+
+@pytest.mark.parametrize("label_type", ["class", "number"])
+def test_totals_are_found_below_any_client(tmp_path, label_type):
+    text = "x,y\n" + "1,0\n2,1\n" * 3
+    folder(tmp_path, {"a.csv": text + "9,3\n", "b.csv": text + "9,3\n", "c.csv": text})
+    with pytest.raises(ValueError, match=r"a\.csv, line 8.* row of totals"):
+        read(tmp_path, label_type=label_type)
+    folder(tmp_path, {"c.csv": text + "1,3\n1,3\n"})  # now 3 is an ordinary label
+    assert len(read(tmp_path, label_type=label_type).clients) == 22
+
+
 IMAGE = b"\x89PNG a few words" * 4
 
 
