@@ -339,6 +339,7 @@ def test_clients_hold_rows_of_a_linear_model_on_sparse_data(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:y is shared:dbojax.BiasWarning")  # of VRDBO
 def test_every_method_takes_a_scheduled_step_and_counts_its_bytes():
     experiment = Experiment(
         task="representation", model="mlp:4", methods=list(bench.METHODS), nodes=11,

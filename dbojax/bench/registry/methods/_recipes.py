@@ -6,6 +6,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+import optax
+
 from dbojax import recipes
 from dbojax.base import Algorithm
 from dbojax.bench._method import Method, Setting
@@ -16,8 +18,16 @@ def _method(label: str, recipe: Callable[..., Algorithm], **fields: Any) -> Meth
     takes = set(inspect.signature(recipe).parameters)
 
     def build(s: Setting, **keywords: Any) -> Algorithm:
-        common = dict(s.step_sizes, nodes=s.nodes, compressor=s.compressor)
-        common |= {"graph": s.mix, "gamma": s.gamma}
+        common = {
+            "graph": s.mix,
+            "gamma": s.gamma,
+            "nodes": s.nodes,
+            "compressor": s.compressor,
+        }
+        for name, size in s.step_sizes.items():
+            # A setting's number may be zero, and checkpoints hold it as a constant.
+            is_number = isinstance(size, int | float) and recipe is not recipes.memfbo
+            common[name] = optax.sgd(size) if is_number else size
         given = {name: value for name, value in common.items() if name in takes}
         return recipe(s.problem, **given | keywords)
 
