@@ -1,4 +1,4 @@
-"""The argument of a recipe, for use outside `dbojax bench`."""
+"""The argument of a `Method`'s `build`. `dbojax.recipes` needs none."""
 
 import numpy as np
 
