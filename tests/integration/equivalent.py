@@ -170,10 +170,10 @@ class Outcome(NamedTuple):
 class Program:
     """A method with drawn options, its start and its data."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, **fixed):
         self.rng, self.key = random.Random(seed), jax.random.key(seed)
-        self.name = list(METHODS)[seed % len(METHODS)]
-        self.options = own = {n: self.rng.choice(OPTIONS[n]) for n in OPTIONS}
+        self.seed, self.name = seed, list(METHODS)[seed % len(METHODS)]
+        self.options = own = {n: self.rng.choice(OPTIONS[n]) for n in OPTIONS} | fixed
         self.parts, self.loaded = Parts(own, RATE), set()
         METHODS[self.name](self.parts)  # it notes what the method uses
 
@@ -339,6 +339,10 @@ def sweep(p):
 
 
 def mesh(p):
+    if p.options["is_edited"] and "y" in dbo.Traits.of(p.build()).replicas:
+        # As the manual says, each device reads its first row of such a variable.
+        p = Program(p.seed, is_edited=False)
+
     def placed():
         method, devices = p.build(), dbo.mesh(N)
         data = dbo.place(p.data, devices) if p.options["feed"] == "full" else None
