@@ -17,8 +17,7 @@ ensure("bench")
 import argparse
 import shutil
 
-from benchmarks import savings
-from benchmarks.common.report import insert
+from benchmarks.common.report import ROOT, insert
 from dbojax import cli
 from dbojax.bench import directory, report
 
@@ -47,7 +46,7 @@ def main():
         lines = (out / "summary.md").read_text("utf-8").splitlines()
         insert(page, "The five systems on digits", lines)
         shutil.copy(out / "curves.png", page.with_suffix(".png"))
-        savings.draw(out)
+        shutil.copy(out / "systems.png", ROOT / "docs/pictures/bytes.png")
 
 
 if __name__ == "__main__":

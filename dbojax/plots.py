@@ -88,7 +88,10 @@ def curves(
         ax.set_xscale("log", nonpositive="mask")  # skips rows before the first message
     else:
         ax.set_xscale("linear")
-    ax.set_yscale("log" if logy else "linear")
+    if logy:
+        ax.set_yscale("log", nonpositive="mask")  # a zero would draw a vertical line
+    else:
+        ax.set_yscale("linear")
     ax.set_xlabel(for_figure(_LABELS.get(x, x.replace("_", " "))))
     ax.set_ylabel(for_figure(_LABELS.get(y, y.replace("_", " "))))
     for axis in (ax.xaxis, ax.yaxis):

@@ -303,6 +303,8 @@ def compose(
     declare(*method, replicas=replicas, local_steps=local_steps)
     declare(method.step, common=bool(participants) and set(replicas) == set(common))
     inner = max((p.times for p in judged if p.y or p.z), default=1)
+    if inner > 1:  # fresh minibatches must last for the longest phase
+        inner = max(phase.times for phase in phases)
     level = LowerLevel(functools.partial(is_silent, moves["y"]), solver, rounds=inner)
     sides = {
         name: sides_of(strategy) for p in rounds for name, strategy in p.moves.items()

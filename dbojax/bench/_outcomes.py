@@ -159,6 +159,13 @@ class Entries(NamedTuple):
     places: Sequence[np.ndarray]  # by seed, the number of each entry's feature or row
 
 
+class Reference(NamedTuple):
+    """The result of a simple baseline."""
+
+    name: str
+    scores: tuple[float, ...]  # by seed
+
+
 @dataclasses.dataclass(frozen=True)
 class Comparison:
     """The outcomes of one experiment, or of one point of a sweep."""
@@ -182,6 +189,7 @@ class Comparison:
     )
     _fitted: Fitted | None = dataclasses.field(default=None, repr=False, compare=False)
     _link: Link | None = dataclasses.field(default=None, repr=False)
+    _baseline: Reference | None = dataclasses.field(default=None, repr=False)
 
     def outcome(self, name: str) -> Outcome:
         """Return a method's outcome; the control's name is ``frozen <method>``."""
@@ -217,11 +225,11 @@ class Comparison:
 
     @property
     def target(self) -> float | None:
-        """The goal, or 98 % of the best final accuracy or of the best progress."""
+        """The goal, or a score near the best that needs a learned x, if x gains."""
         if self.goal is not None:
             in_percent = statistics.is_percent(self.score) and self.goal > 1
             return self.goal / 100 if in_percent else self.goal
-        return statistics.near_best(self.outcomes, self.score)
+        return statistics.default_goal(self.outcomes, self.score)
 
 
 def costs_of(comparison: Comparison) -> dict[str, str]:

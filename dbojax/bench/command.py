@@ -6,7 +6,7 @@ import argparse
 import dataclasses
 import gc
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ import jax
 from dbojax import data
 from dbojax._applications.sources.bench import command as sources_command
 from dbojax._helpers import _check
-from dbojax.bench import _names, presets, report, running
+from dbojax.bench import _names, _systems, presets, report, running
 from dbojax.bench.engine.compilation_cache import cache_compilations
 from dbojax.bench.experiment import Experiment, options
 from dbojax.bench.experiment_files import read
@@ -27,11 +27,12 @@ from dbojax.distributed._ray_tasks import spare_accelerators
 DESCRIPTION = (
     "Compare methods at equal tuning, and write tables, figures and a report. Without "
     "a file or a flag that describes a problem, compare each of the five systems with "
-    "its baseline on digits. A killed run resumes when it is started again."
+    "its baseline on digits; --systems does so on your --data. A killed run resumes "
+    "when it is started again."
 )
 # These flags keep the default benchmark; any other describes a single experiment.
 _BUDGET = {"steps", "evaluations", "seeds", "tune", "controls", "jobs", "search"}
-_BUDGET |= {"seed_offset"}
+_BUDGET |= {"seed_offset", "budget"}
 _LISTS = {
     "sweep": "compare at each value of an option or a keyword, e.g. graph=ring,torus",
     "grid": "tune a keyword over these values, e.g. lower_step=0.1,0.3",
@@ -43,6 +44,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("file", nargs="?", type=Path, help="experiments in TOML; flags override it")
     add("--list", action="store_true", help="list the names of all components")
+    add(
+        "--systems",
+        action="store_true",
+        help='compare the five "+" forms with their tuned dense baselines on --data',
+    )
     add(
         "--out", type=Path, default=Path("results/bench"), help="(default: %(default)s)"
     )
@@ -101,10 +107,22 @@ def _lists(flag: str, texts: list[str]) -> dict[str, list[Any]]:
 
 def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
     """Return the experiments that a command line describes."""
+    return _selected(flags).experiments
+
+
+def _selected(flags: argparse.Namespace) -> _systems.Selection:
     given = {f.name: getattr(flags, f.name) for f in options() if f.name in flags}
     given |= {k: _lists(k, texts) for k in _LISTS if (texts := getattr(flags, k))}
     for name in given.keys() & given.get("sweep", {}).keys():
         raise ValueError(f"`{name}` is both given and swept. Leave out one.")
+    if "steps" in given:
+        _check.that("budget" not in given, "Give `--steps` or `--budget`, not both.")
+        given["budget"] = None  # that of a file
+    if flags.systems:
+        _check.that(
+            flags.file is None, "`--systems` takes no file. Write `--data FILE`."
+        )
+        return _systems.selected(**given)
     if flags.file is not None:
         experiments = read(flags.file)
     elif given.keys() <= _BUDGET:
@@ -112,7 +130,25 @@ def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
     else:
         family = tasks.TASKS.get(given.get("task", "").partition(":")[0])
         experiments = [Experiment(**family.flags) if family else Experiment()]
-    return [dataclasses.replace(each, **given) for each in experiments]
+    return _systems.Selection(
+        [dataclasses.replace(e, **given) for e in experiments], []
+    )
+
+
+def _print_costs(experiments: Sequence[Experiment]) -> None:
+    """Estimate the time of each experiment from the first steps of its methods."""
+    print("Timing the first steps of each method:", flush=True)
+    total = 0.0
+    for experiment in experiments:
+        runs, seconds = running.cost_of(experiment)
+        total += seconds
+        cost = f"about {runs} runs, {formats.duration(seconds)}"
+        print(f"  {experiment.title} and its baseline: {cost}", flush=True)
+    text = (
+        f"This may take {formats.duration(total)} with one run at a time, plus "
+        "compilation. To shorten it, lower `--samples` or `--tune`."
+    )
+    print(formats.paragraph(text), end="\n\n", flush=True)
 
 
 def main(flags: argparse.Namespace) -> int:
@@ -123,16 +159,21 @@ def main(flags: argparse.Namespace) -> int:
     cache_compilations()
     gc.set_threshold(100_000)  # tracing makes many objects; this saves a tenth of it
     if sources_command.is_requested(flags):
+        _check.that(not flags.systems, "`--systems` does not apply to this task.")
         _check.that(flags.link is None, "`--link` does not apply to this task.")
         return sources_command.main(flags)
     if flags.executor == "ray":
         spare_accelerators(for_good=True)
-    experiments = experiments_of(flags)
+    experiments, left_out = _selected(flags)
+    for sentence in left_out:
+        print(formats.paragraph(sentence), flush=True)
     if flags.executor is None:
         print(
             f"Devices: {jax.device_count()} × {jax.devices()[0].device_kind}.",
             flush=True,
         )
+        if flags.systems:
+            _print_costs(experiments)
     results = running.run(
         *experiments,
         out=flags.out,
@@ -143,7 +184,9 @@ def main(flags: argparse.Namespace) -> int:
     )
     print(results)
     files = ", ".join(n for n in report.FILES if (flags.out.expanduser() / n).exists())
-    print("", formats.paragraph(f"In {flags.out}: {files}"), sep="\n")
+    print(
+        "", *map(formats.paragraph, [*left_out, f"In {flags.out}: {files}"]), sep="\n"
+    )
     return 0
 
 

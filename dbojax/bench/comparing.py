@@ -18,10 +18,10 @@ from dbojax._helpers import _check, _trees
 from dbojax.algorithms.plus import ef_soba_plus
 from dbojax.bench import _link, presets, statistics, tuning
 from dbojax.bench._method import STEPS
-from dbojax.bench._outcomes import Comparison, Outcome, Search, Trial
+from dbojax.bench._outcomes import Comparison, Outcome, Reference, Search, Trial
 from dbojax.bench.engine.execution import Finished, Row, Wanted
 from dbojax.bench.experiment import Experiment, seeds_of
-from dbojax.bench.registry import components, learned
+from dbojax.bench.registry import baselines, components, learned
 from dbojax.bench.registry.entries import Entry, check_steps, entries_of, keywords_of
 from dbojax.bench.registry.problems import Recipe, recipe_of
 from dbojax.bench.registry.tasks import Family
@@ -119,11 +119,12 @@ class Job:
             self.plans[entry.name],
         )
         try:
-            self._build(entry, plan.example)
+            steps = self._steps(entry, plan.example)
         except (ValueError, TypeError) as error:
             error.add_note(f"This concerns the method {entry.name}.")
             raise
         tries = e.tune if isinstance(e.tune, int) else tuning.USUAL
+        runs = e.seeds + tries * plan.is_tuned
         return Row(
             entry.name,
             self.trainers[entry],
@@ -132,21 +133,24 @@ class Job:
             problems.layout.width,
             (seeds_of(e)[0], plan.example),
             self._outcome(entry),
-            e.steps * (e.seeds + tries * plan.is_tuned),
+            runs,
+            runs * steps,
             group,
             (entry.code, problems.recipe.code),
         )
 
-    def _build(self, entry: Entry, values: Mapping[str, Any]) -> None:
-        """Call a method's builder, which checks its arguments."""
-        self.trainers[entry].program(self.trainers.run(0, values))
+    def _steps(self, entry: Entry, values: Mapping[str, Any]) -> int:
+        """Return the steps of a run; the method's builder checks its arguments."""
+        trainer, run = self.trainers[entry], self.trainers.run(0, values)
+        trainer.program(run)
+        return trainer.steps(run)
 
     def _accepts(self, entry: Entry, values: tuning.Values) -> bool:
         """Return whether a method takes these values; it takes all step sizes."""
         if values.keys() <= set(STEPS):
             return True
         try:
-            self._build(entry, self.plans[entry.name].fixed | values)
+            self._steps(entry, self.plans[entry.name].fixed | values)
         except ValueError:
             return False
         return True
@@ -156,9 +160,19 @@ class Job:
         e, problems = self.experiment, self.trainers.problems
         outcomes = [row.result for row in self.rows]
         references = self._references() if with_reference else []
-        remarks = [*self._remarks()]
+        remarks, simple = [*self._remarks()], None
         if not all(has_ended for _, has_ended in references):
             remarks.append("The search for a single strength ran out of rounds.")
+        if with_reference and (baseline := problems.family.baseline):
+            if problems.size <= baselines.LARGEST:
+                with precision(e):
+                    scores = tuple(map(problems.baseline, seeds_of(e)))
+                simple = Reference(baseline.name, scores)
+            else:
+                remarks.append(
+                    "The simple baseline is left out, since rows × features × classes "
+                    f"exceeds {baselines.LARGEST:,}."
+                )
         return Comparison(
             dataclasses.replace(e, gamma=None) if self._ignores_gamma else e,
             problems.dataset,
@@ -171,6 +185,7 @@ class Job:
             shared=self._shared,
             clients=problems.clients,
             single_strength=[score for score, _ in references],
+            _baseline=simple,
             _entries=learned.entries(problems, seeds_of(e)),
             _fitted=learned.fitted(problems, e, outcomes),
         )

@@ -12,7 +12,7 @@ import numpy as np
 
 from dbojax._helpers import _check
 from dbojax.base import Algorithm, Compressor
-from dbojax.bench import _names
+from dbojax.bench import _budget, _names
 from dbojax.bench._method import SCHEDULES, Method
 from dbojax.data import Dataset, Partition
 from dbojax.tasks import Task
@@ -117,6 +117,11 @@ class Experiment:
     )
     batch_size: int | None = _option(None, int, "per node (default: all its data)")
     steps: int = _option(200, int, "steps of each run")
+    budget: str | None = _option(
+        None,
+        str,
+        "rounds:N, megabytes:N or oracle_calls:N; each method takes the steps that fit",
+    )
     schedule: str | None = _option(
         None,
         tuple(SCHEDULES),
@@ -190,6 +195,10 @@ class Experiment:
                 isinstance(lists, Mapping) and all(map(_is_filled, lists.values())),
                 f"`{name}` must map names to lists of values, got {lists!r}.",
             )
+        if self.budget is not None:
+            _budget.parsed(self.budget)
+            message = "`budget` replaces `steps`, so sweep `budget` instead."
+            _check.that("steps" not in self.sweep, message)
         _check.that(
             isinstance(self.keywords, Mapping),
             f"`keywords` must map names to values, got {self.keywords!r}.",

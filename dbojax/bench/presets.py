@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from dbojax.bench.experiment import Experiment
 
@@ -61,13 +62,20 @@ _TUNED_SYSTEMS = (
         title="(FG)²U",
         task="distillation",
         model="linear",
-        methods=("fg2u", "unrolled", "fg2u_plus_both", "unrolled_alone"),
+        methods=(
+            "fg2u",
+            "unrolled",
+            "fg2u_plus_both",
+            "unrolled_both",
+            "unrolled_alone",
+        ),
         nodes=4,
         steps=100,
         step_sizes={
             "fg2u": (1.0, 0.316),
             "unrolled": (10.0, 0.316),
             "fg2u_plus_both": (3.16, 0.316),
+            "unrolled_both": (3.16, 1.0),
             "unrolled_alone": (0.01, 3.16),
         },
     ),
@@ -122,6 +130,25 @@ SYSTEMS = tuple(
 )
 
 
+class Pair(NamedTuple):
+    """A "+" form and its dense baseline: their methods, and their names in a figure."""
+
+    plus: str
+    dense: str
+    title: str
+    baseline: str
+    gossips: bool = False
+
+
+PAIRS = (  # one for each of `SYSTEMS`
+    Pair("c2dfb_plus", "c2dfb+none", "C²DFB+", "C²DFB", gossips=True),
+    Pair("ef_soba_plus", "soba", "EF-SOBA+", "SOBA"),
+    Pair("rafbo_plus_both", "rafbo_full", "RAFBO+", "whole models"),
+    Pair("fg2u_plus_both", "unrolled", "(FG)²U+", "exact gradients"),
+    Pair("cd_adam_plus", "amsgrad", "CD-Adam+", "AMSGrad"),
+)
+
+
 def stored(experiment: Experiment, names: Sequence[str]) -> Experiment | None:
     """Return a tuned experiment on the same problem with all these rows, if any."""
     if experiment.tune or experiment.step_sizes:
@@ -135,6 +162,6 @@ def stored(experiment: Experiment, names: Sequence[str]) -> Experiment | None:
 
 def _problem(experiment: Experiment) -> dict[str, object]:
     free = "title", "methods", "steps", "evaluations", "seeds", "tune", "step_sizes"
-    free += "controls", "goal", "jobs", "seed_offset"
+    free += "controls", "goal", "jobs", "seed_offset", "budget"
     fields = {"graph": "ring", "model": "mlp"} | experiment.as_dict()
     return {name: value for name, value in fields.items() if name not in free}

@@ -36,7 +36,7 @@ class Results(Tables):
         return report.as_latex(self)
 
     def figure(self, name: str = "curves") -> Any:
-        """Return the matplotlib figure ``"curves"``, ``"sweep"`` or ``"tuning"``."""
+        """Draw the figure ``"curves"``, ``"sweep"``, ``"systems"`` or ``"tuning"``."""
         return report.figure(self, name)
 
     def __str__(self) -> str:

@@ -86,7 +86,7 @@ def compare(
     with_reference: bool = False,
     link: str | None = None,
 ) -> Results:
-    """Do what `run` does; the papers need no reference with a single strength."""
+    """Do what `run` does; the papers need no simple baselines."""
     _check.that(experiments, "`run` needs an experiment, e.g. `run(*SYSTEMS)`.")
     for experiment in experiments:
         _check.kind(experiment, Experiment, "experiments", "dbojax.bench.Experiment()")
@@ -156,7 +156,7 @@ def _workers(
             calls = executor.slots
         return [executors.Worker(executor, sent) for _ in range(min(limits or [calls]))]
     rows = [row for job in jobs for row in job.rows]
-    runs = sum(row.expected // job.experiment.steps for job in jobs for row in job.rows)
+    runs = sum(row.runs for row in rows)
     count = min(runs, *(job.trainers.problems.layout.processes for job in jobs))
     steps = sum(row.expected for row in rows)
     if (
@@ -190,6 +190,17 @@ def jobs_of(experiment: Experiment, on_devices: bool = True) -> Iterator[Job]:
         yield job
 
 
+def cost_of(experiment: Experiment) -> tuple[int, float]:
+    """Estimate the number of runs and their seconds, from each row's first steps."""
+    runs, seconds = 0, 0.0
+    for job in jobs_of(experiment):
+        with precision(job.experiment):
+            for row in job.rows:
+                each = row.trainer.seconds_of(job.trainers.run(*row.example))
+                runs, seconds = runs + row.runs, seconds + row.runs * each
+    return runs, seconds
+
+
 def discard(experiment: Experiment, store: Store) -> None:
     """Delete the stored runs of an experiment's methods, for all seeds and tries."""
     for _, point in sweeps.expanded(experiment):
@@ -217,8 +228,8 @@ def _titled(
     ):
         changes: dict[str, Any] = {"difference": difference}
         if experiment.sweep:
-            outcomes = (outcome for each in group for outcome in each.outcomes)
-            goal = statistics.near_best(outcomes, group[0].score)
+            outcomes = [outcome for each in group for outcome in each.outcomes]
+            goal = statistics.default_goal(outcomes, group[0].score)
             changes["goal"] = goal if experiment.goal is None else experiment.goal
             changes["sweep"] = dataclasses.replace(experiment)
         yield from (dataclasses.replace(each, **changes) for each in group)

@@ -32,7 +32,11 @@ __all__ = [
     "within",
 ]
 
+# In `Outcome.untrained`, before a score: its value at the first x, with y solved.
+SOLVED = "solved_"
+
 _MARGIN = 0.02
+_MARGIN_OF_X = 0.1  # the share of the gain of x that the default goal may lack
 _MAXIMIZED = re.compile(r"(^|_)(acc|accuracy|auc|f1|precision|r2|recall|recovery)$")
 # The untrained model would look converged in these, or hide a failed solve.
 _UNREPLACED = *_truth.NAMES, _truth.LOWER, "consensus_x", "consensus_y"
@@ -48,6 +52,8 @@ class _Outcome(Protocol):
 
     @property
     def title(self) -> str: ...
+    @property
+    def control(self) -> bool: ...
     @property
     def curves(self) -> Sequence[Mapping[str, list[Any]]]: ...
     @property
@@ -123,24 +129,52 @@ def final(outcome: _Outcome, score: str, last: int = 1) -> np.ndarray:
     return np.where(diverged(outcome, score), untrained(outcome, score), ends)
 
 
-def still_improves(outcome: _Outcome, score: str) -> bool:
-    """Return whether the last quarter of the runs made over 2 % of their progress.
+def without_x(
+    outcome: _Outcome, table: Sequence[_Outcome], score: str
+) -> np.ndarray | None:
+    """Return each seed's score without learning x, if that shows a gain of this row.
 
-    The mean score and the validation loss must both show it, since test scores jitter.
+    The candidates are the table's controls, and the first x with its lower level
+    solved. Of those that the row beats in the median, the best counts.
     """
 
-    def does(name: str, share: float) -> bool:
+    def merit(values: np.ndarray) -> float:
+        return sign(outcome, score) * median(values)
+
+    levels = [final(each, score) for each in table if each.control]
+    if outcome.untrained and all(SOLVED + score in own for own in outcome.untrained):
+        levels.append(untrained(outcome, SOLVED + score))
+    beaten = [each for each in levels if merit(each) < merit(final(outcome, score))]
+    return None if outcome.control else max(beaten, key=merit, default=None)
+
+
+def still_improves(
+    outcome: _Outcome, score: str, table: Sequence[_Outcome] = ()
+) -> bool:
+    """Return whether the last quarter of the runs made over 2 % of their progress.
+
+    Progress counts from `without_x`, or else from the untrained model. The mean score
+    and the validation loss must both show it, since test scores jitter.
+    """
+
+    def does(name: str, share: float, start: np.ndarray | None = None) -> bool:
+        start = untrained(outcome, name) if start is None else start
         means = sign(outcome, name) * over_time(outcome, name).mean(1)
-        progress = means[-1] - sign(outcome, name) * untrained(outcome, name).mean()
+        progress = means[-1] - sign(outcome, name) * start.mean()
         late = means[-1] - means[-1 - len(means) // 4]
         return bool(progress > 0 and late > share * progress)
 
-    return does(score, _MARGIN) and does("validation_loss", 0)
+    start = without_x(outcome, table, score)
+    return does(score, _MARGIN, start) and does("validation_loss", 0)
 
 
 def over_time(outcome: _Outcome, score: str) -> np.ndarray:
     """Return a score as ``(evaluations, seeds)``, also after a seed diverged."""
     values = outcome.column(score)
+    for seed, has_diverged in enumerate(diverged(outcome)):
+        last = len(outcome.curves[seed][score]) - 1
+        if not has_diverged:  # a budget may end one seed before the others
+            values[last:, seed] = values[last, seed]
     if score in _UNREPLACED:
         return values
     return np.where(np.isnan(values), untrained(outcome, score)[None], values)
@@ -210,6 +244,25 @@ def near_best(outcomes: Iterable[_Outcome], score: str) -> float | None:
         if math.isfinite(start):
             targets.append((sign(outcome, score), float(end + _MARGIN * (start - end))))
     return max(targets, key=math.prod)[1] if targets else None
+
+
+def best(table: Sequence[_Outcome], score: str) -> _Outcome:
+    """Return the row with the best mean score."""
+    return max(table, key=lambda each: sign(each, score) * final(each, score).mean())
+
+
+def default_goal(table: Sequence[_Outcome], score: str) -> float | None:
+    """Return `near_best`, or 90 % of what x gains in the best row if that is harder.
+
+    The gain is that of the median seed, whose cost the tables show.
+    """
+    goal, winner = near_best(table, score), best(table, score)
+    start = without_x(winner, table, score)
+    if goal is None or start is None:
+        return goal
+    end = median(final(winner, score))
+    with_x = end + _MARGIN_OF_X * (median(start) - end)
+    return max(goal, with_x, key=lambda each: sign(winner, score) * each)
 
 
 def failures(outcome: _Outcome, score: str) -> str:

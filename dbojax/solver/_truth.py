@@ -46,6 +46,7 @@ class Measurement(NamedTuple):
     norm: float = math.nan
     lower_error: float = math.nan
     fault: str = ""
+    y: Tree = None  # y*(x); stacked if it is personal
 
     @property
     def scores(self) -> dict[str, float]:
@@ -109,7 +110,8 @@ class Truth:
         slack = 4 * self.settings.lower.eps * abs(x)  # the mean may round off a bound
         is_free = ~blocked(x, gradient, low + slack, high - slack)
         error = norm(y - end.y) / (max(norm(y), norm(end.y)) or 1.0)
-        return Measurement(float(end.value), norm(gradient * is_free), error)
+        scores = float(end.value), norm(gradient * is_free), error
+        return Measurement(*scores, y=self.nodes.tree(end.y))
 
     def _ask(self, question: Question) -> Any:
         return self.nodes.ask(question)[0]

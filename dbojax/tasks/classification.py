@@ -459,6 +459,12 @@ def _network(shards: Shards, backbone: Any, seed: int) -> tuple[Tree, Tree, Call
     return params, {"kernel": jnp.zeros((width, c)), "bias": jnp.zeros(c)}, logits
 
 
+def _pooled(part: Samples) -> tuple[np.ndarray, np.ndarray]:
+    """Return the dense inputs and the labels of all nodes, without padding."""
+    inputs, real = jax.vmap(_dense)(part.inputs), np.asarray(part.mask) > 0
+    return np.asarray(inputs)[real], np.asarray(part.labels)[real]
+
+
 def _dense(inputs: Any) -> jax.Array:
     """Return the inputs of a network, whose layers take no sparse rows."""
     if not isinstance(inputs, data.SparseRows):

@@ -19,6 +19,7 @@ from dbojax.base import Batch, Calls, InnerBatches, Tree
 from dbojax.data import Shards
 from dbojax.hypergradients.inner import Inner, descent
 from dbojax.tasks import adaptation, pde, spectral
+from dbojax.tasks.classification import _pooled
 from dbojax.tasks.distillation import condensation
 from dbojax.tasks.representation import Backbone
 from dbojax.tasks.task import Task, at_mean
@@ -50,8 +51,7 @@ def distillation(
     """
     task = condensation(shards, backbone, per_class, seed=seed)
     trained: Any = task.score
-    inputs, labels, mask = (np.asarray(leaf) for leaf in shards.validation[:3])
-    inputs, labels = inputs[mask > 0], labels[mask > 0]
+    inputs, labels = _pooled(shards.validation)
     drawn = [np.flatnonzero(labels == k)[:per_class] for k in range(shards.num_classes)]
     real = inputs[np.stack([np.resize(rows, per_class) for rows in drawn], 1).ravel()]
 

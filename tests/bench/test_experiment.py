@@ -185,6 +185,13 @@ REFUSED = {
     "--partition label:much": "must be numbers",
     "--model cnn": "takes no `model`",
     "--data absent.csv": "neither a file nor one of digits",
+    "--budget 330": "`budget` must be rounds:N, megabytes:N or oracle_calls:N",
+    "--budget rounds:nan": "with a positive N, got 'rounds:nan'",
+    "--budget rounds:9 --steps 9": "Give `--steps` or `--budget`, not both",
+    "--budget rounds:9 --sweep steps=1,2": "sweep `budget` instead",
+    "--task sources --budget rounds:9": "--budget must be a number",
+    "--systems --methods soba": "Leave out `methods`",
+    "--systems table.csv": "Write `--data FILE`",
     "--nodes 0": "`nodes` must be a positive integer, got 0",
 }
 

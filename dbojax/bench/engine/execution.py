@@ -58,6 +58,7 @@ class Row:
     example: Wanted  # a run that stands for all in the check
     # Yields the runs that it needs next, is sent them, and returns the row's result.
     needs: Generator[Sequence[Wanted], list[Finished], Any]
+    runs: int  # that it expects, with those of its tuning
     expected: int  # steps of all its runs
     group: str  # of its runs in the store
     code: Any  # digests of a user's files

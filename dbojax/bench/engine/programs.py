@@ -16,11 +16,11 @@ from jax.sharding import Mesh
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._lower_level import lower_level
-from dbojax._helpers._traits import declared
 from dbojax._tracing import cache, fingerprint, jaxprs
 from dbojax.base import Algorithm, Calls, Problem, State, Tree
 from dbojax.bench._method import STEPS, Method, Setting
 from dbojax.runner import batches as batching
+from dbojax.runner.sweeps import batches_of
 
 
 class Traced:
@@ -77,7 +77,7 @@ class Program:
         ends = given.get("lowest"), given.get("highest")
         self.bounds = level.bounds or given.get("bounds") or ends
         self.uncounted = () if level.counted else ("gradients", "products")
-        self.local_steps = declared(self._example.step).local_steps
+        self.local_steps, self.inner_rounds = batches_of(self._example)
         self.init, self.step = jax.jit(self._init), jax.jit(self._step)
         self._traces: dict[Any, tuple[Traced, Traced, Traced]] = {}
 

@@ -15,9 +15,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from dbojax._helpers import _trees
+from dbojax._helpers import _check, _trees
 from dbojax._tracing import fingerprint
 from dbojax.base import State, Tree
+from dbojax.bench import statistics
+from dbojax.bench._budget import CALLS, Budget
 from dbojax.bench._method import STEPS, Method, Setting
 from dbojax.bench._outcomes import Curve
 from dbojax.bench.engine import checkpoints, programs, scoring, stacking
@@ -91,17 +93,54 @@ class Trainer(Shared):
     blind: bool = False  # whether the objectives hide x, to freeze it
     stops_early: bool = False  # whether the held-out loss selects the reported iterate
     true_scores: bool = False  # whether the runs of a table get these columns
+    budget: Budget | None = None  # replaces the steps of the setting
 
     def __post_init__(self) -> None:
         super().__init__()
-        self._every = _trees.ceil_div(self.setting.steps, self.evaluations)
 
-    def program(self, run: Run) -> Program:
+    def steps(self, run: Run) -> int:
+        """Return the length of a run. With a budget, it depends on the keywords."""
+        budget, steps = self.budget, self.setting.steps
+        if budget is None or not (each := self._cost_of_a_step(run, steps, budget)):
+            return steps  # a method that sends nothing fits any budget
+        per_evaluation = 0.0
+        if self.stops_early and budget.unit == "megabytes":
+            per_evaluation = self._bytes_of_a_mean()[0, 1] / 1e6
+        steps = budget.steps(each, per_evaluation, self.evaluations)
+        _check.that(
+            self._cost_of_a_step(run, steps, budget) == each,
+            "`budget` needs a step whose cost does not depend on `setting.steps`.",
+        )
+        return steps
+
+    def _cost_of_a_step(self, run: Run, steps: int, budget: Budget) -> float:
+        """Return what one step of a run of this length takes from the budget."""
+        costs = self.parts(run, steps).step.results[1]
+        cost = budget.cost(self._spent(costs, 1, np.zeros(2)))
+        if budget.unit == "oracle_calls":
+            _check.that(
+                cost and not self.program(run, steps).uncounted,
+                "`budget` cannot limit oracle calls that a method does not count.",
+            )
+        if budget.unit == "megabytes":
+            _check.that(
+                "extra_bytes" not in costs,
+                "`budget` cannot limit the bytes of a method with a dense warm-up.",
+            )
+        return cost
+
+    def _every(self, run: Run) -> int:
+        """Return the steps between two evaluations."""
+        return _trees.ceil_div(self.steps(run), self.evaluations)
+
+    def program(self, run: Run, steps: int | None = None) -> Program:
         """Return the method's functions, which seeds with equal objectives share."""
+        steps = steps or self.steps(run)
         keywords = {k: v for k, v in run.values.items() if k not in STEPS}
         task, objectives = run.instance.task, run.instance.objectives
         arrays = task.x0, task.y0, task.batch
-        kind = len(run.sizes), repr(keywords), *map(np.shape, jax.tree.leaves(arrays))
+        kind = steps, len(run.sizes), repr(keywords)
+        kind += tuple(map(np.shape, jax.tree.leaves(arrays)))
         kind += tuple(id(a) for a in jax.tree.leaves(keywords) if callable(a))
         # A program may hold the data of its seed, so it ends with its objectives.
         programs_of = self.cache.setdefault("programs", weakref.WeakKeyDictionary())
@@ -110,6 +149,7 @@ class Trainer(Shared):
             problem = objectives.problem
             setting = dataclasses.replace(
                 self.setting,
+                steps=steps,
                 problem=programs.without_x(problem) if self.blind else problem,
                 gamma=self.gamma(optax.tree.size(task.y0)),
                 shapes=jax.eval_shape(lambda tree: tree, arrays),
@@ -119,19 +159,22 @@ class Trainer(Shared):
             known[kind] = Program(self.method, setting, keywords, len(run.sizes))
         return known[kind]
 
-    def parts(self, run: Run) -> _Parts:
-        """Return the traced functions of a run."""
-        instance, steps = run.instance, self.setting.steps
-        local_steps = self.program(run).local_steps
+    def parts(self, run: Run, steps: int | None = None) -> _Parts:
+        """Return the traced functions of a run, by default for its own length."""
+        instance, steps = run.instance, steps or self.steps(run)
+        program = self.program(run, steps)
+        fresh = program.local_steps  # the minibatches of a step, if it takes several
+        if fresh is None and program.inner_rounds > 1:
+            fresh = program.inner_rounds
 
         def sampler() -> Traced:
             batches = self.method.batches(instance.task, self.batch_size)
-            batches = batching.for_local_steps(batches, local_steps)
+            batches = batching.for_local_steps(batches, fresh)
             return programs.drawing(batches, steps, self.setting.mesh)
 
-        kind = "draw", self.method.indexed, self.batch_size, steps, local_steps
+        kind = "draw", self.method.indexed, self.batch_size, steps, fresh
         draw, start = instance.derived(kind, sampler), self._start(instance)[0]
-        method = self.program(run).traced(run.sizes, start, draw.results)
+        method = program.traced(run.sizes, start, draw.results)
         return _Parts(*method, draw, instance.scorer.traced(method[-1].results))
 
     def _start(self, instance: Instance) -> tuple[tuple[Tree, Tree], str]:
@@ -155,19 +198,27 @@ class Trainer(Shared):
         scores = run.instance.derived(
             ("untrained", *rows), lambda: scorer.untrained(rows)
         )
-        return self._true_scores(run, lambda: scorer.start(rows), 0) | scores
+        if (truth := self._measured(run, lambda: scorer.start(rows), 0)) is None:
+            return scores
+        if run.instance.tested and not truth.fault:
+            (x, y), name = scorer.start(rows), scorer.main_score()
+            y = jax.tree.map(np.full_like, y, truth.y)
+            scores = scores | {statistics.SOLVED + name: float(scorer(x, y)[name])}
+        return truth.scores | scores
 
-    def _true_scores(self, run: Run, point: Callable, step: int) -> dict[str, float]:
+    def _measured(
+        self, run: Run, point: Callable, step: int
+    ) -> _truth.Measurement | None:
         """Measure at ``point()``, if these scores are wanted after so many steps."""
         instance, task = run.instance, run.instance.task
         is_tuned = task.tuning_score in _truth.NAMES
         if not (is_tuned or (self.true_scores and instance.tested)):
-            return {}
+            return None
         # Tuning reads the start and the last quarter.
-        count = _trees.ceil_div(self.setting.steps, self._every)
-        is_unread = 0 < step <= 3 * count // 4 * self._every
+        count = _trees.ceil_div(self.steps(run), self._every(run))
+        is_unread = 0 < step <= 3 * count // 4 * self._every(run)
         if is_unread and not (instance.tested or self.stops_early):
-            return _truth.Measurement().scores
+            return _truth.Measurement()
         (x, y), program = point(), self.program(run)
         given = task.problem, task.x0, task.y0, task.batch, program.is_personal(y)
         shared = instance.objectives.cache.setdefault("truth", {})
@@ -175,7 +226,7 @@ class Trainer(Shared):
         inner = program.inner(run.sizes)
         kind = "truth", given[-1], inner and (program, *run.sizes[1:])
         truth = instance.derived(kind, lambda: _truth.Truth(*given, shared, inner))
-        return truth.at(x, y, program.bounds).scores
+        return truth.at(x, y, program.bounds)
 
     def identity(self, run: Run) -> list[str | None] | None:
         """Return digests of the traced start, step and scores, and of all their data.
@@ -191,8 +242,8 @@ class Trainer(Shared):
         """Return the programs of a batch with their inputs; this compiles `start`."""
         inputs, samplers, scores, equal, mesh = [], [], [], {}, self.setting.mesh
         keys = {run.instance.seed: jax.random.key(run.instance.seed) for run in runs}
-        first = self.parts(runs[0])
-        size = len(runs) * self._every * _trees.nbytes(first.draw.results)
+        first, every = self.parts(runs[0]), self._every(runs[0])
+        size = len(runs) * every * _trees.nbytes(first.draw.results)
         ahead = self.batch_size and size <= _AHEAD and not mesh
         for run in runs:
             # Seeds with equal data read one copy.
@@ -209,9 +260,9 @@ class Trainer(Shared):
 
         steps, scorers, span = stack(inputs), stack(scores), (np.int32(0), np.int32(0))
         start = steps.call(_start)
-        draw = stack(samplers).call(_draws_of(self._every), *span) if ahead else None
+        draw = stack(samplers).call(_draws_of(every), *span) if ahead else None
         given = start.results(), draw.results() if draw else ()
-        chunk = steps.call(_chunk_of(self._every), *given, *span, carried=True)
+        chunk = steps.call(_chunk_of(every), *given, *span, carried=True)
         solution = steps.shapes(first.solution.results)
         return _Calls(start, draw, chunk, scorers.call(scoring.scores_of, solution))
 
@@ -221,19 +272,19 @@ class Trainer(Shared):
         return [calls.chunk.compiled(), calls.score.compiled()]
 
     def seconds_of(self, run: Run) -> float:
-        """Estimate the seconds of a run from its first steps and one evaluation."""
-        calls = self._calls([run])
+        """Estimate the seconds of a run from its first steps and evaluations."""
+        calls, every = self._calls([run]), self._every(run)
         start, draw, chunk, score = _bound(calls)
-        state, steps, begin = jax.block_until_ready(start()), 0, time.perf_counter()
-        while True:
-            span = np.int32(steps), np.int32(min(2 * steps + 1, self._every))
+        state, steps = jax.block_until_ready(start()), 1
+        while True:  # only the last slice counts, since a first call is slow
+            span, begin = (np.int32(0), np.int32(steps)), time.perf_counter()
             state, (end, _) = jax.block_until_ready(chunk(state, draw(*span), *span))
-            steps, took = int(span[1]), time.perf_counter() - begin
-            if steps == self._every or took > checkpoints.SLICE:
-                break
-        jax.block_until_ready(score(calls.chunk.stack.beside(end)))
-        scored = time.perf_counter() - begin - took
-        return self.setting.steps * (took / steps + scored / self._every)
+            took = time.perf_counter() - begin
+            jax.block_until_ready(score(calls.chunk.stack.beside(end)))
+            scored = time.perf_counter() - begin - took
+            if steps == every or took + scored > checkpoints.SLICE:
+                return self.steps(run) * (took / steps + scored / every)
+            steps = min(4 * steps, every)
 
     def lower(
         self, runs: Sequence[Run], platforms: Sequence[str]
@@ -271,7 +322,8 @@ class Trainer(Shared):
         start, draw, chunk, score = _bound(calls)
         stack, costs = calls.chunk.stack, self.parts(runs[0]).step.results[1]
         uncounted = dict.fromkeys(self.program(runs[0]).uncounted, np.nan)
-        state, length = jax.block_until_ready(start()), self.setting.steps
+        length, every = self.steps(runs[0]), self._every(runs[0])
+        state = jax.block_until_ready(start())
         saves, size = checkpoints.Checkpoints(directory), checkpoints.FIRST_SLICE
         notes = [[] for _ in runs], np.zeros((len(runs), 2)), np.zeros(2), []
         best = []  # with early stopping, the x and y of each run's last row
@@ -284,7 +336,7 @@ class Trainer(Shared):
             (state, best), notes
         )
         while True:
-            scored_at = min(first - first % self._every + self._every, length)
+            scored_at = min(first - first % every + every, length)
             last, begin = min(first + size, scored_at), _clocks()
             span = np.int32(first), np.int32(last)
             state, (solution, more) = chunk(state, draw(*span), *span)
@@ -332,10 +384,10 @@ class Trainer(Shared):
         self, runs: Sequence[Run], scored: list, stack: Any, solution: Tree, step: int
     ) -> list[dict[str, Any]]:
         ends = functools.cache(lambda: stack.rows(solution))
-        return [
-            self._true_scores(run, lambda i=i: ends()[i], step) | scored[i]
-            for i, run in enumerate(runs)
-        ]
+        for i, run in enumerate(runs):
+            if truth := self._measured(run, lambda i=i: ends()[i], step):
+                scored[i] = truth.scores | scored[i]
+        return scored
 
     def _bytes_of_a_mean(self) -> np.ndarray:
         """Return the bytes of one number from a node, and of all numbers both ways."""
@@ -354,7 +406,7 @@ class Trainer(Shared):
             "megabytes": (sent + extra[0]) / 1e6,
             "total_megabytes": (traffic.total + extra[1]) / 1e6,
             "rounds": traffic.rounds,
-            **{k: getattr(calls, k) for k in ("gradients", "products", "tangents")},
+            **{k: getattr(calls, k) for k in CALLS},
         }
 
 

@@ -76,19 +76,13 @@ def _announced(
         if isinstance(part, Experiment):
             runs, seconds = reproducing.cost_of(part, tune)
             total += seconds
-            yield f"  {name}: about {runs} runs, {_duration(seconds)}"
+            yield f"  {name}: about {runs} runs, {formats.duration(seconds)}"
         else:
             yield f"  {name}: a measurement, not estimated"
     yield (
-        f"Estimated cost: roughly {_duration(total)}, from scratch, one run at a time "
-        "and without compilation."
+        f"Estimated cost: roughly {formats.duration(total)}, from scratch, one run at "
+        "a time and without compilation."
     )
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 2 * 3600:
-        return f"{seconds / 60:.1f} minutes"
-    return f"{seconds / 3600:,.0f} hours"
 
 
 def main(flags: argparse.Namespace) -> int:

@@ -138,14 +138,7 @@ def compile_part(
 
 def cost_of(part: Experiment, tune: bool) -> tuple[int, float]:
     """Estimate the runs of a part and their seconds, from each row's first steps."""
-    runs, seconds = 0, 0.0
-    for job in running.jobs_of(_as_run(part, tune)):
-        with comparing.precision(job.experiment):
-            for row in job.rows:
-                count = row.expected // job.experiment.steps
-                each = row.trainer.seconds_of(job.trainers.run(*row.example))
-                runs, seconds = runs + count, seconds + count * each
-    return runs, seconds
+    return running.cost_of(_as_run(part, tune))
 
 
 def _as_run(part: Experiment, tune: bool) -> Experiment:

@@ -201,6 +201,7 @@ class Problems:
         self._instances: dict[int, Instance] = {}  # the most recently used is last
         self._reads_y: bool | None = None  # of the validation loss
         self._references: dict[int, tuple[float, bool]] = {}
+        self._baselines: dict[int, float] = {}
         self._objectives = weakref.WeakValueDictionary[Any, Objectives]()
         n = self.instance(0).task.n
         _check.that(
@@ -231,6 +232,11 @@ class Problems:
     def fits_table(self) -> bool:
         """True if a task of ours fits a model with an intercept to a user's table."""
         return self.family.network is not None and self.read.is_table
+
+    @property
+    def size(self) -> int:
+        """The product of the data's rows, features and classes."""
+        return math.prod(self.train.inputs.shape) * max(self.train.num_classes, 1)
 
     def instance(self, seed: int) -> Instance:
         """Return the task with this seed's split, partition and initial parameters."""
@@ -274,6 +280,14 @@ class Problems:
             score = own.scorer.main_score()
             self._references[seed] = reference.single_strength(own.task, score)
         return self._references[seed]
+
+    def baseline(self, seed: int) -> float:
+        """Return the score of the task's simple baseline on a seed's data."""
+        if seed not in self._baselines:
+            baseline: Any = self.family.baseline
+            task = self.instance(seed).task
+            self._baselines[seed] = baseline.score(task, self._shards(seed))
+        return self._baselines[seed]
 
     def release(self) -> None:
         """Drop the tasks, which can be built again."""
@@ -393,6 +407,9 @@ class Problems:
         return np.concatenate(train), np.concatenate(validation), rest
 
     def _shards(self, seed: int) -> Shards:
+        standardizes = self.fits_table or (
+            self.family.standardizes and self.read.is_table
+        )
         shards = data.distribute(
             self.train,
             self.nodes,
@@ -403,7 +420,7 @@ class Problems:
             # A partition of ours must not change the weights of a table's rows.
             by_size=self.fits_table and self.clients is None,
             scaled=self.family.scaled,
-            centered=self.fits_table and self.family.scaled,
+            centered=standardizes and self.family.scaled,
             clients=self._source.clients,
         )
         if self._experiment.center == "mean":

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from dbojax import models, tasks
 from dbojax._helpers import _check
 from dbojax.base import Tree
+from dbojax.bench.registry import baselines
 from dbojax.tasks import Task, logistic, unrolled
 
 
@@ -35,6 +36,8 @@ class Family(NamedTuple):
     entries: str = ""  # what x holds: "strengths" of features, or "weights" of rows
     # (x, y) -> the parameters of the network and of its linear head, for predictions
     network: Callable[[Tree, Tree], tuple[Tree, Tree]] | None = None
+    baseline: baselines.Baseline | None = None  # for the caption
+    standardizes: bool = False  # a table, as the tasks with a `network` do
 
 
 def _linear(x: Tree, y: Tree) -> tuple[Tree, Tree]:
@@ -60,7 +63,11 @@ TASKS = {
         network=_linear,
     ),
     "representation": Family(
-        tasks.hyper_representation, 0.1, 0.1, network=lambda x, y: (x, y)
+        tasks.hyper_representation,
+        0.1,
+        0.1,
+        network=lambda x, y: (x, y),
+        baseline=baselines.ALL_ROWS,
     ),
     # With the default ridge, inputs in [0, 1] would hardly move the classifier.
     "cleaning": Family(
@@ -69,6 +76,7 @@ TASKS = {
         adam_step=0.1,
         entries="weights",
         network=_linear,
+        baseline=baselines.VALIDATION_ROWS,
     ),
     "condensation": Family(
         tasks.condensation,
@@ -110,6 +118,8 @@ TASKS = {
         methods=("fg2u", "unrolled"),
         fractions=(0.1, 0.7, 0.2),  # the lower level reads no real data
         controls="none",
+        baseline=baselines.EXAMPLES,
+        standardizes=True,
     ),
     "token_weights": Family(
         unrolled.token_weights,

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from dbojax._helpers import _check
+from dbojax.bench import _budget
 from dbojax.bench._method import Setting
 from dbojax.bench.engine.instances import Run
 from dbojax.bench.engine.training import Trainer
@@ -66,6 +67,7 @@ class Trainers:
                 blind,
                 bool(e.hold_out),
                 bool(e.true_scores),
+                _budget.parsed(e.budget) if e.budget else None,
             )
         return self._trainers[kind]
 

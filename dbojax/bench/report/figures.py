@@ -53,7 +53,7 @@ def draw(
             costs = np.nanmedian(outcome.column(cost), 1)
             if len(costs) == 1 or not costs.any():  # no line, or one behind the axis
                 style = style | {"marker": "o", "markevery": [-1], "clip_on": False}
-            _band(ax, costs, scores, outcome.title, style)
+            band(ax, costs, scores, outcome.title, style)
     ax.set(
         xlabel=costs_of(comparison)[cost].replace("seconds (", "seconds\n("),
         title=title(comparison.title),
@@ -67,7 +67,7 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
     """Draw each method's final score, or its bytes, over the values of one option."""
     places = swept_axis(ax, [each.swept[swept] for each in group])
     order, score = np.argsort(places), group[0].score
-    alike = (a for a in ax.figure.axes if a.get_ylabel() == _score_label(group[0]))
+    alike = (a for a in ax.figure.axes if a.get_ylabel() == score_label(group[0]))
     if not cost and (first := next(alike, None)):
         ax.sharey(first)
     for number, (row, style) in enumerate(_styled(group[0])):
@@ -76,7 +76,7 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
         rows = [[statistics.spent(o)] for o in outcomes] if cost else ends
         label = common_title([outcome.title for outcome in outcomes])
         style = style | {"marker": MARKERS[number % len(MARKERS)]}
-        _band(ax, places[order], np.array(rows)[order], label, style)
+        band(ax, places[order], np.array(rows)[order], label, style)
     others = {name: value for name, value in group[0].swept.items() if name != swept}
     ax.set(
         xlabel=swept.replace("_", " "),
@@ -175,7 +175,8 @@ def panels(results: Tables, name: str) -> list[Panel]:
         tuned = ((c, o) for c in comparisons for o in c.outcomes if o._search)
         return [functools.partial(draw_tuning, *each) for each in tuned]
     _check.that(
-        name == "sweep", f"The figures are curves, sweep and tuning; got {name!r}."
+        name == "sweep",
+        f"The figures are curves, sweep, systems and tuning; got {name!r}.",
     )
     return [panel for group in results.groups() for panel in _sweep_panels(group)]
 
@@ -193,7 +194,9 @@ def _sweep_panels(group: list[Comparison]) -> Iterator[Panel]:
             yield functools.partial(draw_sweep, line, swept=swept, cost=cost)
 
 
-def sheet(panels: Sequence[Panel], columns: int = 0) -> Any:
+def sheet(
+    panels: Sequence[Panel], columns: int = 0, size: tuple[float, float] = _PANEL
+) -> Any:
     """Return a matplotlib figure with axes for each panel, and legends below them."""
     # With a link, each comparison fills a row: bytes, then seconds.
     paired = any(getattr(p, "keywords", {}).get("cost") == ESTIMATE for p in panels)
@@ -207,8 +210,8 @@ def sheet(panels: Sequence[Panel], columns: int = 0) -> Any:
             panel(ax)
             if ax.lines:
                 ax.grid(alpha=0.25)
-        height = rows * _PANEL[1] + _legends(drawn, axes, columns) * _LINE
-        drawn.set_size_inches(columns * _PANEL[0], height)
+        height = rows * size[1] + _legends(drawn, axes, columns) * _LINE
+        drawn.set_size_inches(columns * size[0], height)
     # Without pyplot, a notebook does not know how to show a figure.
     drawn._repr_png_ = functools.partial(rendered, drawn, "png", 130)
     return drawn
@@ -265,7 +268,8 @@ def _styled(
         yield outcome, style | ({"linestyle": ":"} if outcome.control else {})
 
 
-def _band(ax: Any, xs: np.ndarray, ys: np.ndarray, label: str, style: dict) -> None:
+def band(ax: Any, xs: np.ndarray, ys: np.ndarray, label: str, style: dict) -> None:
+    """Draw the median and the range of ``ys``, which has a column for each seed."""
     ys = np.where(np.isfinite(ys), ys, np.nan)
     plots.band(ax, xs, np.median(ys, 1), ys.min(1), ys.max(1), for_figure(label), style)
 
@@ -275,14 +279,15 @@ def title(text: str) -> str:
     return for_figure(textwrap.fill(text, 42))
 
 
-def _score_label(comparison: Comparison) -> str:
+def score_label(comparison: Comparison) -> str:
+    """Return the label of an axis with the main score."""
     seeds = len(comparison.outcomes[0].curves)
     statistic = f"\nmedian and range of {seeds} seeds" * (seeds > 1)
     return for_figure(tables.score_title(comparison.score)) + statistic
 
 
 def _score_axis(ax: Any, comparison: Comparison) -> None:
-    ax.set_ylabel(_score_label(comparison))
+    ax.set_ylabel(score_label(comparison))
     scale_by_range(ax, comparison.score)
 
 
@@ -311,7 +316,7 @@ def logarithmic(ax: Any, name: str) -> None:
         if least >= 1e-3 and costs[costs > 0].max() < 1e5:
             axis.set_major_formatter("{x:g}")
         return
-    ax.set(**{f"{name}scale": "log"})
+    getattr(ax, f"set_{name}scale")("log", nonpositive="mask")
     low, high = getattr(ax, f"get_{name}lim")()
     if low > 1e-4 and high < 1e5:
         marks = (1,) if high > 100 * low else (1, 2, 5)

@@ -9,12 +9,22 @@ from dbojax._helpers import _check, _text
 from dbojax.bench import _predictor, experiment_files
 from dbojax.bench._outcomes import Comparison, Tables
 from dbojax.bench.directory import Directory
-from dbojax.bench.report import choices, figures, formats, learned, page, stored, tables
+from dbojax.bench.report import (
+    choices,
+    figures,
+    formats,
+    learned,
+    page,
+    savings,
+    stored,
+    tables,
+)
 from dbojax.solver import _truth
 
 _FIGURES = "curves", "sweep", "tuning"
 _TEXTS = "results.csv", "tuning.csv", "summary.md", "summary.tex", "report.html"
 _MOVING = learned.FILE, _predictor.FILE, stored.STARTS
+_MOVING += f"{savings.NAME}.png", f"{savings.NAME}.pdf"
 FILES = (
     *_TEXTS,
     *(f"{name}.{kind}" for name in _FIGURES for kind in ("png", "pdf")),
@@ -57,6 +67,8 @@ def write(results: Tables, out: Directory) -> None:
     for name in _FIGURES:
         if panels := figures.panels(results, name):
             contents |= figures.files(figures.sheet(panels), name)
+    if drawn := savings.figure(results):
+        contents |= figures.files(drawn, savings.NAME)
     for name in FILES:
         if name in contents:
             out.write(name, contents[name])
@@ -94,6 +106,10 @@ def _csv(rows: Iterable[Mapping[str, Any]], first: list[str]) -> bytes:
 
 def figure(results: Tables, name: str) -> Any:
     """Return one of the figures."""
+    if name == savings.NAME:
+        drawn = savings.figure(results)
+        _check.that(drawn, "These results are not those of the five systems.")
+        return drawn
     panels = figures.panels(results, name)
     _check.that(panels, f"These results have no {name} to draw.")
     return figures.sheet(panels)

@@ -59,6 +59,13 @@ def paragraph(text: str, indent: int = 0) -> str:
     )
 
 
+def duration(seconds: float) -> str:
+    """Write a time in minutes or hours."""
+    if seconds < 2 * 3600:
+        return f"{seconds / 60:.1f} minutes"
+    return f"{seconds / 3600:,.0f} hours"
+
+
 def in_markdown(text: str) -> str:
     """Escape a text for Markdown."""
     special = r"([\\`*<>|$\[\]&~#]|(?<![^\W_])_|_(?![^\W_]))"  # not _ inside a word

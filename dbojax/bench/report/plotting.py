@@ -14,12 +14,12 @@ import numpy as np
 from dbojax import plots
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_figure
-from dbojax.bench import _names, statistics
+from dbojax.bench import _budget, _names, statistics
 from dbojax.bench._outcomes import COSTS, Tables, in_title
 from dbojax.bench.report import colors, figures, stored, tables
 from dbojax.bench.report.stored import Row
 
-_CALLS, _KINDS = "oracle_calls", ("gradients", "products", "tangents")
+_CALLS, _KINDS = "oracle_calls", _budget.CALLS
 _GAP = "_gap"  # after a score: its distance from the best value of the same seed
 _ALIASES = {"steps": "step", "bytes": "total_megabytes"}
 _TITLES = COSTS | {

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from dbojax.bench import _names, statistics, tuning
-from dbojax.bench._outcomes import ESTIMATE, Comparison, Outcome
+from dbojax.bench import _budget, _names, statistics, tuning
+from dbojax.bench._outcomes import ESTIMATE, Comparison, Outcome, Reference
 from dbojax.solver import _truth
 
 Cells = list[list[str]]  # the header, then one row for each method
@@ -17,7 +17,8 @@ NOTES = "notes"  # the last column, if a row has any
 # Columns that the terminal and LaTeX leave out.
 _DETAILS = "mean model", "MB per link", "seconds", "step sizes", "tuning runs"
 _PASSING = "in passing"
-_SINGLE, _CHOSEN = "best single strength", "chosen by the validation loss"
+_PAIRED = "vs. best"
+_WORK = "steps", "rounds", "oracle calls"  # columns that stand only where rows differ
 
 
 def caption(*comparisons: Comparison) -> str:
@@ -53,7 +54,10 @@ def caption(*comparisons: Comparison) -> str:
     where += said(batch_size="batch size {}") if e.batch_size else ["full batches"]
     where += (f"{name.replace('_', ' ')} {value}" for name, value in keywords.items())
     schedule = "{} step sizes" if e.schedule == "constant" else "{} decay"
-    length = said(steps="{} steps", schedule=schedule, precision="{}")
+    length = [] if e.budget else said(steps="{} steps")
+    if "budget" in given:
+        length.append(f"a budget of {_budget.parsed(given['budget'])}")
+    length += said(schedule=schedule, precision="{}")
     length += f"{e.seeds} seed{'s' * (e.seeds > 1)}", *said(seed_offset="offset {}")
     text = "; ".join(
         [" ".join(what), *map(", ".join, (where, length)), *_tuning(comparisons)]
@@ -67,16 +71,18 @@ def caption(*comparisons: Comparison) -> str:
     losses = {statistics.spread(statistics.untrained(o, _truth.LOSS)) for o in rows}
     if len(losses) == 1 and not losses & {"nan", "inf"}:
         remarks[f"The true loss starts at {losses.pop()}."] = None
-    references = {tuple(each.single_strength) for each in comparisons}
-    if first.single_strength and len(references) == 1:
-        unit = " %" * statistics.is_percent(first.score)
-        remarks[f"The {_SINGLE}, {_CHOSEN}, scores {_reference(first)}{unit}."] = None
+    reference, *others = set(map(_reference, comparisons))
+    if reference and not others:
+        name = f"The best {reference.name}, chosen by the validation loss,"
+        scores = statistics.shown(np.array(reference.scores), first.score)
+        remarks[f"{name} scores {scores}."] = None
     return " ".join([f"{text[0].upper()}{text[1:]}.", *remarks])
 
 
-def _reference(comparison: Comparison) -> str:
-    scale = scale_of(comparison.score)
-    return statistics.spread([scale * each for each in comparison.single_strength])
+def _reference(comparison: Comparison) -> Reference | None:
+    if comparison.single_strength:
+        return Reference("single strength", tuple(comparison.single_strength))
+    return comparison._baseline
 
 
 def _tuning(comparisons: Sequence[Comparison]) -> Iterator[str]:
@@ -112,7 +118,11 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
         "better.": True,
         "Gain: over the same method with x frozen; positive is better.": "gain"
         in header,
+        "Vs. best: the difference from the best row, seed by seed; negative is "
+        "worse.": _PAIRED in header,
         "MB: over all links, both ways.": True,
+        "Oracle calls: the gradients, Hessian-vector products and Jacobian-vector "
+        "products of one node.": "oracle calls" in header,
         "MB to a score: until the median seed reaches it.": any(
             each.target is not None for each in comparisons
         ),
@@ -163,7 +173,7 @@ def cells(*comparisons: Comparison) -> Cells:
     """
     rows: dict[str, dict[str, str]] = {}
     # A reference that all points share stands in the caption.
-    differs = len({tuple(each.single_strength) for each in comparisons}) > 1
+    differs = len(set(map(_reference, comparisons))) > 1
     # The rows of one method stand together.
     for outcomes in zip(*(each.outcomes for each in comparisons), strict=True):
         for comparison, outcome in zip(comparisons, outcomes, strict=True):
@@ -173,14 +183,22 @@ def cells(*comparisons: Comparison) -> Cells:
                 if name != "compressor"  # the method's title has it
             }
             row = {"method": outcome.title} | swept | _row(comparison, outcome)
-            shown = differs and comparison.single_strength
-            row |= {_SINGLE: _reference(comparison) if shown else ""}
-            row |= {NOTES: row.pop(NOTES)}
+            row |= swept  # a swept keyword may be called `rounds`
+            if differs and (reference := _reference(comparison)):
+                scores = scale_of(comparison.score) * np.array(reference.scores)
+                row[f"best {reference.name}"] = statistics.spread(scores)
             same = rows.setdefault(repr((outcome.title, outcome.curves)), row)
             same |= {name: "any" for name in swept if same[name] != row[name]}
-    names = next(iter(rows.values()))
-    header = [name for name in names if any(row[name] for row in rows.values())]
-    return [header, *([row[name] for name in header] for row in rows.values())]
+            if same[_PAIRED] != row[_PAIRED]:
+                same[_PAIRED] = "varies"
+
+    def is_shown(name: str) -> bool:
+        values = {row.get(name) for row in rows.values()}
+        return len(values) > 1 if name in _WORK else any(values)
+
+    names = dict.fromkeys(name for row in rows.values() for name in row)
+    header = sorted(filter(is_shown, names), key=lambda name: name == NOTES)
+    return [header, *([row.get(name, "") for name in header] for row in rows.values())]
 
 
 def briefly(table: Cells) -> Cells:
@@ -234,6 +252,30 @@ def _no_progress(outcome: Outcome, main: str) -> str:
     return ""
 
 
+def _paired(comparison: Comparison, outcome: Outcome) -> str:
+    """Write the difference from the best row, whose seeds have the same data."""
+    score, best = (
+        comparison.score,
+        statistics.best(comparison.outcomes, comparison.score),
+    )
+    if len(comparison.outcomes) == 1 or statistics.diverged(outcome, score).all():
+        return ""
+    differences = scale_of(score) * statistics.gain(outcome, best, score)
+    return "best" if outcome is best else statistics.spread(differences, signed=True)
+
+
+def _work(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
+    """Write the rounds and the oracle calls of a run, and the steps of a budget."""
+    calls = sum(statistics.spent(outcome, kind) for kind in _budget.CALLS)
+    work = {
+        "rounds": f"{statistics.spent(outcome, 'rounds'):.0f}",
+        "oracle calls": f"{calls:.0f}" if calls > 0 else "not counted",
+    }
+    if comparison.experiment.budget:
+        work["steps"] = f"{statistics.spent(outcome, 'step'):.0f}"
+    return work
+
+
 def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
     score, target = comparison.score, comparison.target
     scale, number = scale_of(score), statistics.number
@@ -259,10 +301,13 @@ def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
         for unit, column in costs[: 1 + bool(comparison._link)]:
             reached = _cost_to(outcome, score, target, column)
             row[f"{unit} to {statistics.shown(target, score)}"] = reached
-    rising = "still improves at the end" * statistics.still_improves(outcome, score)
-    notes = statistics.failures(outcome, score), _no_progress(outcome, score), rising
+    notes = statistics.failures(outcome, score), _no_progress(outcome, score)
+    if statistics.still_improves(outcome, score, comparison.outcomes):
+        notes += ("still improves at the end",)
     notes += ("no better than with x frozen",) * any(g.mean() <= 0 for g in gains)
     return row | {
+        _PAIRED: _paired(comparison, outcome),
+        **_work(comparison, outcome),
         "MB per link": number(statistics.spent(outcome, "megabytes")),
         "seconds": number(statistics.spent(outcome, "seconds")),
         "step sizes": step_sizes(outcome),

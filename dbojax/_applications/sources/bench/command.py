@@ -40,6 +40,7 @@ _SHARED: dict[str, Any] = {
     "graph": "ring",
     "steps": 64,
     "batch_size": 1,
+    "budget": 0.01,
     "test": None,
 }
 # name -> default, type, help
@@ -50,7 +51,6 @@ _OWN: dict[str, tuple[Any, Any, str]] = {
     "encoding": (None, str, "of files that are not UTF-8, e.g. cp1251"),
     "length": (32, int, "tokens per sequence"),
     "local_steps": (4, int, "steps per round of the relayed methods"),
-    "budget": (0.01, float, "their bytes per link, relative to dense all-reduce"),
     "learning_rate": (3e-3, float, "peak learning rate of Adam"),
 }
 
@@ -64,7 +64,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         f"packages. Methods: {', '.join(recipes.METHODS)}. It also takes "
         + ", ".join(f"{_flag(k)} {_shown(v)}" for k, v in _SHARED.items() if v)
         + ", shown with their defaults, and --test with other texts of the target "
-        "(default: half of --target).",
+        "(default: half of --target). Here --budget is a number: the bytes per link of "
+        "the relayed methods, relative to dense all-reduce.",
     )
     for name, (default, kind, description) in _OWN.items():
         group.add_argument(
@@ -146,6 +147,10 @@ def _options(flags: argparse.Namespace) -> SimpleNamespace:
         what = "a TOML file" if name == "file" else _flag(name)
         raise ValueError(f"`--task {NAME}` does not take {what}.")
     options = SimpleNamespace(**{k: given.get(k, v) for k, v in defaults.items()})
+    try:
+        options.budget = float(options.budget)
+    except ValueError:
+        raise ValueError(f"--budget must be a number, got {options.budget}.") from None
     for name, default in defaults.items():
         value = getattr(options, name)
         good = not isinstance(default, int | float) or 0 < value < math.inf

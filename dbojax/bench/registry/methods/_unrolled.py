@@ -82,9 +82,13 @@ def _fg2u_plus(label: str, both_ways: bool = False) -> Method:
 
 
 def personal(
-    label: str, estimator: Callable[..., Hypergradient], alone: bool = False
+    label: str,
+    estimator: Callable[..., Hypergradient],
+    alone: bool = False,
+    both_ways: bool = False,
 ) -> Method:
     """Return Adam on the mean of the nodes' estimates, or on each node's own."""
+    server = _both_ways if both_ways else channels.server
 
     def build(
         s: Setting,
@@ -95,7 +99,7 @@ def personal(
     ) -> Algorithm:
         return algorithms.personal(
             s.problem,
-            channel=channels.local() if alone else channels.server(s.compressor),
+            channel=channels.local() if alone else server(s.compressor),
             upper_step=_adam(s, lowest, highest),
             hyper=estimator(s.problem, inner=s.solver(inner_steps), **keywords),
             upper_rule=strategies.diffusion_cta if alone else strategies.allreduce,
@@ -105,7 +109,7 @@ def personal(
         label,
         build,
         "server",
-        None,
+        "blockwise" if both_ways else None,
         compresses=not alone,
         adam=True,
         personal=True,
@@ -148,6 +152,9 @@ METHODS: dict[str, Method] = {
     ),
     "fg2u_zo": personal("(FG)²U-ZO", hypergradients.zeroth_order),
     "unrolled": personal("exact unrolled gradient", hypergradients.reverse),
+    "unrolled_both": personal(
+        "exact gradient, both ways", hypergradients.reverse, both_ways=True
+    ),
     "unrolled_alone": personal("each node alone", hypergradients.reverse, alone=True),
     "nested": personal("exact, nested checkpoints", hypergradients.nested),
     "binomial": personal("exact, binomial checkpoints", hypergradients.binomial),
