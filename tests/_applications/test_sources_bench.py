@@ -34,7 +34,7 @@ def test_messages_fill_the_budget_of_the_busiest_link():
         ("--task sources --steps 10", "multiple of --local-steps"),
         ("--task sources --budget nan", "--budget must be positive"),
         ("--task sources --out .", "holds weights.csv"),
-        ("--budget 0.1", "--budget needs `--task sources`"),
+        ("--length 8", "--length needs `--task sources`"),
     ],
 )
 def test_bad_flags(flags, message, tmp_path, monkeypatch, capsys):
