@@ -77,7 +77,7 @@ class Program:
         ends = given.get("lowest"), given.get("highest")
         self.bounds = level.bounds or given.get("bounds") or ends
         self.uncounted = () if level.counted else ("gradients", "products")
-        self.local_steps = batches_of(self._example).local_steps
+        self.needs = batches_of(self._example)
         self.init, self.step = jax.jit(self._init), jax.jit(self._step)
         self._traces: dict[Any, tuple[Traced, Traced, Traced]] = {}
 
