@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
-from dbojax._helpers import _thread_pool, _trees
+from dbojax._helpers import _check, _thread_pool, _trees
 from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
 from dbojax._tracing import callbacks as host_calls
@@ -133,6 +133,9 @@ class Steps:
         return traits.replicas if is_equal else ()  # a user may have edited the state
 
     def _compiled(self, structure, leaves, *others):
+        advice = "To debug under `jax.disable_jit()`, call `method.step` in a loop."
+        is_off = jax.config.jax_disable_jit  # type: ignore[attr-defined]
+        _check.that(not is_off, f"`run` compiles its steps. {advice}")
         capacity = self._capacity(len(leaves))
         program = self.program.calling(self.called) if self.called else self.program
         settings = program, structure, self.history.measure, capacity

@@ -29,7 +29,8 @@ _MESSAGES = {
     "diverged": f"z diverges: its relative residual is {{:.2g}}. {_NETWORK}",
     "rise": f"The upper loss is {{:.3g}} above its value at the start. {_SLOWER}",
     "worse": "The run got worse: the mean loss of its last fifth is {:.3g} above that "
-    f"of its best tenth, or of its first step. {_SLOWER}",
+    f"of its best tenth. {_SLOWER}",
+    "blown": "The loss ends at {:.3g} times its first value. Lower the step sizes.",
     "residual_y": "y has not converged: its residual changes the upper loss by {:.2g} "
     "times the decrease since the start. Increase `steps`.",
     "residual_z": "z has not converged: its relative residual is {:.2g}. Increase "
@@ -153,8 +154,9 @@ def _findings(run: Columns) -> Iterator[tuple[str, float]]:
             # With one level, nodes that still disagree fit their own data too well.
             losses = losses[apart <= 2 * np.median(_tail(apart))]
         rise, lost = measured("rise")[-1], _lost(losses, measured("hypergrad_norm"))
+        worse = ("worse", lost, 0) if lost else ("blown", _blow_up(losses), 10)
         symptoms = (
-            ("rise", rise, 0) if rise else ("worse", lost, 0),
+            ("rise", rise, 0) if rise else worse,
             ("residual_y", y, 0.1),
             ("residual_z", z, 0.5),
             ("disagreement", measured("disagreement")[-1], 0.2),
@@ -172,20 +174,30 @@ def _lost(losses: np.ndarray, norms: np.ndarray) -> float:
 
     It must exceed the noise, and undo a good part of what the run had gained. A run
     whose hypergradient has vanished is excused: only a lagging y gave it lower losses.
-    A blow-up within the first tenth shows only against the first loss.
     """
-    if len(losses) < 10:
+    if len(losses) < 10 or np.median(_tail(norms)) < 0.01 * _tail(norms[::-1]).mean():
         return 0.0
     losses = np.clip(losses.astype(float), -1e300, 1e300)
-    end, noise = _tail(losses), 4 * np.median(abs(np.diff(losses, 2)))
-    has_vanished = np.median(_tail(norms)) < 0.01 * _tail(norms[::-1]).mean()
-    if end.mean() - noise > (100 if has_vanished else 10) * abs(losses[0]) > 0:
-        return float(end.mean() - losses[0])
-    best = min(np.array_split(losses, 10), key=np.mean)
-    start, lost = losses[: 1 + len(losses) // 50].mean(), end.mean() - best.mean()
-    limits = 0.3 * (start - best.mean()), 0.01 * abs(best.mean())
-    counts = lost > max(noise / len(best) ** 0.5, *limits) and not has_vanished
-    return float(lost) if counts else 0.0
+    tenths = np.array_split(losses, 10)
+    best, start = min(tenths, key=np.mean), losses[: 1 + len(losses) // 50].mean()
+    lost = _tail(losses).mean() - best.mean()
+    noise = np.median(abs(np.diff(losses, 2))) / len(best) ** 0.5
+    least = max(4 * noise, 0.3 * (start - best.mean()), 0.01 * abs(best.mean()))
+    return float(lost) if lost > least else 0.0
+
+
+def _blow_up(losses: np.ndarray) -> float:
+    """Return the end of a loss over its first value, where `_lost` sees no good tenth.
+
+    A y that only leaves a lucky start raises the loss like the square of the step.
+    """
+    if len(losses) < 5 or not losses[0]:
+        return 0.0
+    with np.errstate(over="ignore"):
+        ratios = np.clip(losses.astype(float) / abs(losses[0]), -1e30, 1e30)
+    is_abrupt = (ratios > 3 * np.arange(1, len(ratios) + 1) ** 2).any()
+    end, noise = _tail(ratios).mean(), np.median(abs(np.diff(ratios, 2)))
+    return float(end) if is_abrupt and end > 10 * noise else 0.0
 
 
 def _is_noisy(upper: np.ndarray) -> bool:

@@ -72,7 +72,8 @@ def run(
         batches: one batch for all steps, ``dbo.from_host(batch_at)``, or a sampler
             ``(key, step) -> batch``. A sampler runs inside ``jit`` and gets the same
             key in every step: draw from ``jax.random.fold_in(key, step)``. A method
-            with K ``local_steps`` gets batches ``t K`` to ``t K + K - 1`` in step t.
+            with K ``local_steps`` gets batches ``t K`` to ``t K + K - 1`` in step t,
+            from a sampler through ``dbo.data.samplers.fresh_rounds(sampler, K)``.
         num_steps: number of steps, including those before a checkpoint.
         evaluate: function ``state -> scores``, a number or a dict, called before the
             callbacks. For a sweep it gets all runs: write ``jax.vmap(evaluate)``.

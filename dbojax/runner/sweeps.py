@@ -31,8 +31,8 @@ def sweep(
 
     Returns:
         A method whose variables, state, solution and metrics have the runs on axis 0.
-        Run ``i`` uses ``fold_in(dbo.nodes.threefry(key), i)``. Traffic and oracle calls
-        are those of one run.
+        Given the ``key`` of a step, run ``i`` takes it with
+        ``fold_in(dbo.nodes.threefry(key), i)``. Traffic and calls are those of one run.
 
     Examples:
         >>> def build(rate):

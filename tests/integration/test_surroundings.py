@@ -132,3 +132,11 @@ def test_a_state_continues_with_a_sparser_compressor_as_the_error_says():
     state = dbo.migrate(state, later.init(params))
     updates, _ = jax.jit(later.update)(gradients, state, params)
     assert updates[updates != 0].tolist() == [2] * 4  # with the kept residual
+
+
+def test_run_says_how_to_debug_without_jit(key):
+    with (
+        jax.disable_jit(),
+        pytest.raises(ValueError, match=r"`method\.step` in a loop"),
+    ):
+        dbo.run(lambda key, state, batch: (state + 2, {}), key, 0.0, None, 3)

@@ -50,5 +50,8 @@ def test_a_loss_that_blew_up_in_the_first_steps_is_a_problem():
         ).problems()
 
     (said,) = problems(2.4, np.linspace(48_000, 46_988, 49))
-    assert "4.71e+04 above" in said
+    assert "1.96e+04 times its first value" in said
     assert not problems(0.01, np.tile([0.1, 2.0], 25)[1:])  # a lucky first minibatch
+    steps = np.arange(1, 1201)
+    lagging = {"upper": (1 - 0.95**steps) ** 2, "hypergrad_norm": 0.99**steps}
+    assert not dbo.History({"step": steps} | lagging).problems()
