@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any
 
 from dbojax._helpers import _check
 from dbojax.bench import presets
@@ -13,14 +14,7 @@ from dbojax.bench.registry import datasets
 _FIXED = "title", "task", "methods", "sweep"
 
 
-class Selection(NamedTuple):
-    """The systems that suit a data set."""
-
-    experiments: list[Experiment]
-    left_out: list[str]  # a sentence for each other system
-
-
-def selected(**options: Any) -> Selection:
+def selected(**options: Any) -> list[Experiment]:
     """Return the pairs of the default benchmark, with these fields of `Experiment`.
 
     ``graph`` and ``gamma`` apply to the pair that gossips, and ``model`` to the pairs
@@ -33,18 +27,22 @@ def selected(**options: Any) -> Selection:
     has_classes = datasets.read(given).source.train.num_classes > 0
     if datasets.natural_clients(given):
         options = {"nodes": NODES} | options  # the default, which the clients replace
-    selection = Selection([], [])
+    experiments = []
     for pair, default in zip(presets.PAIRS, presets.SYSTEMS, strict=True):
         if default.task == "distillation" and not has_classes:
-            selection.left_out.append(
-                f"{pair.title} is left out: its task distills an example for each "
-                "class, and the label is a number."
-            )
             continue
         own = options | {"title": pair.title, "methods": (pair.dense, pair.plus)}
         if not pair.gossips:
             own |= {"graph": None, "gamma": None}
         if default.model in (None, "linear"):
             own["model"] = default.model
-        selection.experiments.append(dataclasses.replace(default, **own))
-    return selection
+        experiments.append(dataclasses.replace(default, **own))
+    return experiments
+
+
+def left_out(experiments: Sequence[Experiment]) -> list[str]:
+    """Return a sentence for each system that `selected` has left out."""
+    titles = {each.title for each in experiments}
+    cause = "its task needs classes, and the label is a number"
+    absent = (pair.title for pair in presets.PAIRS if pair.title not in titles)
+    return [f"{title} is left out: {cause}." for title in absent]

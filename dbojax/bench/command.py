@@ -107,10 +107,6 @@ def _lists(flag: str, texts: list[str]) -> dict[str, list[Any]]:
 
 def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
     """Return the experiments that a command line describes."""
-    return _selected(flags).experiments
-
-
-def _selected(flags: argparse.Namespace) -> _systems.Selection:
     given = {f.name: getattr(flags, f.name) for f in options() if f.name in flags}
     given |= {k: _lists(k, texts) for k in _LISTS if (texts := getattr(flags, k))}
     for name in given.keys() & given.get("sweep", {}).keys():
@@ -130,9 +126,7 @@ def _selected(flags: argparse.Namespace) -> _systems.Selection:
     else:
         family = tasks.TASKS.get(given.get("task", "").partition(":")[0])
         experiments = [Experiment(**family.flags) if family else Experiment()]
-    return _systems.Selection(
-        [dataclasses.replace(e, **given) for e in experiments], []
-    )
+    return [dataclasses.replace(each, **given) for each in experiments]
 
 
 def _print_costs(experiments: Sequence[Experiment]) -> None:
@@ -164,7 +158,8 @@ def main(flags: argparse.Namespace) -> int:
         return sources_command.main(flags)
     if flags.executor == "ray":
         spare_accelerators(for_good=True)
-    experiments, left_out = _selected(flags)
+    experiments = experiments_of(flags)
+    left_out = _systems.left_out(experiments) if flags.systems else []
     for sentence in left_out:
         print(formats.paragraph(sentence), flush=True)
     if flags.executor is None:

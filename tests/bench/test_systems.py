@@ -36,8 +36,8 @@ def table(tmp_path):
 
 def test_options_reach_the_pairs_that_take_them(table):
     options = {"graph": "complete", "model": "mlp:4", "partition": "column:site"}
-    experiments, left_out = _systems.selected(**table["kind"], **options)
-    assert not left_out
+    experiments = _systems.selected(**table["kind"], **options)
+    assert not _systems.left_out(experiments)
     assert [e.model for e in experiments] == [None, "mlp:4", "mlp:4", "linear", "mlp:4"]
     assert [e.graph for e in experiments] == ["complete", *[None] * 4]
     assert Problems(experiments[3]).nodes == 3
@@ -46,7 +46,8 @@ def test_options_reach_the_pairs_that_take_them(table):
         assert dense.compressor is None is not plus.compressor
         assert plus.title.startswith(e.title)
         assert not presets.stored(e, [dense.name])
-    experiments, [sentence] = _systems.selected(**table["price"])
+    experiments = _systems.selected(**table["price"])
+    [sentence] = _systems.left_out(experiments)
     assert len(experiments) == 4
     assert sentence.startswith("(FG)²U+ is left out")
 
