@@ -117,6 +117,18 @@ OTHERS = [
         "runner/test_loop.py",
     ),
     Break(
+        "_helpers/_traits.py",
+        "second[name] or first[name]",
+        "second[name]",
+        "integration/test_equivalent.py",
+    ),
+    Break(
+        "_helpers/_unique.py",
+        "if at(path) is self",
+        "if False",
+        "integration/test_equivalent.py",
+    ),
+    Break(
         "solver/_lbfgs.py",
         "(factor - inner(t, v)) * s",
         "factor * s",

@@ -140,7 +140,7 @@ def _print_costs(experiments: Sequence[Experiment]) -> None:
         print(f"  {experiment.title} and its baseline: {cost}", flush=True)
     text = (
         f"This may take {formats.duration(total)} with one run at a time, plus "
-        "compilation. To shorten it, lower `--samples` or `--tune`."
+        "a few minutes of compilation. To shorten it, lower `--samples`."
     )
     print(formats.paragraph(text), end="\n\n", flush=True)
 

@@ -16,8 +16,13 @@ SUFFIXES = ".csv", ".tsv", ".tab", ".parquet", ".pq", ".xlsx", ".xls"
 # A word ends at a separator, a digit, or a capital as in siteATrain.
 _EDGE = r"(?:[\W_]+|^|$|(?<=\d)|(?=\d)|(?<=[a-z])(?=[A-Z])|(?=[A-Z][a-z]))"
 _WORDS = [re.compile(rf"{_EDGE}(?i:({w})([\W_]?(set|data))?){_EDGE}") for w in PARTS]
+# The key of split=train, the end of a_train_val, and the codec of a.snappy.parquet.
+_SILENT = re.compile(
+    rf"(?i)^\w+=(?=({'|'.join(PARTS)})$)|(?<=train)[\W_]?val$|\.(snappy|zstd|gz(ip)?)$"
+)
+_NO_TABLES = "readme.txt", "license.txt"
 
-Stems = Mapping[PurePosixPath, tuple[str, ...]]  # the names in a path, without suffix
+Stems = Mapping[PurePosixPath, Sequence[str]]  # the names in a path, without suffix
 Place = tuple[int | None, str]  # the part, if the path mentions one, and the client
 
 
@@ -46,11 +51,12 @@ def read(
 
 def _stems(names: Collection[PurePosixPath]) -> Stems:
     """Find the tables. Suffixes that other files have, too, are a last resort."""
+    names = [name for name in names if name.name.lower() not in _NO_TABLES]
     for suffixes in SUFFIXES, [".data"], [".dat"], [".txt"]:
         form = re.compile(rf"(?is)(.+)({'|'.join(map(re.escape, suffixes))})(\..*)?")
         found = ((name, form.fullmatch(name.name)) for name in names)
         if stems := {name: (*name.parts[:-1], m[1]) for name, m in found if m}:
-            return stems
+            return {n: [_SILENT.sub("", a) for a in stems[n]] for n in stems}
     return {}
 
 

@@ -113,6 +113,9 @@ LAYOUTS = {
     "train_val_d_oise test_val_d_oise train_b": "val_d_oise ?val_d_oise b",
     "a/blood_test_results b/blood_test_results": "a b",
     "blood_test urine_test": "blood_test urine_test",
+    "a_train_val a_test b_trainval b_test": "a ?a b ?b",
+    "split=train/s=a/0 split=train/s=b/0 split=test/s=a/0": "s=a s=b ?s=a",
+    "a.snappy b.zstd": "a b",
     "dev/rows prod/rows": "dev prod",
     "bus car train": "bus car train",
 }
@@ -128,6 +131,11 @@ def test_paths_give_the_clients_and_the_parts(tmp_path, names, expected):
             "?*" if found.test_clients is None else f"?{found.test_clients[row]}"
         )
     assert [places.get(i, "-") for i in range(len(names.split()))] == expected.split()
+
+
+def test_a_readme_is_no_table(tmp_path):
+    (numbered(tmp_path, ["a.txt", "b.txt"]) / "README.txt").write_text("Two sites.")
+    assert set(read(tmp_path).clients) == {"a", "b"}
 
 
 @pytest.mark.parametrize(
