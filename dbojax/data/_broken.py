@@ -97,8 +97,10 @@ class Examiner:
 
     def _norms(self, program: Callable | None, samples: Tree) -> Any:
         # A method may run with an objective that JAX cannot differentiate, or none.
+        if program is None or not jax.tree.leaves(samples):
+            return None
         with _warnings.optional_check():
-            return program and np.asarray(program(*self.point, samples), float)
+            return np.asarray(program(*self.point, samples), float)
 
 
 def _slope(g: Any, x: Tree, y: Tree, samples: Tree) -> Any:

@@ -115,7 +115,9 @@ class Suspects:
             most *= len(keys)
         elif draw:
             drawn = ([a] for a in source.data if _broken.of_this_process(a)[1])
-        return itertools.islice((b for batch in drawn for b in _rounds(batch)), most)
+        each = itertools.islice((b for batch in drawn for b in _rounds(batch)), most)
+        # A step of the user's may take a batch without a node axis, such as a number.
+        return (batch for batch in each if all(map(np.ndim, jax.tree.leaves(batch))))
 
 
 def _rounds(batch: Tree) -> Iterator[Tree]:

@@ -83,7 +83,8 @@ def test_a_directory_with_untrained_scores_is_plotted_and_kept(top):
     tables = {file: file.read_bytes() for file in top.glob("several/*.csv")}
     assert top / "several/untrained.csv" in tables
     figure = top / "figure.png"
-    assert dbojax.cli.main(["plot", str(top / "several"), "--out", str(figure)]) == 0
+    flags = ["--y", "validation_loss", "--out", str(figure)]
+    assert dbojax.cli.main(["plot", str(top / "several"), *flags]) == 0
     assert figure.stat().st_size
     assert {file: file.read_bytes() for file in tables} == tables
 

@@ -49,7 +49,7 @@ def test_a_loss_that_blew_up_in_the_first_steps_is_a_problem():
             {"step": np.arange(1, 51), "loss": np.r_[first, later]}
         ).problems()
 
-    (said,) = problems(2.4, np.linspace(48_000, 46_988, 49))
+    (said,) = problems(2.4, np.r_[1e6, np.linspace(47_100, 46_988, 48)])
     assert "1.96e+04 times its first value" in said
     assert not problems(0.01, np.tile([0.1, 2.0], 25)[1:])  # a lucky first minibatch
     steps = np.arange(1, 1201)
