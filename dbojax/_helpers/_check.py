@@ -15,6 +15,7 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
+from dbojax._helpers._traits import declared
 from dbojax.base import Channel, Compressor, Problem, Tree, by_level, has_lower
 
 
@@ -180,12 +181,23 @@ def contraction(compressor: Compressor, name: str) -> Compressor:
     """Return a compressor after checking that it is a contraction."""
     example = "dbo.compressors.top_k(0.1)"
     kind(compressor, Compressor, f"{name}(compressor)", example)
-    if not compressor.delta:
-        raise ValueError(
-            f"`{name}` needs a contraction (one with `delta`). Wrap an unbiased "
-            "compressor as `dbo.compressors.scaled(compressor)`."
-        )
+    advice = "Wrap an unbiased compressor as `dbo.compressors.scaled(compressor)`."
+    if not compressor.omega:
+        advice += " For `blockwise`, omit `unbiased`."
+    that(compressor.delta, f"`{name}` needs a contraction (one with `delta`). {advice}")
     return compressor
+
+
+def suits_feedback(compressor: Compressor) -> bool:
+    """Return whether the buffer of error feedback stays bounded."""
+    return bool(compressor.delta) or all(declared(f).contracts for f in compressor[:2])
+
+
+def for_feedback(compressor: Compressor, name: str) -> Compressor:
+    """Return a compressor after checking that it suits error feedback."""
+    if isinstance(compressor, Compressor) and suits_feedback(compressor):
+        return compressor
+    return contraction(compressor, name)
 
 
 def require(module: str, purpose: str, extra: str = "tasks") -> Any:

@@ -61,6 +61,9 @@ class Declared(Traits):
 
     joined_state: Callable | None = None  # state -> the form in which a step computes
 
+    # A compressor's error is smaller than its input on average, though not at worst.
+    contracts: bool = False
+
     # Facts that a wrapper does not change.
     solution: Callable | None = None  # see `Algorithm.solution`
     lower_level: Any = None  # a `LowerLevel`

@@ -104,8 +104,8 @@ def of_directions(name: str, channel: Channel, like: Tree, n: int) -> str | None
     return (
         f"`{name}` gets a biased mean from its channel, as from a biased compressor "
         "without full error feedback. On non-IID data, it converges to a wrong point. "
-        "Use `dbo.channels.ef21(compressor)` or `ef14(compressor)`, or an unbiased "
-        "compressor."
+        "Use `dbo.channels.ef14(compressor)` as the channel, or `ef21(compressor)` for "
+        "a contraction, or a compressor that declares `omega`, such as `int8()`."
     )
 
 
@@ -113,7 +113,8 @@ def of_moves(channel: Channel, like: Tree, n: int) -> str | None:
     """Judge the compressor of federated clients without error feedback."""
     return of_directions("federated", channel, like, n) and (
         "The clients' compressor is biased, so on non-IID data the method converges to "
-        "a wrong point. Pass `error_feedback=True`, or an unbiased compressor."
+        "a wrong point. Pass `error_feedback=True`, or a compressor that declares "
+        "`omega`, such as `int8()`."
     )
 
 
@@ -129,7 +130,7 @@ def of_submodels(downlink: Compressor | None, like: Tree, n: int) -> str | None:
     return (
         f"`downlink` is biased on {size} entries, and compresses the variables "
         "themselves. The clients then compute at other values than the server's, which "
-        "converge to a wrong point. Use `dbo.compressors.int8()`."
+        "converge to a wrong point. Use `per_leaf(int8())`."
     )
 
 
@@ -141,7 +142,7 @@ def of_clipped(downlink: Compressor | None, like: Tree, n: int) -> str | None:
     return (
         f"`downlink` changes x by about {100 * found[1]:.0f} %, and the clients clip "
         "the result to `bounds`. That makes its noise one-sided, so entries near a "
-        "bound converge to a wrong point. Use `dbo.compressors.int8()`."
+        "bound converge to a wrong point. Use `per_leaf(int8())`."
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Literal
 
 import numpy as np
@@ -88,7 +89,8 @@ def ef_soba_plus(
         problem: objectives of one worker. Without ``lower_step``, the lower one must be
             strongly convex in y.
         steps: number of steps of the run. x does not move after them.
-        compressor: a contraction for all messages, or None. By default they have three
+        compressor: for all messages, or None; any that :func:`~dbojax.channels.ef14`
+            takes. By default they have three
             levels in blocks of 256, see :func:`~dbojax.compressors.blockwise`. Those of
             y and z are rotated; those of x are not, since Adam would amplify the noise
             in small entries. If the scales of y's entries give a condition far above
@@ -152,7 +154,7 @@ def ef_soba_plus(
     rule = _rule(ours, lower_step, local_steps or 1, penalty, tie)
     if participants is not None:
         _check.count(participants, "participants", "workers")
-    messages = _compressors(compressor, rule)
+    messages = _compressors(compressor, rule, _check.for_feedback)
     if chunks:
         _check.that(
             graph is None, "A `graph` has no server to cut. Omit `chunks=True`."
@@ -335,13 +337,13 @@ def _rule(
 
 
 def _compressors(
-    given: Messages, rule: Rule
+    given: Messages, rule: Rule, check: Callable = _check.contraction
 ) -> tuple[Compressor | None, Compressor | None]:
     """Return the compressors of x, and of y and z."""
     if given is None:
         return None, None
     if not isinstance(given, str):
-        _check.contraction(given, "compressor")
+        check(given, "compressor")
         return given, given
     _check.that(
         given == "blockwise",

@@ -25,6 +25,7 @@ from dbojax.hypergradients.inner import Inner
 from dbojax.mixing import Mix
 from dbojax.tasks import Task
 
+UNSHRUNK = "blockwise:unbiased=true"  # with which error feedback does not lag
 STEPS = "upper_step", "lower_step", "linear_step"  # traced; other keywords are static
 
 # (initial value, steps) -> a schedule
@@ -112,6 +113,11 @@ class Method:
         if self.indexed:
             return samplers.indexed(task.batch, batch_size)
         return task.sampler(batch_size)
+
+
+def for_feedback(compressor: Compressor) -> Compressor:
+    """Return the compressor, scaled to a contraction if error feedback needs that."""
+    return compressor if _check.suits_feedback(compressor) else contraction(compressor)
 
 
 def contraction(compressor: Compressor) -> Compressor:

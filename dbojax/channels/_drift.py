@@ -21,9 +21,9 @@ from dbojax.channels._codec import DENSE, Link, SummedLink
 from dbojax.channels._links import Server
 
 GAIN = 0.5  # weight of an exchange in the control variates
-# The same on a graph. It is stable for the eigenvalues of I - W up to 4 / (2 + gain),
-# so the consensus steps assume at most this contraction, which keeps them below 4 / 3.
-GRAPH_GAIN, CONTRACTION = 0.75, 2 / 3
+# The same on a graph. Exact gossip is stable for the eigenvalues of γ (I - W) up to
+# 4 / (2 + gain), and they are at most 4 / 3 if no node gives away more than OUTFLOW.
+GRAPH_GAIN, OUTFLOW = 0.75, 2 / 3
 _IDLE = 10  # steps without a gradient, in which a momentum takes up a weight decay
 
 
@@ -152,6 +152,16 @@ def units(slope: Tree, like: Tree, scales: Tree | None) -> Tree:
         lambda a: jnp.where(largest > 0, jnp.maximum(_over(a, largest), 1e-6), 1), slope
     )
     return _times(scales, _joined.spread(optax.tree.cast_like(each, slope), like), -1)
+
+
+def graph_gain(delta: Any) -> Any:
+    """Return the gain for messages that deliver the share delta of a difference.
+
+    The consensus step is delta times that of exact gossip. The error of a message moves
+    the values and the corrections, whose changes cause the next errors. With these
+    powers of delta, it shrinks on that way even where no curvature damps it.
+    """
+    return GRAPH_GAIN * delta**2
 
 
 def on_link(difference: Tree, sizes: tuple[Sizes, Sizes], scales: list[Tree]) -> Tree:

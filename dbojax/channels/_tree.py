@@ -82,7 +82,7 @@ def spanning_tree(
     if channel is None:
         channel = server()
     elif not isinstance(channel, Channel):
-        channel = ef14(_check.contraction(channel, "spanning_tree"), channel)
+        channel = ef14(_check.for_feedback(channel, "spanning_tree"), channel)
     return over_tree(tree, channel)
 
 

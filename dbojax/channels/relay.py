@@ -54,7 +54,7 @@ def relay(
     """
     plan = flooding(graph)
     if not isinstance(uplink, Channel):
-        uplink = ef14(_check.contraction(uplink, "relay")) if uplink else server()
+        uplink = ef14(_check.for_feedback(uplink, "relay")) if uplink else server()
     _check.server(uplink, "relay")
 
     def init(known):

@@ -106,9 +106,15 @@ def ef14(
 
     With a ``downlink`` the server compresses its answer in the same way.
 
+    A contraction shrinks each message, and delivers the rest later. That lag makes an
+    optimizer with momentum oscillate. ``blockwise(unbiased=True)`` has the same bytes
+    as ``blockwise()``, and no lag. It has no worst-case bound, but its rotation keeps e
+    near the size of v; with two levels and a few entries, e can reach ten times that.
+
     Args:
-        uplink: compressor of the workers, a contraction (it declares ``delta``).
-        downlink: compressor of the server, a contraction; None sends everything.
+        uplink: compressor of the workers: a contraction (it declares ``delta``), or
+            ``blockwise(unbiased=True)``.
+        downlink: the same for the server; None sends everything.
         decay: rho in (0, 1], the factor of the residual.
         per_sender: divide each entry by the number of workers that sent it, not by n.
             This speeds up training if workers send the same entries, and diverges if
@@ -131,10 +137,10 @@ def ef14(
         Seide et al. (2014), 1-bit SGD; Stich and Karimireddy (2020), arXiv:1909.05350.
     """
     _check.positive(decay, "decay", 1)
-    up = Link(_check.contraction(uplink, "ef14"), residual=True, decay=decay)
+    up = Link(_check.for_feedback(uplink, "ef14"), residual=True, decay=decay)
     if downlink is None:
         return ErrorFeedback(*_stateful(up, Link(DENSE), chunks, per_sender))
-    down = Link(_check.contraction(downlink, "ef14"), residual=True, decay=decay)
+    down = Link(_check.for_feedback(downlink, "ef14"), residual=True, decay=decay)
     return ErrorFeedback(*_stateful(up, down, chunks, per_sender))
 
 

@@ -10,6 +10,7 @@ import optax
 
 from dbojax import _joined
 from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers._traits import declare
 from dbojax.base import Compressor, Tree
 from dbojax.compressors.direct import derived, roundtrip
 from dbojax.compressors.sparse import cached, from_vectors, on_vectors
@@ -285,4 +286,5 @@ def per_leaf(compressor: Compressor, like: Tree | None = None) -> Compressor:
 
     laws = worst(compressor.delta, min, 1.0), worst(compressor.omega, max, 0.0)
     made = Compressor(compress, decompress, *laws)
+    declare(compress, decompress, contracts=_check.suits_feedback(compressor))
     return _joined.marked(derived(compressor, made, direct))

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 from dbojax import _joined
 from dbojax._helpers import _check
 from dbojax.base import Compressor, Problem, Tree, Variables
+from dbojax.federated import _rescaling
 from dbojax.federated._slots import Slots, assign, on_devices
 from dbojax.federated.coverage import counts, unit_marks
 from dbojax.federated.labels import WHOLE
@@ -38,6 +39,7 @@ class Local(NamedTuple):
     # Divide sums by the number of clients that hold an entry, not by that of all
     # participants.
     by_coverage: bool = True
+    rescale: Tree = False  # the order of the kernels' axes, as `federated` takes it
 
 
 class Client(NamedTuple):
@@ -53,7 +55,7 @@ class Client(NamedTuple):
     start: Callable[
         [str, Tree], Tree
     ]  # full-width value -> initial value at the client
-    restrict: Callable[[str, Tree], Tree]  # direction -> zero outside the sub-model
+    restrict: Callable[[str, Tree], Tree]  # direction -> the one to move along
     part: Callable[[str, Tree], Tree]  # result -> the entries that the client sends
     number: jax.Array | int = 0  # position in the fleet
     kept: Kept = MappingProxyType({})  # the units that it holds
@@ -217,11 +219,19 @@ def as_client(round_: Round, level: int, number, kept: Kept, data: Tree) -> Clie
             samples = take(layout.batch, layout.units, kept, samples)
         return samples
 
+    fleet = round_.channel.fleet
+    values, steps = _rescaling.factors(fleet, fleet.levels[level], local.rescale)
+    if round_.labels.z != layout.y:  # this oracle's z is no sub-model
+        steps = steps._replace(z=None)
+    problem = local.problem
+    if jax.tree.leaves(values):
+        problem = _viewing(functools.partial(_rescaling.multiplied, values), problem)
+    shortened = functools.partial(_rescaling.multiplied, steps)
     key = jax.random.fold_in(round_.key_local, number)
     client = functools.partial(Client, level, key, number=number, kept=kept)
     if local.extracted or not kept:
         # Arrays without the entries that the client does not hold.
-        return client(local.problem, batch, start=cut, restrict=whole, part=whole)
+        return client(problem, batch, start=cut, restrict=shortened, part=whole)
     marks = jax.tree.map(lambda row: row[None], unit_marks(layout.units, kept))
     held = counts(round_.labels, layout.units, marks, _joined.shapes(round_.server))
 
@@ -233,10 +243,15 @@ def as_client(round_: Round, level: int, number, kept: Kept, data: Tree) -> Clie
         # Arrays of full width, where other entries have the server's values.
         return client(local.problem, batch, start=whole, restrict=zeroed, part=cut)
 
-    def of_part(objective):
-        # Oracles may change entries of y that the client does not hold.
-        return lambda x, y, data: objective(zeroed("x", x), zeroed("y", y), data)
+    # Arrays of full width, where other entries are zero, even if an oracle moves them.
+    problem = _viewing(zeroed, problem)
+    return client(problem, batch, start=zeroed, restrict=shortened, part=cut)
 
-    # Arrays of full width, where other entries are zero.
-    problem = Problem(*map(of_part, local.problem))
-    return client(problem, batch, start=zeroed, restrict=whole, part=cut)
+
+def _viewing(view: Callable[[str, Tree], Tree], problem: Problem) -> Problem:
+    """Return objectives that first apply ``view(name, value)`` to x and y."""
+
+    def of(objective: Callable) -> Callable:
+        return lambda x, y, data: objective(view("x", x), view("y", y), data)
+
+    return Problem(*map(of, problem))

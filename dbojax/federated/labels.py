@@ -27,6 +27,12 @@ WHOLE = "_"  # label of an axis that is never cut
 _WORD = re.compile(r"(?:([1-9]\d*)\*)?([^*]+)(?:\*([1-9]\d*))?")
 
 
+class Derived(str):
+    """A label that we derived from a model, whose axes are thus in flax's order."""
+
+    __slots__ = ()
+
+
 class Axis(NamedTuple):
     """An axis that is ``(repeats, units of the group, span)``, flattened."""
 

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Unpack
 
+import jax
 import numpy as np
 
 from dbojax._helpers import _check, _printing, _warnings
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Algorithm, Compressor, Problem, Tree
+from dbojax.federated._rescaling import hidden_groups
+from dbojax.federated.labels import Derived, parse
 from dbojax.federated.rabo import rafbo
 from dbojax.federated.settings import RafboPlus
 from dbojax.hypergradients._bounds import Bounds
@@ -30,11 +33,15 @@ def rafbo_plus(
     bounds: Bounds | None = None,
     **settings: Unpack[RafboPlus],
 ) -> Algorithm:
-    r"""RAFBO+: :func:`rafbo` with a smaller step of z and error feedback.
+    r"""RAFBO+: :func:`rafbo` with rescaled sub-models, and error feedback.
 
-    This form is ours, not the paper's. It is for problems where y is the network, and
-    changes two defaults:
+    This form is ours, not the paper's. It changes three defaults:
 
+    - The hidden units of a sub-model stand for all units of their layers, so the
+      server's whole network predicts on the right scale. That assumes flax's kernels,
+      (inputs, outputs). With labels of your own, state the order by ``rescale="io"`` or
+      ``"oi"``; see :func:`~dbojax.federated.rounds.federated`. ``rescale=False`` gives
+      the sub-models of :func:`rafbo`, and is the default with a ``rule`` or ``keep``.
     - z takes 0.3 times the step of y. It is clipped only at the server, so with the
       full step it overshoots within a round, and x jumps. With
       ``estimator="perturbed"``, z is a second lower solution, and keeps the step of y.
@@ -52,7 +59,7 @@ def rafbo_plus(
             optax transform, which the server applies to the mean hypergradient.
         lower_step: local step size of y, or a schedule.
         bounds: ``(low, high)`` of x, as in :func:`~dbojax.federated.rounds.federated`.
-        settings: further arguments of :func:`rafbo`. ``linear_step`` and
+        settings: further arguments of :func:`rafbo`. ``rescale``, ``linear_step`` and
             ``error_feedback`` replace the defaults. ``participants={1.0: k}`` leaves
             out all but k clients of full capacity.
 
@@ -94,6 +101,9 @@ def rafbo_plus(
             'belong together one group, e.g. `labels=("unit", "unit")`, or pass '
             "`keep=True`."
         )
+    is_open = settings.get("rescale") is None and np.min(capacities) < 1
+    if labels and is_open and not (settings.get("rule") or settings.get("keep")):
+        settings["rescale"] = _rescales(labels)
     return rafbo(
         problem,
         capacities=capacities,
@@ -103,6 +113,32 @@ def rafbo_plus(
         bounds=bounds,
         **settings,
     )
+
+
+def _rescales(labels: tuple[Tree, Tree]) -> bool:
+    """Return the default of ``rescale``; warn unless the labels determine it."""
+    hidden = hidden_groups(labels, True)
+
+    def is_kernel(label: str) -> bool:
+        axes = parse(label)
+        return len(axes) > 1 and any(axis.group in hidden for axis in axes)
+
+    of_x, of_y = ([*filter(is_kernel, jax.tree.leaves(own))] for own in labels)
+    if set(of_x) & set(of_y):
+        _warnings.warn(
+            "x and y have kernels with the same labels, so the sub-models are not "
+            "rescaled, and the whole model may overshoot. Name the variables that hold "
+            'weights: `rescale=(False, "io")` for y alone, or `rescale="io"` for both. '
+            "`rescale=False` keeps this rule."
+        )
+        return False
+    if not all(isinstance(label, Derived) for label in of_x + of_y):
+        _warnings.warn(
+            "The sub-models are rescaled as a network whose kernels are (inputs, "
+            'outputs), which is wrong for any other order. Pass `rescale="io"` '
+            'to confirm it, `rescale="oi"` for (outputs, inputs), or `rescale=False`.'
+        )
+    return bool(hidden)
 
 
 def _scaled(factor: float, size: StepSize) -> StepSize:

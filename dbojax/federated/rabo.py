@@ -33,9 +33,10 @@ from dbojax.base import (
 )
 from dbojax.federated import submodels
 from dbojax.federated._local_steps import WithLowerStep
+from dbojax.federated._rescaling import hidden_groups
 from dbojax.federated.labels import rows_as_units
 from dbojax.federated.rounds import federated
-from dbojax.federated.rules import Rule
+from dbojax.federated.rules import Rule, tiles
 from dbojax.federated.settings import Rabo, Rafbo
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.hypergradients._bounds import Bounds
@@ -84,6 +85,10 @@ def rafbo(
     at 1.3 instead of 1. Give such entries one group in ``labels``, as in the example,
     or pass ``keep=True``, which needs the whole model at each client.
 
+    If hidden layers are cut, each sub-model learns the whole target, and the server's
+    network adds them up. Its outputs are then too large, although the clients' losses
+    look good. Pass ``rescale=True``, as :func:`rafbo_plus` does.
+
     Args:
         problem: objectives of one client; g strongly convex in y.
         capacities: for each client, the fraction in (0, 1] of each layer's units that
@@ -98,6 +103,7 @@ def rafbo(
         compressor: of the clients' messages; by default nothing is compressed. A biased
             one, e.g. ``top_k``, leaves an error in x unless ``error_feedback=True``.
         rule: selects the units of a client; by default ``dbo.federated.staggered()``.
+            With ``rescale``, the default window moves by its own length.
         upper_step: local step size of x, or a schedule of the round number; or an
             optax transform, which the server applies to the mean hypergradient.
         lower_step: local step size of y, or a schedule.
@@ -156,9 +162,10 @@ def rafbo(
     settings.setdefault("extracted", labels is not None)
 
     def for_shapes(x: Tree, y: Tree) -> Algorithm:
-        fleet = submodels.fleet(
-            _layout(x, y, labels, capacities), capacities, rule, participants
-        )
+        layout = _layout(x, y, labels, capacities)
+        is_rescaled = hidden_groups((layout.x, layout.y), settings.get("rescale"))
+        windows = tiles if rule is None and is_rescaled else rule
+        fleet = submodels.fleet(layout, capacities, windows, participants)
         return method(channel=submodels.channel(fleet, compressor), **settings)
 
     def step(key, state, batch, **mask):
@@ -222,7 +229,8 @@ def rabo(
     A client first takes ``inner_steps`` steps of y. Then it updates x, y and z
     together, as in :func:`rafbo`. It stores its y and z at full width; entries that it
     does not hold in a round keep their values. To train the same part of y in all
-    rounds, use ``dbo.federated.fleet(..., frozen=layout.lower_groups)``.
+    rounds, use ``dbo.federated.fleet(..., frozen=layout.lower_groups)``. A network of
+    full width overshoots as in :func:`rafbo`, unless you pass ``rescale``.
 
     Args:
         problem: objectives of one client; g strongly convex in y.

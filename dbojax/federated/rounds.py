@@ -37,7 +37,7 @@ from dbojax.base import (
 )
 from dbojax.compressors.direct import without_payload
 from dbojax.data.datasets import unweighted
-from dbojax.federated import _stages
+from dbojax.federated import _rescaling, _stages
 from dbojax.federated._clients import Client as Client
 from dbojax.federated._clients import (
     Local,
@@ -306,6 +306,7 @@ def federated(
     error_feedback: bool = False,
     bounds: Bounds | None = None,
     downlink: Compressor | None = None,
+    rescale: Tree = False,
 ) -> Algorithm:
     r"""Take local steps on sub-models, and average each entry over its holders.
 
@@ -358,14 +359,23 @@ def federated(
             the client's number of local steps and :math:`\bar K` the participants'
             mean.
         error_feedback: each client adds its last compression error to its move. It
-            keeps that error at full width. The uplink must be a contraction.
+            keeps that error at full width. The uplink must be one that
+            :func:`~dbojax.channels.ef14` takes.
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The server clips the start and each update. Clients then keep x fixed
             during their local steps, and send the sum of its moves.
         downlink: compressor of the sub-models that the server sends; by default none.
             A client moves from the values that it receives, and the server adds the
             mean move to its exact ones. This noise does not vanish at the solution, so
-            take a fine and unbiased quantizer, such as ``dbo.compressors.int8()``.
+            take a fine and unbiased quantizer, such as ``per_leaf(int8())``.
+        rescale: let the hidden units of a sub-model stand for all units of their
+            layers, so that the whole network does not overshoot. The objectives get
+            each kernel divided by the held share of its inputs, and the steps shrink
+            to match. The value states the order of the kernels' axes: True or ``"io"``
+            for (inputs, outputs) as in flax, ``"oi"`` for (outputs, inputs) as in
+            Equinox, ``"i"`` for a vector that is an output layer, and False for what
+            is no network. It may be a prefix of the labels of ``(x, y)``, such as
+            ``(False, "oi")``.
 
     Returns:
         An algorithm. ``init`` takes x and y with one row, or with one row per client.
@@ -387,7 +397,12 @@ def federated(
     if personal:
         g = problem.lower
         problem = problem._replace(lower=lambda x, y, b: g(x, y, unweighted(b)))
-    local = Local(problem, sample, extracted and not keep, keep, by_coverage)
+    is_rescaled = _rescaling.hidden_groups((fleet.layout.x, fleet.layout.y), rescale)
+    _check.that(
+        not (is_rescaled and keep),
+        "With `keep=True`, a client computes with all units. Omit `rescale`.",
+    )
+    local = Local(problem, sample, extracted and not keep, keep, by_coverage, rescale)
     steps = _per_level(local_steps, len(fleet.levels))
     taken = [k * v.participants for k, v in zip(steps, fleet.levels, strict=True)]
     mean_steps = sum(taken) / fleet.participants
@@ -421,7 +436,8 @@ def federated(
     calls += Calls(gradients=1) * inner_steps
     if error_feedback:
         given = channel.compressor
-        _check.that(given and given.delta, "`error_feedback` needs a contraction.")
+        message = "`error_feedback` needs a contraction, or `blockwise(unbiased=True)`."
+        _check.that(given and _check.suits_feedback(given), message)
     method = _stages.Method(
         channel,
         local,

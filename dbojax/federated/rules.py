@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -141,6 +141,24 @@ def staggered(
         return (start + jnp.arange(group.size)) % group.size
 
     return order
+
+
+def tiles(q: jax.Array, client: jax.Array, group: Any, scores: Any) -> jax.Array:
+    """Move each window by its own length, which is the rule of rescaled sub-models.
+
+    The same units stay together, so each tile learns the target as a small network.
+    """
+    del scores
+    held = group.held.astype(np.int32)
+    places = np.zeros_like(held)  # among the clients of the same width
+    for length in np.unique(held):
+        places[held == length] = np.arange(np.sum(held == length))
+    length, place = jnp.asarray(held)[client], jnp.asarray(places)[client]
+    # After each pass, the groups shift by unrelated amounts, so that all tiles meet.
+    passes = q // _trees.ceil_div(group.size, length)
+    shift = 37 * group.number * (passes % 101) % 101
+    start = length * ((q + place + shift) % group.size) % group.size
+    return (start + jnp.arange(group.size)) % group.size
 
 
 def magnitude() -> Rule:

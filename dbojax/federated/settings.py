@@ -39,6 +39,7 @@ class _Options(TypedDict, total=False):
     by_coverage: bool
     error_feedback: bool
     downlink: Compressor | None
+    rescale: Tree
 
 
 class Rounds(_Options, total=False):

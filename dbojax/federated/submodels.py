@@ -348,7 +348,8 @@ def fleet(
     than the fraction :math:`\beta` of all entries.
 
     In each round, a fixed number of clients of each capacity takes part, so that all
-    shapes are static. They are drawn uniformly.
+    shapes are static. They are drawn uniformly. Each distinct capacity is also
+    compiled separately, so round measured capacities down to a few values.
 
     Args:
         layout: groups of units, from ``dbo.federated.layout`` or ``coordinates``.
@@ -451,7 +452,9 @@ def _shares(sizes, participants, minimum) -> dict[float, int]:
             shares[max(behind, key=behind.__getitem__)] += 1
         if idle := [c for c, count in shares.items() if participants > 0 == count]:
             raise ValueError(
-                f"Capacities {idle} never take part. Increase {participants=}."
+                f"Capacities {idle} never take part. Increase {participants=}, or "
+                f"round the {len(sizes)} distinct capacities down to a few, e.g. to "
+                "powers of two: each needs a participant in every round."
             )
     possible = all(0 <= count <= sizes.get(c, 0) for c, count in shares.items())
     if not possible or not any(shares.values()):

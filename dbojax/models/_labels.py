@@ -12,7 +12,7 @@ import jax.numpy as jnp
 
 from dbojax._helpers import _warnings
 from dbojax.base import Tree
-from dbojax.federated.labels import WHOLE, Axis, parse
+from dbojax.federated.labels import WHOLE, Axis, Derived, parse
 from dbojax.models._layers import HEADS, IN, OUT, Adapter, at, unchanged
 from dbojax.models._wiring import OUTPUTS, Edge, Port, Wiring, trace
 
@@ -74,7 +74,7 @@ def _is_even(group: Group, wiring: Wiring) -> bool:
 
 
 def _explain(params: Tree, wiring: Wiring) -> None:
-    """Name the parameters that are in the way, if nothing can be pruned."""
+    """Warn that nothing can be pruned, and name the parameters that are in the way."""
     known = {path + name for path, own in wiring.layers.items() for name in own.axes}
     paths = (
         tuple(k.key for k in keys) for keys, _ in jax.tree.leaves_with_path(params)
@@ -87,6 +87,12 @@ def _explain(params: Tree, wiring: Wiring) -> None:
             "in training mode), for layers in `scan` or `remat` (wrap `model.apply` "
             "in `jax.checkpoint`), and for LoRA and layers of your own (write their "
             'labels by hand, e.g. "_ rank" and "rank _").'
+        )
+    else:
+        _warnings.warn(
+            "No units can be pruned, so every client would hold the whole model. It "
+            "has no hidden layer, or it splits, concatenates or reshapes their units. "
+            'Write such labels by hand, e.g. "_ 2*hidden" and "hidden _" around a gate.'
         )
 
 
@@ -155,7 +161,7 @@ def _labels(params: Tree, wiring: Wiring, axes: dict[Port, Axis]) -> Tree:
     def label(keys, leaf):
         last = ports.get(tuple(key.key for key in keys), [])
         words = [str(axes.get(port, WHOLE)) for port in last]
-        return " ".join([WHOLE] * (leaf.ndim - len(words)) + words)
+        return Derived(" ".join([WHOLE] * (leaf.ndim - len(words)) + words))
 
     return jax.tree.map_with_path(label, params)
 

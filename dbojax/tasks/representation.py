@@ -12,6 +12,7 @@ import numpy as np
 
 from dbojax._helpers._check import require
 from dbojax.base import Tree
+from dbojax.federated.labels import Derived
 from dbojax.models import Model, from_flax
 
 __all__ = ["Backbone", "affine", "as_backbone", "dense", "dense_layer", "mlp", "start"]
@@ -67,10 +68,14 @@ def dense(d: int, widths: tuple[int, ...] = (64, 32)) -> Backbone:
 
     groups = ["_", *(f"h{layer}" for layer in range(len(widths)))]
     labels = [
-        {"kernel": f"{before} {own}", "bias": own}
+        {"kernel": Derived(f"{before} {own}"), "bias": own}
         for before, own in itertools.pairwise(groups)
     ]
-    return Backbone(init, features, labels, {"kernel": f"{groups[-1]} _", "bias": "_"})
+    return Backbone(init, features, labels, _head_labels(groups[-1]))
+
+
+def _head_labels(features: str) -> Tree:
+    return {"kernel": Derived(f"{features} _"), "bias": "_"}
 
 
 def dense_layer(key: jax.Array, d: int, width: int) -> Tree:
@@ -116,7 +121,7 @@ def as_backbone(module: Any, d: int | tuple[int, ...]) -> Backbone:
     """
     model = _model(module, d, jax.random.key(0))
     labels, features = model.backbone_labels()
-    head = {"kernel": f"{features} _", "bias": "_"}
+    head = _head_labels(features)
     return Backbone(
         lambda key: _floats(_model(module, d, key).params), model.apply, labels, head
     )

@@ -96,6 +96,11 @@ class _Method:
     of_y: Compressor
     mix: Mix
 
+    @property
+    def exact_gamma(self) -> jax.Array:
+        """The consensus step without compression."""
+        return consensus_step(self.mix, None, (), _drift.OUTFLOW)
+
     def channel(self, name: str, gammas: tuple[Any, Any] = (1.0, 1.0)) -> Channel:
         if name in ("y", "z"):
             return gossip(self.mix, self.of_y, gammas[1])
@@ -105,7 +110,7 @@ class _Method:
         start, node = nodes.vmap(self.walker.init)(x, y)
         pairs = (self.of_x, x), (self.of_y, y)
         first, second = (
-            consensus_step(self.mix, c, nodes.one(v), _drift.CONTRACTION)
+            self.exact_gamma * measurements.contraction(c, nodes.one(v))
             for c, v in pairs
         )
         # The reports go up and down a spanning tree, in at most n rounds.
@@ -215,12 +220,10 @@ class _Method:
         ends = {name: link_ends(self.mix, own) for name, own in after.items()}
         log_norms = link_ends(self.mix, before["probe"]) if "probe" in before else ()
         pulls = nodes.vmap(at_node)(walk.sizes, theirs, weights, ends, log_norms)
+        rates = [a * _drift.graph_gain(a / self.exact_gamma) for a in memory.gammas]
         return {
             name: optax.tree.add(
-                c,
-                _trees.scaled(
-                    _drift.GRAPH_GAIN * memory.gammas[name in ("y", "z")], pulls[name]
-                ),
+                c, _trees.scaled(rates[name in ("y", "z")], pulls[name])
             )
             for name, c in memory.corrections.items()
         }

@@ -33,7 +33,7 @@ def _downlink(s: Setting) -> Compressor:
     """Return an unbiased compressor; two bits suit only long vectors of a network."""
     entries = min(map(_trees.size, s.shapes[:2])) * np.min(s.capacities)
     if s.labels is None or entries < 64:
-        return compressors.int8()
+        return compressors.per_leaf(compressors.int8())
     return compressors.blockwise(4, unbiased=True)
 
 

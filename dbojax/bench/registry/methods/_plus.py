@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from dbojax import compressors
 from dbojax.base import Algorithm
-from dbojax.bench._method import Method, Setting, contraction
+from dbojax.bench._method import Method, Setting, for_feedback
 
 
 def untuned(
@@ -19,7 +19,7 @@ def untuned(
     """Return a "+" form that needs only the number of steps."""
 
     def build(s: Setting, **keywords: Any) -> Algorithm:
-        given: Any = s.compressor and contraction(s.compressor)
+        given: Any = s.compressor and for_feedback(s.compressor)
         if s.compressor is compressors.blockwise():  # then that of x is not rotated
             given = "blockwise"
         place = {"graph": s.mix} if network == "graph" else {}

@@ -22,7 +22,7 @@ from dbojax.base import (
     Hypergradient,
     Problem,
 )
-from dbojax.bench._method import Method, Setting, contraction
+from dbojax.bench._method import UNSHRUNK, Method, Setting, for_feedback
 from dbojax.hypergradients.inner import Inner
 
 
@@ -55,7 +55,7 @@ def _both_ways(compressor: Compressor | None) -> Channel:
     """Return a server with error feedback on both links, if there is a compressor."""
     if compressor is None:
         return channels.server()
-    return channels.ef14(contraction(compressor), contraction(compressor))
+    return channels.ef14(for_feedback(compressor), for_feedback(compressor))
 
 
 def _fg2u_plus(label: str, both_ways: bool = False) -> Method:
@@ -77,7 +77,7 @@ def _fg2u_plus(label: str, both_ways: bool = False) -> Method:
             compressor=None if both_ways else s.compressor,
         )
 
-    compressor = "blockwise" if both_ways else None
+    compressor = UNSHRUNK if both_ways else None
     return Method(label, build, "server", compressor, adam=True, personal=True)
 
 
@@ -109,7 +109,7 @@ def personal(
         label,
         build,
         "server",
-        "blockwise" if both_ways else None,
+        UNSHRUNK if both_ways else None,
         compresses=not alone,
         adam=True,
         personal=True,

@@ -1,0 +1,105 @@
+"""Rescaled sub-models, whose hidden units stand for all units of their layers.
+
+Otherwise each sub-model learns the whole target, and the server's model adds them up.
+docs/explanation/rabo.md has the equations.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from dbojax import _joined
+from dbojax._helpers import _check, _trees
+from dbojax.base import Tree, Variables
+from dbojax.federated.labels import WHOLE, parse
+from dbojax.federated.submodels import Fleet, Level
+
+_ORDERS = "io", "oi", "i"
+_SMALL = 0.25  # a capacity from which on no sub-model counts as too noisy
+
+
+class _Leaf(NamedTuple):
+    """The groups of a parameter's axes, by their roles in a network."""
+
+    groups: tuple[str, ...] = ()
+    inputs: tuple[str, ...] = ()  # over which its layer sums
+    outputs: tuple[str, ...] = ()
+
+
+class Factors(NamedTuple):
+    """A number for each leaf of a sub-model; None for a variable without any."""
+
+    values: Variables = Variables(None, None, None)  # of the objectives' arguments
+    steps: Variables = Variables(None, None, None)
+
+
+def _leaves(labels: Tree, rescale: Tree) -> list[_Leaf]:
+    """Return the roles of all leaves of x and y."""
+    stated = jax.tree.map(lambda a: a or False, rescale, is_leaf=lambda a: a is None)
+    stated = tuple(stated) if isinstance(stated, list) else stated
+    wanted = (
+        '`rescale` must be True, False, "io", "oi" or "i", or a prefix of the pair of '
+        f'`labels` with such leaves, e.g. `(False, "io")`; got {rescale!r}.'
+    )
+    for order in jax.tree.leaves(stated):
+        _check.that(isinstance(order, bool) or order in _ORDERS, wanted)
+    try:
+        orders = jax.tree.leaves(jax.tree.broadcast(stated, tuple(labels)))
+    except ValueError as error:
+        raise ValueError(wanted) from error
+    axes = [tuple(a.group for a in parse(own)) for own in jax.tree.leaves(labels)]
+    # flax's attention has the kernels (inputs, heads, size) and (heads, size, outputs).
+    heads = {a[1] for a in axes if len(a) == 3} - {a[-1] for a in axes if a} - {WHOLE}
+
+    def leaf(a: tuple[str, ...], order: str | bool) -> _Leaf:
+        if not order:
+            return _Leaf()
+        if order == "i":
+            return _Leaf(a, inputs=a)
+        if len(a) < 2:
+            return _Leaf(a)
+        if order == "oi":
+            return _Leaf(a, a[1:], a[:1])
+        split = -2 if a[-2] in heads else -1
+        return _Leaf(a, a[:split], a[split:])
+
+    return list(map(leaf, axes, orders))
+
+
+def hidden_groups(labels: Tree, rescale: Tree) -> set[str]:
+    """Return the groups that one kernel puts out, and that another one sums over."""
+    leaves = _leaves(labels, rescale)
+    outputs = {group for leaf in leaves for group in leaf.outputs}
+    return {group for leaf in leaves for group in leaf.inputs} & outputs - {WHOLE}
+
+
+def factors(fleet: Fleet, level: Level, rescale: Tree) -> Factors:
+    """Return the factors of the clients of one capacity; z has those of y."""
+    layout = fleet.layout
+    labels = layout.x, layout.y
+    cut = hidden_groups(labels, rescale) & level.kept.keys()
+    if not cut:
+        return Factors()
+
+    def share(groups: tuple[str, ...]) -> float:
+        return math.prod(level.kept[g] / layout.units[g] for g in groups if g in cut)
+
+    # A step size that suits most clients is too large for the noise of a tiny one.
+    usual = min(_SMALL, float(np.sort(fleet.capacities)[fleet.clients // 2]))
+    damping = min(1.0, level.capacity / usual) ** 2
+    leaves, as_trees = _leaves(labels, rescale), jax.tree.structure(labels).unflatten
+    values = as_trees([1 / share(leaf.inputs) for leaf in leaves])
+    x, y = as_trees([damping * share(leaf.groups) for leaf in leaves])
+    return Factors(Variables(*values), Variables(x, y, y))
+
+
+def multiplied(factors: Variables, name: str, tree: Tree) -> Tree:
+    """Multiply each leaf of a variable by its factor."""
+    own = getattr(factors, name)
+    if all(factor == 1 for factor in jax.tree.leaves(own)):
+        return tree
+    return _joined.on_trees(lambda tree: jax.tree.map(_trees.times, own, tree))(tree)
