@@ -9,10 +9,9 @@ import numpy as np
 import optax
 
 from dbojax import compressors, federated
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check
 from dbojax.base import (
     Algorithm,
-    Compressor,
 )
 from dbojax.bench._method import Method, Setting
 from dbojax.federated.labels import rows_as_units
@@ -27,14 +26,6 @@ def _rule(given: Any) -> Any:
         return given
     _check.that(given in _RULES, f"`rule` must be one of {_RULES}, got {given!r}.")
     return getattr(federated, given)()
-
-
-def _downlink(s: Setting) -> Compressor:
-    """Return an unbiased compressor; two bits suit only long vectors of a network."""
-    entries = min(map(_trees.size, s.shapes[:2])) * np.min(s.capacities)
-    if s.labels is None or entries < 64:
-        return compressors.per_leaf(compressors.int8())
-    return compressors.blockwise(4, unbiased=True)
 
 
 def _federated(
@@ -63,7 +54,7 @@ def _federated(
             fleet = federated.fleet(federated.layout(x, y, labels), **clients)
             clients = {"channel": federated.channel(fleet, s.compressor)}
         if both_ways and s.compressor is not None:
-            clients["downlink"] = _downlink(s)
+            clients["downlink"] = compressors.per_leaf(compressors.int8())
         return factory(s.problem, **s.step_sizes, **clients | defaults | keywords)
 
     def with_rule(s: Setting, rule: str | None = None, **keywords: Any) -> Algorithm:
