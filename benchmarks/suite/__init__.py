@@ -1,0 +1,1 @@
+"""The five systems on several data sets."""

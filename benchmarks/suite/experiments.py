@@ -1,0 +1,63 @@
+"""The parts of the suite: their experiments, and the numbers that are kept of them."""
+
+import dataclasses
+from typing import Any
+
+from benchmarks.suite import sets
+from dbojax import bench
+from dbojax.bench import _systems, presets, statistics
+
+SEEDS, LOCAL_STEPS = 5, (1, 3, 10)
+NAMES = "c2dfb", "ef_soba", "rafbo", "fg2u", "cd_adam"
+PAIRS = dict(zip(NAMES, presets.PAIRS, strict=True))
+PARTS = *PAIRS, "local_steps"
+
+
+def of(name: str, part: str, jobs: int | None = None) -> list[bench.Experiment]:
+    """Return the experiments of a part on one set; none if its task does not fit.
+
+    The rows of a system are its "+" form, that form without compression, and its dense
+    baseline. RAFBO+ also has the smallest client's network for all.
+    """
+    given = sets.fields(name) | {"controls": "none", "jobs": jobs}
+    if part == "local_steps":
+        rows = (f"c2dfb_plus:local_steps={count}" for count in LOCAL_STEPS)
+        methods = [each for row in rows for each in (row, f"{row}+none")]
+        task = {"task": "representation", "model": "mlp:32", "batch_size": 8}
+        return [bench.Experiment(methods=methods, steps=330, **task, **given)]
+    pair = PAIRS[part]
+    found = [
+        dataclasses.replace(each, methods=(pair.plus, f"{pair.plus}+none", pair.dense))
+        for each in _systems.selected(seeds=SEEDS, tune="auto", **given)
+        if each.title == pair.title
+    ]
+    if part == "rafbo":
+        smallest = {"model": "mlp:16", "capacities": (1.0,), "methods": (pair.plus,)}
+        found.append(dataclasses.replace(found[0], **smallest))
+    return found
+
+
+def numbers(results: bench.Results) -> dict[str, Any]:
+    """Return what the page shows. The target is near the end of the last dense row."""
+    first = results.comparisons[0]
+    score = first.score
+    target = statistics.near_best(first.outcomes[-1:], score)
+
+    def row(outcome: Any) -> dict[str, Any]:
+        costs = [] if target is None else statistics.cost_to(outcome, score, target)
+        return {
+            "scores": statistics.final(outcome, score).tolist(),
+            "losses": statistics.final(outcome, "validation_loss").tolist(),
+            "megabytes": statistics.spent(outcome),
+            "to_target": list(map(float, costs)),
+            "step_sizes": outcome.step_sizes,
+            "trials": len(outcome.trials),
+            "failures": statistics.failures(outcome, score),
+        }
+
+    return {
+        "score": score,
+        "target": target,
+        "untrained": statistics.untrained(first.outcomes[0], score).mean(),
+        "rows": [row(own) for each in results.comparisons for own in each.outcomes],
+    }

@@ -1,0 +1,79 @@
+"""The tables of the suite, from the numbers of each set and part."""
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from benchmarks.common.report import table
+from benchmarks.suite.experiments import LOCAL_STEPS, PAIRS
+from dbojax.bench import statistics
+
+Found = dict[str, dict[str, Any]]  # set -> part -> `experiments.numbers`
+
+
+def points(numbers: dict[str, Any], row: int) -> np.ndarray:
+    """Return each seed's accuracy, or the percent of the first error that is gone."""
+    scores = np.array(numbers["rows"][row]["scores"])
+    if statistics.is_percent(numbers["score"]):
+        return 100 * scores
+    return 100 * (1 - scores / numbers["untrained"])
+
+
+def costs(found: Found) -> list[dict[str, str]]:
+    """Return the points that a row loses against its reference, seed by seed."""
+    compared = [(f"compression, {p.title}", part, 0, 1) for part, p in PAIRS.items()]
+    compared.append(("sub-models, RAFBO+", "rafbo", 1, 2))
+    compared += [
+        (f"compression, C²DFB+ with K = {count}", "local_steps", 2 * i, 2 * i + 1)
+        for i, count in enumerate(LOCAL_STEPS)
+    ]
+    rows = []
+    for title, part, own, reference in compared:
+        lost = {
+            name: points(parts[part], reference) - points(parts[part], own)
+            for name, parts in found.items()
+            if part in parts
+        }
+        cells = {name: _with_error(each) for name, each in lost.items()}
+        if lost:
+            mean = {"mean": f"{np.mean([*lost.values()]):.2f}"}
+            rows.append({"cost of": title} | dict.fromkeys(found, "") | cells | mean)
+    return rows
+
+
+def _with_error(values: np.ndarray) -> str:
+    return f"{values.mean():.1f} ± {values.std(ddof=1) / len(values) ** 0.5:.1f}"
+
+
+def _titles(part: str) -> list[str]:
+    if part not in PAIRS:
+        forms = [f"**C²DFB+, K = {count}**" for count in LOCAL_STEPS]
+        return [each for form in forms for each in (form, "without compression")]
+    own, dense = f"**{PAIRS[part].title}**", f"dense baseline: {PAIRS[part].baseline}"
+    return [own, "without compression", dense, "the smallest model for all"]
+
+
+def _rows(part: str, numbers: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    titles = _titles(part)
+    for i, row in enumerate(numbers["rows"]):
+        score, cost = points(numbers, i), np.median(row["to_target"] or [math.inf])
+        yield {
+            "method": ", ".join(filter(None, [titles[i], row["failures"]])),
+            "test score": f"{score.mean():.1f} ± {score.std(ddof=1):.1f}",
+            "validation loss": statistics.number(np.mean(row["losses"])),
+            "MB": statistics.number(row["megabytes"]),
+            "MB to the target": statistics.number(cost) if cost < math.inf else "never",
+            "step sizes": ", ".join(f"{a:g}" for a in row["step_sizes"] if a),
+            "tuning runs": row["trials"],
+        }
+
+
+def lines(found: Found) -> list[str]:
+    """Return the table of the costs, and one table for each set."""
+    made = table(costs(found))
+    for name, parts in found.items():
+        rows = [row for part, numbers in parts.items() for row in _rows(part, numbers)]
+        made += ["", f"### `{name}`", "", *table(rows)]
+    return made
