@@ -1,13 +1,15 @@
-"""Rank the methods for a graph with a shared y, by rounds and by bytes.
+"""Rank the methods for a graph with a shared y, by rounds, bytes and oracle calls.
 
-    python -m benchmarks.ranking [--save]
+    python -m benchmarks.ranking [--jobs N] [--save]
 
 It runs `experiment.toml` from the root of the checkout, and resumes in results/ranking.
-It takes half an hour of CPU time. The page of results states the method.
+It takes an hour of CPU time, and needs the letters of the suite. The page of results
+states the method.
 """
 
 import argparse
 import collections
+import dataclasses
 import math
 from pathlib import Path
 
@@ -15,7 +17,9 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks.common import report
+from benchmarks.suite import sets
 from dbojax.bench import statistics
+from dbojax.bench._budget import CALLS
 
 FILE = Path(__file__).with_name("experiment.toml")
 PAGE = report.ROOT / "benchmarks" / "results" / "ranking.md"
@@ -32,26 +36,28 @@ def cost_cells(costs):
     ]
 
 
-def section(task, nodes, outcomes):
+def section(data, task, nodes, outcomes):
     """Return the table of one task and ring, in the order of the rounds to the goal."""
 
     def last(outcome):
         return statistics.final(outcome, SCORE).mean()
 
-    def to_goal(outcome, cost):
-        return statistics.median(statistics.cost_to(outcome, SCORE, goal, cost))
+    def to_goal(outcome, *costs):
+        each = (statistics.cost_to(outcome, SCORE, goal, cost) for cost in costs)
+        return statistics.median(sum(each))
 
     goal = SHARE * np.median([*map(last, outcomes)])
     outcomes = sorted(outcomes, key=lambda o: (to_goal(o, "rounds"), -last(o)))
-    rounds, sent = (
-        cost_cells([to_goal(outcome, cost) for outcome in outcomes])
-        for cost in ("rounds", "total_megabytes")
+    rounds, sent, calls = (
+        cost_cells([to_goal(outcome, *costs) for outcome in outcomes])
+        for costs in (["rounds"], ["total_megabytes"], CALLS)
     )
     rows = [
         {
             "method": o.title.replace(", blockwise", ""),
             "rounds to the goal": rounds[i],
             "MB to the goal": sent[i],
+            "oracle calls to the goal": calls[i],
             "test accuracy (%)": report.spread(100 * statistics.final(o, SCORE)),
             "after rounds": f"{np.nanmax(o.column('rounds')):.0f}",
             "step sizes": ", ".join(f"{size:g}" for size in o.step_sizes if size),
@@ -66,7 +72,7 @@ def section(task, nodes, outcomes):
     ]
     trials = [len(o.trials) for o in outcomes if not o.control and o.trials] or [0]
     tuning = f"Tuning took {min(trials)} to {max(trials)} runs for a method."
-    heading = f"## `{task}`, ring of {nodes}"
+    heading = f"## `{task}` on `{data}`, ring of {nodes}"
     return [
         heading,
         "",
@@ -83,16 +89,26 @@ def tables(results):
     joined = collections.defaultdict(list)
     for comparison in results.comparisons:
         e = comparison.experiment
-        joined[e.task, e.nodes] += comparison.outcomes
+        joined[Path(e.data).stem, e.task, e.nodes] += comparison.outcomes
     lines = [line for key, own in joined.items() for line in section(*key, own)]
     return [*lines, f"{report.header()}."]
+
+
+def experiments(jobs):
+    """Return those of the file, and those with a network again on the letters."""
+    digits = [dataclasses.replace(e, jobs=jobs) for e in dbo.bench.read(FILE)]
+    letters = sets.fields("letter") | {"features": None, "sweep": {}, "model": "mlp:32"}
+    return digits + [dataclasses.replace(e, **letters) for e in digits if e.model]
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--save", action="store_true", help="write results/ranking.md")
+    parser.add_argument("--jobs", type=int, help="runs at once")
     options = parser.parse_args()
-    results = dbo.bench.run(*dbo.bench.read(FILE), out="results/ranking", progress=True)
+    results = dbo.bench.run(
+        *experiments(options.jobs), out="results/ranking", progress=True
+    )
     print("\n".join(lines := tables(results)))
     if options.save:
         report.insert(PAGE, "Methods for a graph with a shared y", lines)

@@ -18,14 +18,14 @@ from dbojax.bench.papers.plus import rafbo
 MIXED, ALPHAS, STEP_SIZES = (
     (1,) * 2 + (0.5,) * 4 + (0.25,) * 4,
     (100, 0.5, 0.1),
-    (0.25, 0.5, 1.0),
+    (0.25, 0.5, 1.0, 2.0),
 )
 IMAGES, LABELS = load_digits(return_X_y=True)
 IMAGES = np.float32(IMAGES / 16 - 0.3)
 # The capacities, the network's share of the width, and whether the windows roll.
 FLEETS = {
     "static windows": (MIXED, 1, False),
-    "rolling windows, the default": (MIXED, 1, True),
+    "rescaled windows, the default": (MIXED, 1, True),
     "everybody smallest": ((1,) * 10, 0.25, False),
     "small clients dropped": ((1, 1), 1, False),
 }
@@ -54,6 +54,7 @@ def train(capacities: tuple, rolls: bool, step_size: Any, y: list, data: Any) ->
         upper_step=0.1,
         lower_step=step_size,
         rule=None if rolls else dbo.federated.static(),
+        rescale=rolls,
     )
 
     def step(t: jax.Array, state: Any) -> Any:

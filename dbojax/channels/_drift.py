@@ -21,9 +21,14 @@ from dbojax.channels._codec import DENSE, Link, SummedLink
 from dbojax.channels._links import Server
 
 GAIN = 0.5  # weight of an exchange in the control variates
-# The same on a graph. Exact gossip is stable for the eigenvalues of γ (I - W) up to
-# 4 / (2 + gain), and they are at most 4 / 3 if no node gives away more than OUTFLOW.
-GRAPH_GAIN, OUTFLOW = 0.75, 2 / 3
+# Exact gossip is stable for the eigenvalues of γ (I - W) up to 4 / (2 + `graph_gain`).
+# They are at most 4 / 3 if no node gives away more than this share of its value.
+OUTFLOW = 2 / 3
+# The error of a message moves the values and the corrections, whose changes cause the
+# next errors. That loop must shrink them even where no curvature damps it. So copies
+# keep only this share of a compressed message, as those of DIANA and LEAD do.
+KEPT = 0.7
+CONTRACTION = 0.75  # a smaller one lowers the consensus step in proportion
 _IDLE = 10  # steps without a gradient, in which a momentum takes up a weight decay
 
 
@@ -155,13 +160,11 @@ def units(slope: Tree, like: Tree, scales: Tree | None) -> Tree:
 
 
 def graph_gain(delta: Any) -> Any:
-    """Return the gain for messages that deliver the share delta of a difference.
+    """Return `GAIN` for a graph, given a contraction of at most `CONTRACTION`.
 
-    The consensus step is delta times that of exact gossip. The error of a message moves
-    the values and the corrections, whose changes cause the next errors. With these
-    powers of delta, it shrinks on that way even where no curvature damps it.
+    The corrections integrate copies that lag by (1 - delta) / delta rounds or more.
     """
-    return GRAPH_GAIN * delta**2
+    return delta / (1 - delta) / 4
 
 
 def on_link(difference: Tree, sizes: tuple[Sizes, Sizes], scales: list[Tree]) -> Tree:

@@ -69,6 +69,12 @@ def _without_drift(walk: Walk, z: Tree, corrections: Named) -> Walk:
     return walk._replace(report=walk.report._replace(values=values._replace(y=y, z=z)))
 
 
+def _kept(old: jax.Array, new: jax.Array) -> jax.Array:
+    """Return a leaf of a channel's state; a copy takes a part of its change."""
+    is_copy = jnp.issubdtype(old.dtype, jnp.floating)
+    return old + _drift.KEPT * (new - old) if is_copy else new
+
+
 def on_graph(
     walker: LocalSteps, of_x: Compressor | None, of_y: Compressor | None, mix: Mix
 ) -> Algorithm:
@@ -109,9 +115,9 @@ class _Method:
     def init(self, x: Tree, y: Tree) -> BilevelState:
         start, node = nodes.vmap(self.walker.init)(x, y)
         pairs = (self.of_x, x), (self.of_y, y)
+        deltas = (measurements.contraction(c, nodes.one(v)) for c, v in pairs)
         first, second = (
-            self.exact_gamma * measurements.contraction(c, nodes.one(v))
-            for c, v in pairs
+            self.exact_gamma * jnp.minimum(1, a / _drift.CONTRACTION) for a in deltas
         )
         # The reports go up and down a spanning tree, in at most n rounds.
         shape = 1 + len(self.mix.neighbours), packed(local.zero_report()).size
@@ -182,6 +188,8 @@ class _Method:
             dict(zip(channels, part, strict=True))
             for part in zip(*results, strict=True)
         )
+        if self.of_y is not compressors.identity():
+            links = jax.tree.map(_kept, before, links)
         weights = nodes.own(mix.at(key, state.step), state.y)[:, 1:]
         corrections = self.corrected(memory, walk, theirs, weights, before, links)
         new: Any = optax.apply_updates(dict(walk.end), changes)
@@ -220,7 +228,8 @@ class _Method:
         ends = {name: link_ends(self.mix, own) for name, own in after.items()}
         log_norms = link_ends(self.mix, before["probe"]) if "probe" in before else ()
         pulls = nodes.vmap(at_node)(walk.sizes, theirs, weights, ends, log_norms)
-        rates = [a * _drift.graph_gain(a / self.exact_gamma) for a in memory.gammas]
+        contraction = _drift.CONTRACTION / self.exact_gamma  # for a consensus step of 1
+        rates = [a * _drift.graph_gain(a * contraction) for a in memory.gammas]
         return {
             name: optax.tree.add(
                 c, _trees.scaled(rates[name in ("y", "z")], pulls[name])
