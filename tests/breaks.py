@@ -25,6 +25,12 @@ class Break(NamedTuple):
 
 SYSTEMS = [
     Break(
+        "federated/_rescaling.py",
+        "damping * share(leaf.groups)",
+        "damping * share(leaf.inputs)",
+        "federated/test_rescaling.py::test_rafbo_plus_equals_its_loop",
+    ),
+    Break(
         "algorithms/_plus/local_gossip.py",
         "name: optax.tree.add(",
         "name: optax.tree.sub(",

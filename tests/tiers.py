@@ -18,6 +18,7 @@ def _in(file: str, *tests: str) -> list[str]:
 CORE = (
     # A NumPy loop for each system and variant.
     "tests/reference/test_local_steps.py",
+    *_in("federated/test_rescaling.py", "rafbo_plus_equals_its_loop"),
     *_in(
         "reference/test_plus.py",
         "compressed_ef_soba_plus",

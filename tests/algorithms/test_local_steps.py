@@ -139,3 +139,30 @@ def test_a_jitted_step_keeps_its_local_steps_and_needs_a_batch_for_each(name, ke
 def test_refusals(options, message):
     with pytest.raises(ValueError, match=message):
         A.c2dfb_plus(PROBLEM, 10, **{"graph": RING, "local_steps": K} | options)
+
+
+@pytest.mark.parametrize(
+    "compressor",
+    [
+        "blockwise",
+        pytest.param(dbo.compressors.blockwise(2), marks=pytest.mark.slow),
+        pytest.param(dbo.compressors.top_k(0.3), marks=pytest.mark.slow),
+    ],
+)
+def test_the_noise_of_gossip_dies_where_no_curvature_damps_it(compressor):
+    def loss(x, y, row):  # flat in all but ten directions
+        return (row @ y - x) ** 2
+
+    graph, rng = dbo.topology.ring(10), np.random.default_rng(0)
+    method = dbo.algorithms.c2dfb_plus(
+        dbo.Problem(loss, loss),
+        300,
+        graph=graph,
+        local_steps=1,
+        compressor=compressor,
+        upper_step=optax.set_to_zero(),
+    )
+    state = method.init(jnp.ones(10), jnp.zeros((10, 256)))
+    rows = rng.choice([-1.0, 1.0], (10, 256))
+    _, history = dbo.run(method, jax.random.key(0), state, rows, 300)
+    assert history["consensus_y"][-1] < 0.1 * history["consensus_y"][:50].max()

@@ -27,21 +27,22 @@ def outcome(name, accuracies, megabytes):
     start = {"test_accuracy": 0.1, "test_loss": 2.0, "validation_loss": 2.0}
     curve = {"rounds": [10, 20], "total_megabytes": [megabytes, 2 * megabytes]}
     curve |= {"test_loss": [1, 1], "validation_loss": [1, 1], "step": [1, 2]}
+    curve |= {"gradients": [4, 8], "products": [megabytes] * 2, "tangents": [0, 1]}
     curves = [curve | {"test_accuracy": accuracies}] * 3
     sizes = 0.1, 0.3
     return dbo.bench.Outcome(name, name, False, sizes, [], curves, [start] * 3)
 
 
-def test_rounds_and_bytes_have_their_own_ranks():
+def test_rounds_bytes_and_calls_have_their_own_ranks():
     rows = (
         ("weak", [0.5, 0.6], 1),
         ("thrifty", [0.5, 0.9], 1),
         ("fast", [0.88, 0.88], 5),
     )
-    lines = ranking.section("task", 10, [outcome(*row) for row in rows])
+    lines = ranking.section("data", "task", 10, [outcome(*row) for row in rows])
     assert "The goal is 87.1 %." in lines
-    assert [line[2:].split(" | ")[:3] for line in lines[-4:-1]] == [
-        ["fast", "10 (1.)", "5 (2.)"],
-        ["thrifty", "20 (2.)", "2 (1.)"],
-        ["weak", "never", "never"],
+    assert [line[2:].split(" | ")[:4] for line in lines[-4:-1]] == [
+        ["fast", "10 (1.)", "5 (2.)", "9 (1.)"],
+        ["thrifty", "20 (2.)", "2 (1.)", "10 (2.)"],
+        ["weak", "never", "never", "never"],
     ]

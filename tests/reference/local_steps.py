@@ -185,27 +185,36 @@ def with_server(nodes, x, y, leaves, signs, C=identity, delta=1, **penalty):
         yield a["x"], a["y"], a["z"]
 
 
-def on_graph(nodes, x, y, leaves, signs, W, **penalty):
-    """Yield x, y and z of the last node of C²DFB+, without compression."""
+def on_graph(nodes, x, y, leaves, signs, W, factor=1, **penalty):
+    """Yield x, y and z of the last node of C²DFB+; messages shrink by a factor."""
     sites, common, start = setting(nodes, x, y, leaves, signs, len(W), **penalty)
     v, c = [start] * len(W), [{n: 0 * a for n, a in start.items()} for _ in W]
     known, reports, gamma = v, [], min(1, 2 / 3 / (1 - W.diagonal().min()))
+    contraction, kept = min(1 - (1 - factor) ** 2, 0.75), 1 if factor == 1 else 0.7
+    gamma, gain = gamma * contraction / 0.75, contraction / (1 - contraction) / 4
     for t, own in enumerate(signs):
         walks = [s.walk(t, v[i], c[i], common, own[i]) for i, s in enumerate(sites)]
         ends, sums, rows = zip(*walks, strict=True)
         for i, row in enumerate(rows):
             row[:2] -= v[i]["z"] @ c[i]["y"], v[i]["z"] @ c[i]["z"]
         v = [dict(end) for end in ends]
+        heard, copies = (
+            [
+                {n: a + share * (end[n] - a) for n, a in old.items()}
+                for old, end in zip(known, ends, strict=True)
+            ]
+            for share in (factor, kept * factor)
+        )
         for (i, j), weight in np.ndenumerate(gamma * W):
             for n, S in scales((known[i]["ell"] + known[j]["ell"]) / 2).items():
-                delta = ends[j][n] - ends[i][n]
+                delta = copies[j][n] - copies[i][n]
                 _, sigma, omega = np.add(sums[i][n], sums[j][n]) / 2
                 most = np.maximum(omega, by_leaf(delta / S, sites[0].leaves[n]))
-                v[i][n] = v[i][n] + weight * delta
+                v[i][n] = v[i][n] + weight * (heard[j][n] - heard[i][n])
                 c[i][n] += (
-                    0.75 * weight * sigma * (omega > 0) * over(delta, most) / S**2
+                    gain * weight * sigma * (omega > 0) * over(delta, most) / S**2
                 )
-        v, known = [a | {"ell": normalized(a["ell"])} for a in v], ends
+        v, known = [a | {"ell": normalized(a["ell"])} for a in v], copies
         reports.append(np.mean(rows, 0))
         *r, largest, E = reports[max(0, t - len(W))]
         common.observe(t, largest, 0, np.array(r), E)

@@ -53,8 +53,13 @@ def test_compressed_ef_soba_plus(key):
 @pytest.mark.slow
 def test_c2dfb_plus(key):
     star = dbo.topology.star(N)  # its consensus step is below 1
-    given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": None}
-    assert_same(*given, local_steps.on_graph, key, W=dbo.topology.metropolis(star))
+    shrinking = dbo.Compressor(
+        lambda key, v: optax.tree.scale(0.45, v), lambda sent, like: sent, lambda d: 0.6
+    )
+    W = dbo.topology.metropolis(star)
+    for compressor, factor in (None, 1), (shrinking, 0.45):
+        given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": compressor}
+        assert_same(*given, local_steps.on_graph, key, W=W, factor=factor)
 
 
 @pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])

@@ -1,0 +1,38 @@
+"""The experiments of the suite, and the arithmetic of its tables."""
+
+import types
+
+import pytest
+
+from benchmarks.suite import experiments, tables
+from dbojax.bench.registry import entries
+from tests.benchmarks.test_ranking import outcome
+
+
+def test_only_the_first_row_of_a_system_compresses(tmp_path, monkeypatch):
+    for part in experiments.PAIRS:
+        first, *smallest = experiments.of("digits", part)
+        rows = entries.entries_of(first)
+        assert [row.compressor is None for row in rows] == [False, True, True]
+        assert (rows[0].method, first.tune) == (rows[1].method, "auto")
+        for each in smallest:
+            assert int(each.model[4:]) == min(first.capacities) * int(first.model[4:])
+    monkeypatch.setenv("DBOJAX_DATA", str(tmp_path))
+    with pytest.raises(SystemExit, match=r"letter\.csv is missing"):
+        experiments.of("letter", "rafbo")
+
+
+def test_compression_and_sub_models_have_their_own_costs():
+    def numbers(*ends):
+        rows = [outcome("", [0.5, end], size) for size, end in enumerate(ends, 1)]
+        own = types.SimpleNamespace(score="test_accuracy", outcomes=rows)
+        return {"rafbo": experiments.numbers(types.SimpleNamespace(comparisons=[own]))}
+
+    lines = tables.lines({"a": numbers(0.7, 0.71, 0.75), "b": numbers(0.8, 0.8, 0.81)})
+    assert lines[2:4] == [
+        "| compression, RAFBO+ | 1.0 ± 0.0 | 0.0 ± 0.0 | 0.50 |",
+        "| sub-models, RAFBO+ | 4.0 ± 0.0 | 1.0 ± 0.0 | 2.50 |",
+    ]
+    assert [a.split(" | ")[4] for a in lines if "**" in a] == ["never", "2"]
+    errors = {"score": "test_error", "untrained": 4.0, "rows": [{"scores": [1.0]}]}
+    assert tables.points(errors, 0) == 75
