@@ -65,6 +65,7 @@ from dbojax.nodes import (
     place,
     replicate,
     start,
+    unload,
 )
 from dbojax.optim import communicate, per_node
 from dbojax.runner import (
@@ -182,6 +183,7 @@ __all__ = [
     "tracin",
     "training",
     "true_scores",
+    "unload",
     "weighted",
 ]
 

@@ -451,6 +451,15 @@ class Info(NamedTuple):
     distance: jax.Array | None = None
 
 
+class Ending(NamedTuple):
+    """How the solution of a `RoundProtocol` reaches its clients."""
+
+    like: Callable[[], Tree]  # () -> the shapes of its `model`
+    shared: Callable[[Tree], Tree]  # that model -> the part of the solution in it
+    # (that part, state of a client) -> its solution; None if nothing is personal
+    completed: Callable[[Tree, State], Tree] | None = None
+
+
 class RoundProtocol(NamedTuple):
     """A round of a server and its clients, as three pure functions.
 
@@ -492,3 +501,4 @@ class RoundProtocol(NamedTuple):
     # key -> the clients that do not take part in a round, but need its message to keep
     # their states current. Their answer is None.
     listeners: Callable[[jax.Array], list[int]] | None = None
+    ending: Ending | None = None  # by default, the solution is the model

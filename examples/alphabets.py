@@ -130,9 +130,9 @@ def train(
     **options: Any,
 ) -> tuple[list, dbo.History]:
     """Learn the shared network; `options` replace arguments of the method."""
-    compressor = dbo.compressors.blockwise(rotate=False)
+    compressor = dbo.compressors.blockwise(unbiased=True)
     defaults = {
-        "channel": dbo.channels.ef14(compressor, compressor),
+        "channel": dbo.channels.ef14(compressor, compressor, chunks=True),
         "participants": PRESENT,
     }
     method = dbo.algorithms.personal(

@@ -17,7 +17,7 @@ FOLDS = 4
 
 
 def fit(sites: Sequence[tuple], loss: Callable, **options: Any) -> dbo.Solution:
-    """Cross-validate inside y; `result.y[i, -1]` is the model of site i.
+    """Cross-validate inside y; `dbo.unload(result.y)[i][-1]` is the model of site i.
 
     A site is a pair of standardized inputs and targets, with rows in a random order.
     """
@@ -53,7 +53,8 @@ def main() -> None:
         (a, rng.normal(a @ model)) for a, model in zip(inputs, models, strict=True)
     ]
     alone = np.array([np.linalg.lstsq(*site)[0] for site in sites])
-    shared = fit(sites, optax.l2_loss).y[:, -1]
+    own = dbo.unload(fit(sites, optax.l2_loss).y)
+    shared = np.array([y[-1] for y in own.values()])
     for name, found in ("alone", alone), ("with the prior", shared):
         print(
             f"Squared error of the models, {name}: {np.mean((found - models) ** 2):.3f}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple, NoReturn
 
 import jax
+import optax
 
 from dbojax._helpers import _trees
 from dbojax._helpers._traits import refuse_wrappers
@@ -21,6 +22,7 @@ from dbojax.base import (
     Tree,
     Variables,
 )
+from dbojax.data.datasets import for_personal
 from dbojax.oracles import Estimated
 from dbojax.oracles._scheduled import check_unscheduled
 
@@ -37,7 +39,15 @@ class _Replica(NamedTuple):
 def server_step_of(
     oracle: Oracle, sides: dict, participants: int | None, tie: Any
 ) -> ServerStep:
-    """Return a step that is one exchange with a server, for real clients."""
+    """Return a step that is one exchange with a server, for real clients.
+
+    A variable whose sides are None stays at the workers, and takes `local_update`.
+    """
+    moving, personal = list(sides), [name for name in sides if sides[name] is None]
+    sides = {name: side for name, side in sides.items() if side is not None}
+
+    def own_variables(state: State) -> Variables:
+        return Variables(*(state[1][n] if n in personal else None for n in "xyz"))
 
     def variables(replica):
         return Variables(replica.x, replica.y, replica.z)
@@ -53,12 +63,15 @@ def server_step_of(
     def init(x, y):
         z, memory = oracle.init(x, y)
         check_unscheduled(memory)
-        common, own = each("init", Variables(x, y, z)._asdict())
-        return _Replica(x, y, z, common), (memory, own)
+        start = Variables(x, y, z)._asdict()
+        common, own = each("init", start)
+        own |= {name: start[name] for name in personal}
+        shared = start | dict.fromkeys(personal)
+        return _Replica(**shared, strategies=common), (memory, own)
 
     def keys(key):
         key_phase, key_mask = numbered_keys(key, 2)
-        names = "oracle", *sides
+        names = "oracle", *moving
         moves = zip(names, numbered_keys(key_phase, len(names)), strict=True)
         return dict(moves, participants=key_mask)
 
@@ -67,12 +80,16 @@ def server_step_of(
         if isinstance(batch, InnerBatches) and not Estimated.within(memory):
             batch = batch.outer
         key = jax.random.fold_in(key, worker)
-        directions, memory = oracle.directions(key, *variables(replica), memory, batch)
-        return send(Variables(*directions)._asdict(), (memory, own))
+        batch, reading = for_personal(batch) if personal else (batch, lambda f: f)
+        point = variables(replica)._replace(**{name: own[name] for name in personal})
+        directions, memory = reading(oracle.directions)(key, *point, memory, batch)
+        along = Variables(*directions)._asdict()
+        moved = {name: optax.tree.sub(own[name], along[name]) for name in personal}
+        return send(along, (memory, own | moved))
 
     def send(directions, state):
         signals, own = each("send", directions, state[1])
-        return signals, (state[0], own)
+        return signals, (state[0], state[1] | own)
 
     def move(replica, means):
         moved, common = each("move", means, replica.strategies, replica._asdict())
@@ -91,6 +108,8 @@ def server_step_of(
         like=lambda replica: {name: getattr(replica, name) for name in sides},
         needs=variables,
         rehearse=send,
+        solution=oracle.solution,
+        personal=own_variables if personal else None,
     )
 
 
@@ -100,5 +119,6 @@ def refuse(moves: dict[str, Strategy], x: Tree, y: Tree) -> NoReturn:
         refuse_wrappers("real clients", f"the strategy of {name}", strategy)
     raise ValueError(
         "`method` must be of the SOBA family with a server: one `Phase` of one round "
-        "of `dbo.strategies.allreduce`, without `local_steps`, `shared` and `known`."
+        "of `dbo.strategies.allreduce`, without `local_steps`, `shared` and `known`. "
+        "A personal y and its z need `local_update`, and no `tie`."
     )

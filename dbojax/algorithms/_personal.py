@@ -127,4 +127,7 @@ def _from_projected_start(method: Algorithm, project: Callable) -> Algorithm:
         return method.init(nodes.vmap(project)(x), y)
 
     declare(init, **vars(declared(method.init)))
+    if plain := declared(init).server_step:
+        on_clients = plain._replace(init=lambda x, y: plain.init(project(x), y))
+        declare(init, method.step, server_step=on_clients)
     return method._replace(init=init)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 
@@ -40,6 +40,18 @@ class ServerStep(NamedTuple):
     rehearse: Callable[[Signals, State], tuple[Signals, State]] | None = None
     # Replica -> the one after all workers restart, if it depends on their states.
     reset: Callable[[State], State] | None = None
+    solution: str = "y"  # the variable that estimates y*(x)
+    # A worker's state -> its personal variables, which are None in `variables`.
+    personal: Callable[[State], Variables] | None = None
+    # (the step's key, replica) -> replica, if `move` needs that key
+    opened: Callable[[jax.Array, State], State] | None = None
+
+
+class OneLevel(NamedTuple):
+    """In place of a `ServerStep`: an optimizer that has its own two sides."""
+
+    loss: Callable[[Tree, Tree, Tree], jax.Array]  # (x, y, a worker's batch)
+    optimizer: Any
 
 
 def with_server_step(method: Algorithm, step: ServerStep) -> Algorithm:

@@ -15,7 +15,7 @@ from dbojax import _joined, channels, nodes
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._staging import staged, stages
-from dbojax._helpers._traits import declare
+from dbojax._helpers._traits import declare, declared
 from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import has_replicas, is_common, is_silent, sides_of
 from dbojax.algorithms import _on_clients, _tie
@@ -313,7 +313,11 @@ def compose(
     if held := [name for name in "xy" if name not in sides]:
         level = level._replace(other=f"does not move {held[0]}")
     method = solving(method, level, problem)
-    if sum(p.times for p in phases) > 1 or shared or not all(sides.values()):
+    sent = dict(sides)
+    if is_personal(rounds[0]) and tied is None:
+        sent = {n: s for n, s in sides.items() if not declared(moves[n].update).local}
+        sent["x"] = sides["x"]
+    if sum(p.times for p in phases) > 1 or shared or not all(sent.values()):
         if not all(sides[name] for name in replicas):
             declare(*method, stages=functools.partial(_on_clients.refuse, moves))
         return method

@@ -20,6 +20,7 @@ from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._traits import declare
 from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._personal import personal
+from dbojax.algorithms._server_step import ServerStep, Signals, with_server_step
 from dbojax.algorithms.compose import as_optimizer, by_node
 from dbojax.algorithms.settings import Step
 from dbojax.base import (
@@ -152,9 +153,7 @@ def fg2u(
         x = nodes.common(x)
         memory = ()
         if isinstance(channel, Channel):
-            dtype = jax.eval_shape(_trees.ravel, x).dtype
-            slopes = nodes.vmap(lambda x: jnp.zeros(hyper.directions, dtype))(x)
-            memory = channel.init(slopes)
+            memory = channel.init(nodes.vmap(lambda x: _no_slopes(hyper, x))(x))
         return ScalarState(x, y, memory, nodes.vmap(optimizer.init)(x))
 
     def step(key, state, batch):
@@ -167,7 +166,7 @@ def fg2u(
             outer = batch.outer
             per_node = by_node(batch)
         _check.stacked(outer, "batch", n)
-        key_slopes, key_channel = jax.random.split(_trees.threefry(key))
+        key_slopes, key_channel = _keys(key)
         keys = nodes.keys(key_slopes, state.x)
         if shared:
             keys = jnp.broadcast_to(key_slopes, (n, *key_slopes.shape))
@@ -193,7 +192,61 @@ def fg2u(
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     level = LowerLevel(lambda _: True, lambda *args: hyper.coefficients(*args)[1])
     declare(*method, replicas=("x",))
+    if isinstance(channel, Channel):
+        with_server_step(method, _server_step(hyper, channel, optimizer))
     return solving(method, level, problem)
+
+
+def _keys(key: jax.Array) -> jax.Array:
+    """Return a step's keys of the directions and of the channel."""
+    return jax.random.split(_trees.threefry(key))
+
+
+class _Replica(NamedTuple):
+    x: Tree
+    optimizer: optax.OptState
+    seed: jax.Array  # the data of the latest key of the directions
+
+
+def _server_step(
+    hyper: ForwardGradient, channel: Channel, optimizer: Any
+) -> ServerStep:
+    """Return the step of `fg2u` for real clients, whose own state is their y."""
+
+    def init(x: Tree, y: Tree) -> tuple[_Replica, Tree]:
+        return _Replica(x, optimizer.init(x), jnp.zeros(2, jnp.uint32)), y
+
+    def opened(key: jax.Array, replica: _Replica) -> _Replica:
+        return replica._replace(seed=jax.random.key_data(_keys(key)[0]))
+
+    def work(key: jax.Array, _: Any, replica: _Replica, y: Tree, batch: Tree) -> tuple:
+        batch, reading = for_personal(batch)
+        slopes, y, _ = reading(hyper.coefficients)(_keys(key)[0], replica.x, y, batch)
+        return {"slopes": slopes}, y
+
+    def move(replica: _Replica, means: Signals) -> _Replica:
+        x, state, seed = replica
+        key = jax.random.wrap_key_data(seed, impl="threefry2x32")
+        gradient = hyper.combine(key, x, means["slopes"])
+        updates, state = optimizer.update(gradient, state, x)
+        return _Replica(optax.apply_updates(x, updates), state, seed)
+
+    return ServerStep(
+        {"slopes": channel},
+        participants=None,
+        init=init,
+        keys=lambda key: {"slopes": _keys(key)[1]},
+        work=work,
+        move=move,
+        variables=lambda replica: Variables(replica.x, None),
+        like=lambda replica: {"slopes": _no_slopes(hyper, replica.x)},
+        personal=lambda y: Variables(None, y),
+        opened=opened,
+    )
+
+
+def _no_slopes(hyper: ForwardGradient, x: Tree) -> jax.Array:
+    return jnp.zeros(hyper.directions, jax.eval_shape(_trees.ravel, x).dtype)
 
 
 def _check_means(channel, shared):

@@ -12,6 +12,7 @@ from dbojax import channels, nodes
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._traits import declare
+from dbojax.algorithms._server_step import OneLevel
 from dbojax.algorithms.compose import as_optimizer
 from dbojax.algorithms.settings import Step
 from dbojax.base import (
@@ -101,7 +102,7 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
     def step(key, state, batch) -> Any:
         _check.key(key)
         _check.kind(state, SingleLevelState, "state", "method.init(x, y)")
-        _, samples = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)
+        samples = _samples(batch)
         _check.stacked(samples, "batch")
         x, y = _trees.first((state.x, state.y))
         check_objective(problem.lower, "lower", x, y, nodes.one(samples))
@@ -117,12 +118,17 @@ def single_level(problem: Problem, optimizer: Step) -> Algorithm:
         metrics = {"lower": loss, "calls": Calls(gradients=1), **sent}
         return SingleLevelState(state.x, y, memory), metrics
 
-    declare(init, step, replicas=("x", "y"))
+    on_clients = OneLevel(lambda x, y, b: problem.lower(x, y, _samples(b)), optimizer)
+    declare(init, step, replicas=("x", "y"), server_step=on_clients)
     used = Problem(
         lambda *_: jnp.zeros(()),
         lambda x, y, b: problem.lower(jax.lax.stop_gradient(x), y, b),
     )
     return solving(Algorithm(init, step), LowerLevel(other="does not move x"), used)
+
+
+def _samples(batch: Tree) -> Tree:
+    return by_level(batch.outer if isinstance(batch, InnerBatches) else batch)[1]
 
 
 def _skips(state: optax.OptState) -> Any:

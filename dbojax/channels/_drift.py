@@ -159,12 +159,13 @@ def units(slope: Tree, like: Tree, scales: Tree | None) -> Tree:
     return _times(scales, _joined.spread(optax.tree.cast_like(each, slope), like), -1)
 
 
-def graph_gain(delta: Any) -> Any:
+def graph_gain(delta: Any, steps: int) -> jax.Array:
     """Return `GAIN` for a graph, given a contraction of at most `CONTRACTION`.
 
     The corrections integrate copies that lag by (1 - delta) / delta rounds or more.
+    Each of the local ``steps`` damps the oscillation that this lag causes.
     """
-    return delta / (1 - delta) / 4
+    return jnp.minimum(3, steps * delta / (1 - delta)) / 4
 
 
 def on_link(difference: Tree, sizes: tuple[Sizes, Sizes], scales: list[Tree]) -> Tree:

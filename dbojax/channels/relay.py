@@ -10,6 +10,7 @@ from dbojax._helpers._traits import declare, declared
 from dbojax.base import Channel, Compressor
 from dbojax.channels.server import ef14, server
 from dbojax.mixing import Mix
+from dbojax.nodes._summaries import is_remote
 from dbojax.nodes.axis import forwarding
 from dbojax.nodes.flooding import Flooding
 
@@ -59,7 +60,10 @@ def relay(
 
     def init(known):
         plan.check(_check.stacked(known, "v"))
-        return uplink.init(known)
+        if not is_remote(known) or declared(uplink.exchange).shares_state:
+            return uplink.init(known)
+        with forwarding(plan):  # so that the uplink advises no chunks
+            return uplink.init(known)
 
     def exchange(key, v, state, mask=None):
         plan.check(nodes.count(v))

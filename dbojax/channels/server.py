@@ -11,14 +11,15 @@ import numpy as np
 import optax
 
 from dbojax import _joined, nodes
-from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax._helpers._staging import staged, stages
 from dbojax._helpers._traits import declare, declared
 from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.channels._codec import DENSE, Link, ServerState
 from dbojax.channels._links import Ends, Server, over_server
-from dbojax.channels._serving import check_compressors
+from dbojax.channels._serving import check_compressors, would_pay
 from dbojax.channels.chunks import exchange_dense_chunks, exchange_in_chunks
+from dbojax.nodes._summaries import is_remote
 
 __all__ = [
     "ErrorFeedback",
@@ -254,7 +255,19 @@ def _stateful(up: Link, down: Link, chunks: bool, per_sender: bool = False) -> C
         check_compressors(up.compressor, down.compressor)
     channel = Server.of(up, down, per_sender=per_sender, chunks=chunks).channel()
     declare(channel.exchange, shares_state=chunks)
-    return channel
+    warn_once = _warnings.once()
+
+    def init(known: Tree) -> ServerState:
+        state = channel.init(known)
+        if is_remote(known) and would_pay(up, down, known, state):
+            warn_once(
+                "Between processes, each worker sends its message to all others, which "
+                "`Traffic` does not count. Pass `chunks=True` to `ef14`, `ef21` or "
+                "`diana`: a worker then sends about two messages, with equal results."
+            )
+        return state
+
+    return channel if chunks else _joined.marked(channel._replace(init=init))
 
 
 class SmoothedState(NamedTuple):

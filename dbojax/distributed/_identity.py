@@ -19,6 +19,7 @@ import optax
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax._tracing import cache, fingerprint, kept
 from dbojax.base import RoundProtocol
+from dbojax.checkpoint.manifest import checksum
 
 _RTOL = 1e-5  # of constants
 _NEED = "the server and the client need the same"
@@ -38,7 +39,18 @@ def version() -> dict[str, str]:
 @functools.lru_cache(8)
 def of(protocol: RoundProtocol) -> dict[str, str]:
     """Return the entries of a header that tell one method from another."""
-    return kept.value("identity", lambda: _traced(protocol))
+    details = kept.value("identity", lambda: _traced(protocol))
+    return details | {"digest": checksum(repr(details).encode())[:16]}
+
+
+def brief(digest: str) -> dict[str, str]:
+    """Return the entries that stand for a client's, once the server knows those."""
+    return version() | {"digest": digest}
+
+
+def has_details(header: Mapping[str, Any]) -> bool:
+    """Return whether a header has more than the entries of `brief`."""
+    return "method" in header
 
 
 def _traced(protocol: RoundProtocol) -> dict[str, str]:

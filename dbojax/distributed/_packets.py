@@ -16,6 +16,7 @@ from dbojax.checkpoint import trees
 from dbojax.checkpoint.manifest import as_bytes, checksum
 
 Load = Callable[[int, int, str], Tree]  # (client, round, directory) -> its batch
+FIRST_TAG = 2**62 + 1  # smaller tags are of dbojax 0.9 or earlier
 
 
 class Packet(NamedTuple):
@@ -37,7 +38,7 @@ class Report(NamedTuple):
 
 def new_tag() -> int:
     """Return a random name of a request, which is not 0."""
-    return 1 + secrets.randbits(62)
+    return FIRST_TAG + secrets.randbits(61)
 
 
 def reply_to(tag: int, packet: Packet | str | None) -> Packet:

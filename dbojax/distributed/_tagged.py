@@ -13,6 +13,7 @@ from etils import epath
 from dbojax.base import State
 from dbojax.checkpoint import listing, loading, save
 from dbojax.checkpoint.manifest import Entry
+from dbojax.federated._client_side import WithFeedback
 
 INITIAL = 0  # the tag of `protocol.init_client()`
 _OF_DAMAGE = errno.ENOENT, errno.EINVAL  # a missing file; a wrong offset in an archive
@@ -54,14 +55,29 @@ def saves(place: epath.Path) -> list[tuple[Entry, np.ndarray]]:
     return found
 
 
+def loaded(place: epath.Path, entries: Sequence[Entry], like: State) -> _Kept | None:
+    """Return the latest usable save; error feedback that it lacks starts at zero."""
+    if isinstance(like, WithFeedback):
+        with contextlib.suppress(ValueError):  # the save has buffers
+            if old := loaded(place, entries, like.own):
+                before, after = (like._replace(own=own) for own in old.states)
+                return _Kept(old.tags, (before, after))
+    found = loading.load(place, entries, template(like))
+    return found and found[1]
+
+
+def next_number(place: epath.Path) -> int:
+    """Number saves in turn, since a restarted server may repeat a round."""
+    return 1 + max((entry.step for entry in listing.entries(place)), default=0)
+
+
 def find(place: epath.Path, like: State, tags: Sequence[int]) -> Tagged | None:
     """Return the state of the first tag that has an intact one, if any."""
     listed = saves(place)
     for tag in tags:
         for entry in (entry for entry, pair in listed if tag in pair):
             with contextlib.suppress(ValueError):  # another one may hold it, too
-                if loaded := loading.load(place, [entry], template(like)):
-                    kept = loaded[1]
+                if kept := loaded(place, [entry], like):
                     return Tagged(tag, kept.states[kept.tags.tolist().index(tag)])
     return None
 
@@ -70,8 +86,7 @@ def add(
     place: epath.Path, before: Tagged, after: Tagged, needed: Sequence[int]
 ) -> None:
     """Save a client's states; keep the previous save, and one for each needed tag."""
-    # Saves are numbered in turn, since a restarted server may repeat a round.
-    number = 1 + max((entry.step for entry in listing.entries(place)), default=0)
+    number = next_number(place)
     tags = np.array([before.tag, after.tag], np.int64)
     save(place, number, _Kept(tags, (before.state, after.state)), keep=number)
     missing, superseded = set(needed) - {INITIAL}, []

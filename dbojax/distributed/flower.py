@@ -52,6 +52,7 @@ def server_app(
     max_norm: float | None = None,
     keep: int = listing.KEPT,
     patience: int = 3,
+    solution: bool = False,
 ) -> Any:
     """Return a ``flwr.serverapp.ServerApp`` that runs a protocol.
 
@@ -60,10 +61,9 @@ def server_app(
     another method, or if its answer would break the model or its own state. The run
     fails if its last round, or five rounds in a row, have no usable answer.
 
-    Afterward, ``rounds.Server(protocol, checkpoint).model`` is the trained model, and
-    :func:`~dbojax.distributed.rounds.client_state` reads a client's personal variables
-    from its subdirectory ``dbojax-client-*``. To repeat the run in the simulation, pass
-    the clients that were counted as ``mask=`` to the method's step.
+    Afterward, :func:`~dbojax.distributed.rounds.solution` reads the result. To repeat
+    the run in the simulation, pass the clients that were counted as ``mask=`` to the
+    method's step.
 
     Args:
         protocol: from ``dbo.federated.protocol`` or ``dbo.optim.protocol``.
@@ -80,6 +80,8 @@ def server_app(
         keep: number of checkpoints. The clients keep their states for each of them.
         patience: number of rounds for which a client that cannot find its state is
             absent. Then it continues from the last one that it has, if any.
+        solution: at the end, send the solution to the connected clients. For one that
+            was offline, start the finished run again.
     """
     check_options(protocol, max_norm, keep, patience)
     _check.count(rounds, "rounds", "rounds")
@@ -108,6 +110,7 @@ def server_app(
             serve(server, _Clients(grid, protocol.clients, timeout))
 
     def serve(server: Server, clients: _Clients) -> None:
+        first = server.round
         failures = 0  # such rounds are not saved, so that a new run repeats them
         while server.round < rounds:
             connected = clients.wait_for(min_clients)
@@ -125,8 +128,16 @@ def server_app(
                     f"The last {failures} rounds had no usable answer. The reasons are "
                     "in the log; a new run repeats these rounds."
                 )
-            if server.round == rounds and jax.tree.leaves(protocol.init_client()):
-                clients.ask(server.receipts(clients.wait_for(0)))
+        if solution:
+            receipts = server.receipts(clients.wait_for(min_clients), solution=True)
+            replies = clients.ask(receipts)
+            for client in range(protocol.clients):
+                packet = replies.get(client, "no reply")
+                if isinstance(packet, str) or packet.header.get("lost"):
+                    why = packet if isinstance(packet, str) else "it has lost its state"
+                    _LOG.warning("Client %d may lack the solution: %.500r", client, why)
+        elif first < rounds and jax.tree.leaves(protocol.init_client()):
+            clients.ask(server.receipts(clients.wait_for(0)))
 
     return app
 

@@ -15,14 +15,13 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-from etils import epath
 
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Payload, RoundProtocol, State, Tree
 from dbojax.checkpoint import listing, paths, restore, save
-from dbojax.distributed import _guards, _identity, _tagged
+from dbojax.distributed import _client, _guards, _identity, _tagged
+from dbojax.distributed._client import client_state, reply
 from dbojax.distributed._means import Objectives, clients
 from dbojax.distributed._packets import (
     Load,
@@ -44,6 +43,7 @@ __all__ = [
     "client_state",
     "clients",
     "reply",
+    "solution",
 ]
 
 
@@ -112,10 +112,14 @@ class Server:
         )
         self._tag, self._sent = INITIAL, {}
         self._misses = collections.Counter[int]()  # rounds without the client's state
+        self._checked: dict[int, str] = {}  # the digest of each client's method
 
     @property
     def model(self) -> Tree:
-        """The trained variables. Before the first round, reading them warns."""
+        """The trained variables. Before the first round, reading them warns.
+
+        With a penalty, ``model.y`` also trains on f, so read :func:`solution`.
+        """
         if not self.round and not self._sent:
             message = f"{self.checkpoint} holds no round, so the model is untrained."
             _warnings.warn(message)
@@ -133,7 +137,12 @@ class Server:
             "max_norm": float(self.max_norm or math.inf),
             "generator": str(jax.random.key_impl(key)),
         }
-        requests = {c: packed(header | self._header(c), m) for c, m in messages.items()}
+        requests = {}
+        for client, message in messages.items():
+            identity = _identity.of(self.protocol)
+            if client in self._checked:
+                identity = _identity.brief(self._checked[client])
+            requests[client] = packed(self._header(client, identity | header), message)
         self._sent = {client: len(packet.data) for client, packet in requests.items()}
         return requests
 
@@ -178,19 +187,30 @@ class Server:
         save(self.checkpoint, self.round, self._ledger, keep=self.keep)
         self._saved = _tagged.saves(self.checkpoint)
 
-    def receipts(self, connected: Iterable[int]) -> dict[int, Packet]:
+    def receipts(
+        self, connected: Iterable[int], *, solution: bool = False
+    ) -> dict[int, Packet]:
         """Return packets for the clients whose last answer may not have counted.
 
         Pass them to :func:`reply` after a run, so that :func:`client_state` omits an
         answer that was late or rejected.
-        """
-        counted = self._ledger.current & (self._ledger.tags == self._tag)
-        others = (client for client in connected if not counted[client])
-        return {c: Packet(self._header(c) | {"receipt": True}) for c in others}
 
-    def _header(self, client: int) -> dict[str, Any]:
-        """Return which state a client continues from, and which it has to keep."""
-        return _identity.of(self.protocol) | {
+        Args:
+            connected: the numbers of the clients that may get one.
+            solution: send each of them the shared part of the solution, whole and
+                without compression. It saves that for :func:`solution`.
+        """
+        header = _identity.of(self.protocol) | {"receipt": True, "solution": solution}
+        if solution:
+            shared = _client.ending_of(self.protocol).shared(self.model)
+            header, data = packed(header, shared)
+            return {c: Packet(self._header(c, header), data) for c in connected}
+        counted = self._ledger.current & (self._ledger.tags == self._tag)
+        return {c: Packet(self._header(c, header)) for c in connected if not counted[c]}
+
+    def _header(self, client: int, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Add which state a client continues from, and which it has to keep."""
+        header = dict(given) | {
             "job": self._ledger.job,
             "round": self.round,
             "client": client,
@@ -199,6 +219,7 @@ class Server:
             "earlier": " ".join(str(tags[client]) for _, tags in self._saved),
             "restart": self._gives_up(client),
         }
+        return {k: v for k, v in header.items() if v != _client.USUAL.get(k)}
 
     def _gives_up(self, client: int) -> bool:
         return self._misses[client] >= self.patience
@@ -207,9 +228,14 @@ class Server:
         self, client: int, packet: Packet | str | None, listens: bool
     ) -> Payload:
         """Return the payload of a reply, or raise a ValueError with the reason."""
+        checked = self._checked.pop(client, None)  # after a failure, send the details
         packet, ledger = reply_to(self._tag, packet), self._ledger
         header = packet.header
         _identity.check(_identity.of(self.protocol), header)
+        digest = str(header.get("digest"))[:16]
+        is_known = _identity.has_details(header) or digest == checked
+        _check.that(is_known, "the reply does not describe its method")
+        self._checked[client] = digest
         if header.get("lost") and ledger.tags[client] != INITIAL:
             self._misses[client] += 1
             left = self.patience - self._misses[client]
@@ -267,95 +293,33 @@ def check_options(
         _check.that(protocol.norms, "`max_norm` needs a protocol with `norms`.")
 
 
-def reply(
-    protocol: RoundProtocol | Objectives,
-    load: Load,
-    client: int,
-    directory: str | os.PathLike,
-    request: Packet,
-    checkpoint: str | os.PathLike | None = None,
-) -> Packet:
-    """Compute a client's reply, after saving its new state.
-
-    Do not send the text of an error to the server, since it may quote the data.
-
-    Args:
-        protocol: the same as the server's; for ``dbo.minimize``, :class:`Objectives`.
-        load: function ``(client, round, directory) -> batch``.
-        client: number of this client, from 0.
-        directory: passed to ``load``.
-        request: from :meth:`Server.requests` or :meth:`Server.receipts`.
-        checkpoint: directory in whose subdirectory ``dbojax-client-*`` the state is
-            saved; by default ``directory``.
-
-    Raises:
-        ValueError: if the request is for another client or another method.
-        OSError: if the disk fails. The client is then absent, and loses nothing.
-    """
-    header = request.header
-    _check.that(
-        header["client"] == client,
-        f"This is client {client}, but the request is for client {header['client']}.",
-    )
-    if isinstance(protocol, Objectives):
-        return protocol._reply(
-            lambda: load(client, 0, os.path.expanduser(directory)), request
-        )
-    _identity.check(header, _identity.of(protocol))
-    own = _identity.of(protocol) | {"tag": header.get("tag", INITIAL)}
-    name = f"dbojax-client-{int(header['job']):016x}-{client}"
-    place = paths.resolve(directory if checkpoint is None else checkpoint) / name
-    earlier = [int(tag) for tag in header["earlier"].split()]
-    before = _counted(place, protocol.init_client(), header, earlier)
-    if before is None:
-        return Packet(own | {"lost": True})
-    after, packet = before, Packet(own)
-    if not header.get("receipt"):
-        t, current = int(header["round"]), bool(header["current"])
-        message = unpacked(request, protocol.shapes(client, current)[0])
-        words = jnp.asarray(np.frombuffer(bytes.fromhex(header["key"]), "<u4"))
-        key = jax.random.wrap_key_data(words, impl=header["generator"])
-        batch = load(client, t, os.path.expanduser(directory))
-        answer, state = protocol.answer(key, t, client, before.state, message, batch)
-        if fault := _guards.fault(protocol, before.state, state, header["max_norm"]):
-            packet = Packet(own | {"fault": fault})
-        else:
-            after, packet = _tagged.Tagged(header["tag"], state), packed(own, answer)
-    if jax.tree.leaves(before.state):
-        _tagged.add(place, before, after, earlier)
-    return packet
-
-
-def _counted(
-    place: epath.Path, initial: State, header: Mapping[str, Any], earlier: list[int]
-) -> _tagged.Tagged | None:
-    """Return the state from which a client continues; None if it has to wait."""
-    start, tags = _tagged.Tagged(INITIAL, initial), [header["counted"]]
-    if tags == [INITIAL] or not jax.tree.leaves(initial):
-        return start
-    if not header["restart"]:
-        return _tagged.find(place, initial, tags)
-    # First the states that are known to have been counted, latest first.
-    pairs = [pair.tolist() for _, pair in _tagged.saves(place)]
-    tags += earlier + [pair[side] for side in (0, 1) for pair in pairs]
-    tags = [tag for tag in tags if tag != INITIAL]
-    return _tagged.find(place, initial, tags) or start
-
-
-def client_state(protocol: RoundProtocol, checkpoint: str | os.PathLike) -> State:
-    """Return a client's last counted state, e.g. its personal ``(y, z)``.
-
-    A client takes its last answer for counted until the server says otherwise, with the
-    next request or with a receipt. ``flower.server_app`` sends the receipts.
+def solution(
+    protocol: RoundProtocol, checkpoint: str | os.PathLike, client: int | None = None
+) -> Tree:
+    """Read the result of a run, at the server or at a client.
 
     Args:
         protocol: that of the run.
-        checkpoint: the client's directory ``dbojax-client-*``.
+        checkpoint: the directory of the :class:`Server`, or that of :func:`reply`. If a
+            client has taken part in several runs, pass its ``dbojax-client-*``.
+        client: the number of the client, to which :meth:`Server.receipts` must have
+            sent the solution; None at the server.
+
+    Returns:
+        ``(x, y)`` as ``method.solution`` has them, without a node axis. With a penalty,
+        that y is ``model.z``. A personal y is the client's own from its last counted
+        round, and None at the server. For ``dbo.optim.protocol``, the parameters.
+
+    Raises:
+        ValueError: if the directory holds no solution.
     """
-    number, kept = restore(checkpoint, _tagged.template(protocol.init_client()))
-    _check.that(number, f"{checkpoint} holds no state of a client.")
-    before, after = kept.states
-    return after if _guards.stays_usable(before, after) else before
+    _check.kind(protocol, RoundProtocol, "protocol", "dbo.federated.protocol(...)")
+    if client is not None:
+        return _client.kept_solution(protocol, paths.resolve(checkpoint), client)
+    server = Server(protocol, checkpoint)
+    message = f"{checkpoint} holds no saved round. At a site, pass its `client`."
+    _check.that(server.round, message)
+    return _client.ending_of(protocol).shared(server.model)
 
 
 def _typed(key: jax.Array) -> jax.Array:

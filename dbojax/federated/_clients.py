@@ -70,7 +70,7 @@ class Round(NamedTuple):
     # Values at the server. Clients use only their shapes, and so does the server for
     # personal variables.
     server: Variables
-    # Of the answers. The simulation has one without payloads, which saves packing them.
+    # Of the answers. Within one process it has no payloads, which saves packing them.
     compressor: Compressor | None
     key_draw: jax.Array  # for the choice of the participants
     key_local: jax.Array  # for the computation at the clients

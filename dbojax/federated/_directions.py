@@ -10,9 +10,11 @@ import optax
 
 from dbojax import nodes
 from dbojax._helpers import _check, _trees
-from dbojax.algorithms._server_step import ServerStep
+from dbojax.algorithms._server_step import OneLevel, ServerStep
+from dbojax.base import Tree, Variables
 from dbojax.channels._links import Ends, ServerState
-from dbojax.optim._protocol import Exchange, ends_of
+from dbojax.optim._protocol import Exchange, ends_of, of_sides
+from dbojax.optim._sides import sides_of
 
 
 def exchange_of(step: ServerStep, n: int) -> Exchange:
@@ -60,7 +62,18 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
         drawn=drawn if count < n else None,
         needs=step.needs,
         reset=step.reset,
+        personal=step.personal,
+        opened=step.opened,
     )
+
+
+def with_one_level(step: OneLevel, x: Tree, y: Tree, n: int) -> Exchange:
+    """Return the exchange of `single_level`, whose optimizer gets the step's key."""
+    sides = sides_of(step.optimizer)
+    message = f"`clients` is {n}, but the optimizer has `nodes={sides.workers}`."
+    _check.that(sides.workers in (None, n), message)
+    made = of_sides(sides, lambda y, batch: step.loss(x, y, batch), y)
+    return made._replace(key=lambda key, t: key, model=lambda y: Variables(x, y))
 
 
 def _joined(parts: Mapping[str, Ends]) -> Ends:

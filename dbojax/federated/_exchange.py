@@ -15,8 +15,9 @@ from dbojax._helpers._staging import Stages, staged, stages
 from dbojax.base import Channel, Compressor, Participation, Payload, State, Tree
 from dbojax.compressors.direct import for_joined
 from dbojax.federated._clients import Client, Round
-from dbojax.federated._slots import on_devices, sum_over_devices
+from dbojax.federated._slots import on_devices, sum_over_devices, with_all_slots
 from dbojax.federated.submodels import FederatedChannel, Kept, Level, put, take
+from dbojax.nodes._summaries import is_remote
 
 
 def encode(round_: Round, key: jax.Array, client: Client, part: Tree) -> Payload:
@@ -79,6 +80,7 @@ def _sum_of_parts(round_, name, parts) -> Stages[Tree]:
     """Sum the clients' parts, each compressed separately, in at least float32."""
     units = round_.channel.fleet.layout.units
     labels = getattr(round_.labels, name)
+    whole = _trees.wide_shapes(getattr(round_.server, name))
 
     def add(total, one):
         slot, payload = one
@@ -87,13 +89,17 @@ def _sum_of_parts(round_, name, parts) -> Stages[Tree]:
         return jax.tree.map(jnp.add, total, put(labels, units, slot.kept, part)), None
 
     def at_device(levels, parts):
-        total = _zeros(_trees.wide_shapes(getattr(round_.server, name)))
+        total = _zeros(whole)
         for slots, part in zip(levels, parts, strict=True):
             # Add one client at a time, because the clients' parts at full width may not
             # fit in memory together.
             total, _ = jax.lax.scan(add, total, (slots, part))
         return total
 
+    # A sum over the devices sends each entry twice.
+    is_smaller = _trees.nbytes(parts) < 2 * _trees.nbytes(whole)
+    if round_.mesh and round_.compressor and is_remote(round_.data) and is_smaller:
+        return with_all_slots(round_.mesh, at_device, round_.slots, parts)
     return sum_over_devices(round_.mesh, at_device, round_.slots, parts)
 
 

@@ -1,53 +1,22 @@
-"""The round of a bilevel method, for clients on separate hosts."""
+"""Choose the round of a method, for clients on separate hosts."""
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Callable
 
 import jax
-import jax.numpy as jnp
-import numpy as np
-import optax
 
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import for_clients
-from dbojax._tracing import kept as traces
-from dbojax.base import (
-    Algorithm,
-    Channel,
-    Compressor,
-    Payload,
-    Problem,
-    RoundProtocol,
-    Tree,
-    Variables,
-)
-from dbojax.federated import _stages
-from dbojax.federated._clients import (
-    Client,
-    Round,
-    as_client,
-    only,
-    open_round,
-    with_participants,
-)
-from dbojax.federated._directions import exchange_of
-from dbojax.federated._exchange import decode, kept_like, submodel
-from dbojax.federated.rounds import first_row, one_row, start
-from dbojax.federated.submodels import Kept
+from dbojax.algorithms._server_step import OneLevel
+from dbojax.base import Algorithm, Channel, Ending, RoundProtocol, Tree, Variables
+from dbojax.federated import _client_side, _server_side, _stages
+from dbojax.federated._directions import exchange_of, with_one_level
+from dbojax.federated._messages import Message, Messages, require_values
+from dbojax.federated.rounds import one_row
 from dbojax.optim._protocol import of_exchange
 
-
-class _Server(NamedTuple):
-    shared: _stages.Shared
-    round: jax.Array
-
-
-class _Message(NamedTuple):
-    submodels: dict[str, Payload]
-    kept: Kept  # empty if the client can evaluate the rule
+_Server, _Message = _server_side._Server, Message  # pickles look for them here
 
 
 def protocol(
@@ -58,16 +27,18 @@ def protocol(
     With sub-models, the server sends each participant its part of the shared variables.
     The client answers with its compressed move. Personal variables never leave it.
 
-    In the SOBA family, a round is a step. The server sends x, y and z, and the client
-    answers with its compressed directions. With a compressed downlink, each client
-    updates a replica of the server's state, also in rounds in which it is not drawn. A
-    client that is new or has missed a round then gets the replica without compression.
+    In the methods of ``dbo.algorithms``, a round is a step. The server sends the shared
+    variables, and the client answers with its compressed directions. With a compressed
+    downlink, and in ``fg2u``, each client instead updates a replica of the server's
+    state, also in rounds in which it is not drawn. A client that is new or has missed a
+    round then gets the replica without compression.
 
     Args:
-        method: :func:`rabo`, :func:`rafbo`, :func:`simfbo`, :func:`shrofbo`,
-            :func:`fedbio` or :func:`federated`. Or of ``dbo.algorithms``: ``soba``, its
-            variants such as ``c_soba`` and ``ef_soba_plus``, or ``single_loop`` with
-            ``allreduce``.
+        method: :func:`rabo`, :func:`rafbo`, :func:`rafbo_plus`, :func:`simfbo`,
+            :func:`shrofbo`, :func:`fedbio` or :func:`federated`. Or of
+            ``dbo.algorithms``, with a server: ``soba``, its variants such as
+            ``ef_soba_plus``, ``fg2u``, ``fg2u_plus``, ``personal``, ``single_loop``
+            with ``allreduce``, and ``single_level`` with e.g. ``cd_adam_plus``.
         x: initial upper variable, without a node axis.
         y: initial lower variable, likewise. A client with a sub-model needs only the
             shapes of the shared variables, e.g. from ``jax.eval_shape``, and then never
@@ -76,7 +47,8 @@ def protocol(
 
     Returns:
         A protocol whose ``model`` returns ``Variables(x, y, z)``. If y and z are
-        personal, they are None there, and the state of a client is ``(y, z)``.
+        personal, they are None there. Read the result of a run with
+        :func:`dbojax.distributed.rounds.solution`.
 
     Raises:
         ValueError: if the method needs full-width messages: with ``keep=True``, or with
@@ -100,8 +72,18 @@ def protocol(
         if clients is None:
             raise ValueError("`method` needs the number of clients. Pass `clients=n`.")
         _check.count(clients, "clients", "clients")
-        _require_values((x, y), "A method of `dbo.algorithms`", "`x` and `y`")
-        return of_exchange(exchange_of(step, clients), clients, (x, y))
+        require_values((x, y), "A method of `dbo.algorithms`", "`x` and `y`")
+        if isinstance(step, OneLevel):
+            made = of_exchange(with_one_level(step, x, y, clients), clients, y)
+            return _with_ending(made, lambda: Variables(x, y), "y", None)
+        made = of_exchange(exchange_of(step, clients), clients, (x, y))
+        own = step.personal
+        return _with_ending(
+            made,
+            lambda: made.model(jax.eval_shape(made.init_server)),
+            step.solution,
+            own and (lambda state: own(state.local)),
+        )
     rows = jax.jit(one_row)  # one program, not one for each shape
     x, y = (rows.eval_shape(v) if _trees.is_abstract(v) else rows(v) for v in (x, y))
     stages = _checked(for_clients("`method`", *functions).stages, x, y)
@@ -110,188 +92,38 @@ def protocol(
     return _with_submodels(stages, x, y)
 
 
-def _require_values(tree: Tree, who: str, names: str) -> None:
-    _check.that(
-        not _trees.is_abstract(tree), f"{who} needs the values of {names}, not shapes."
-    )
-
-
 def _with_submodels(stages: _stages.Method, x: Tree, y: Tree) -> RoundProtocol:
-    fleet = stages.channel.fleet
-    sends_masks = fleet.sends_masks
-
-    @jax.jit
-    def begin(x, y) -> Variables:
-        state = start(stages.channel, stages.oracle, x, y)
-        return Variables(*map(first_row, (state.x, state.y, state.z)))
-
-    like = jax.eval_shape(begin, x, y)
-
-    def personal_start(known: Tree, y: Tree) -> Tree:
-        return begin(optax.tree.zeros_like(x) if known is None else known, y)[1:]
-
-    own_start = traces.jit("start", personal_start)
-
-    def init_server() -> _Server:
-        _require_values((x, y), "The server", "`x` and `y`")
-        _stages.downlink_checker(stages)(like)
-        return _Server(_stages.begin(stages, begin(x, y)), jnp.zeros((), jnp.int32))
-
-    def init_client() -> Tree:
-        if not stages.personal:
-            return ()
-        _require_values(y, "A client with a personal y", "`y`")
-        return own_start(None if _trees.is_abstract(x) else x, y)
-
-    def opened(key, values: dict[str, Tree]) -> Round:
-        server = jax.tree.map(jnp.zeros_like, like)._replace(**values)
-        return open_round(stages.channel, stages.local, key, server)
-
-    def drawn(key, state: _Server) -> Round:
-        round_ = opened(key, state.shared.values)
-        return with_participants(round_, state.round, stages.personal)
-
-    def message(round_: Round, kept: Kept, client: jax.Array | int) -> _Message:
-        sent = _stages.send(stages, round_, kept, client)
-        return _Message(sent, kept if sends_masks else {})
-
-    @jax.jit
-    def participants(key, state: _Server) -> list[jax.Array]:
-        return [slots.clients for slots in drawn(key, state).slots]
-
-    @jax.jit
-    def messages(key, state: _Server) -> list[_Message]:
-        round_ = drawn(key, state)
-        each = jax.vmap(lambda slot: message(round_, slot.kept, slot.clients))
-        return list(map(each, round_.slots))
-
-    def send(key, state: _Server, current: Mapping[int, bool]) -> dict[int, Payload]:
-        levels = jax.device_get((participants(key, state), messages(key, state)))
-        return {
-            client: jax.tree.map(lambda a, row=row: a[row], rows)
-            for clients, rows in zip(*levels, strict=True)
-            for row, client in enumerate(clients.tolist())
-            if client in current
-        }
-
-    def level_of(client: int) -> int:
-        return next(i for i, v in enumerate(fleet.levels) if client in v.members)
-
-    def at_client(level: int, key, t, client, kept: Kept, data) -> tuple[Round, Client]:
-        round_ = opened(key, {})._replace(number=t, compressor=_showing_nan(stages))
-        if not sends_masks:
-            kept = fleet.kept(fleet.levels[level], t, client, {})
-        return round_, as_client(round_, level, client, kept, data)
-
-    def answer_at(level: int, key, t, client, own, received: _Message, data: Tree):
-        round_, client = at_client(level, key, t, client, received.kept, data)
-        result = _stages.answer(stages, round_, client, received.submodels, own)
-        return result.payloads, result.own
-
-    answers = [
-        traces.jit(f"level {level}", functools.partial(answer_at, level))
-        for level in range(len(fleet.levels))
-    ]
-
-    def answer(key, t, client: int, own: Tree, received: _Message, data: Tree):
-        numbers = np.int32(t), np.int32(client)
-        return answers[level_of(client)](key, *numbers, own, received, data)
-
-    @functools.cache
-    def shapes_at(level: int) -> tuple[_Message, Payload]:
-        def both(key, kept):
-            round_, compressor = opened(key, {}), stages.channel.compressor
-            sent = message(round_, kept, 0)
-            moves = {name: submodel(round_, name, kept) for name in sent.submodels}
-            if compressor is not None:
-                moves = {name: compressor.compress(key, v) for name, v in moves.items()}
-            return sent, moves
-
-        def traced() -> tuple[_Message, Payload]:
-            return jax.eval_shape(
-                both, jax.random.key(0), kept_like(fleet.levels[level])
-            )
-
-        return traces.value(f"shapes {level}", traced)
-
-    def measured(measure, dtype, round_: Round, payloads: list[Payload]) -> jax.Array:
-        """Apply a function to the decoded answer of each participant, (n,)."""
-
-        def one(row):
-            slot, sent = row
-            return measure([decode(round_, v, slot.kept, sent[v]) for v in sent])
-
-        values = jnp.zeros(fleet.clients, dtype)
-        for slots, rows in zip(round_.slots, payloads, strict=True):
-            values = values.at[slots.clients].set(jax.lax.map(one, (slots, rows)))
-        return values
-
-    @jax.jit
-    def aggregate_rows(key, state: _Server, payloads: list[Payload], present):
-        round_ = drawn(key, state)
-        counted = present & measured(_trees.finite, bool, round_, payloads)
-        round_ = only(round_, counted)
-        shared, _, _ = _stages.aggregate(stages, round_, state.shared, payloads)
-        return _Server(shared, state.round + 1), counted
-
-    def stacked(key, state: _Server, answers: Mapping[int, Payload]) -> list[Payload]:
-        return [
-            _trees.stack_present(answers, clients.tolist(), shapes_at(level)[1])
-            for level, clients in enumerate(participants(key, state))
-        ]
-
-    def aggregate(key, state: _Server, answers: Mapping[int, Payload]):
-        present = np.isin(range(fleet.clients), list(answers))
-        return aggregate_rows(key, state, stacked(key, state, answers), present)
-
-    @jax.jit
-    def norms(key, state: _Server, payloads: list[Payload]) -> jax.Array:
-        return measured(_trees.norm, float, drawn(key, state), payloads)
-
-    @jax.jit
-    def draws() -> list[Kept]:
-        """Return the masks of one client of each level in the first rounds."""
-
-        def masks(t):
-            return [fleet.kept(v, t, jnp.int32(v.members[0]), {}) for v in fleet.levels]
-
-        return [] if sends_masks else jax.vmap(masks)(jnp.arange(4, dtype=jnp.int32))
-
-    def rehearse() -> list[_stages.Answer]:
-        stand_in = Problem(*[lambda x, y, _: _trees.norm((x, y))] * 2)
-        own = optax.tree.zeros_like(like[1:]) if stages.personal else ()
-        key, zero, answers = jax.random.key(0), jnp.zeros((), jnp.int32), []
-        for level in range(len(fleet.levels)):
-            sent = optax.tree.zeros_like(shapes_at(level)[0])
-            round_, client = at_client(level, key, zero, zero, sent.kept, ())
-            client = client._replace(problem=stand_in, batch=lambda key=None: ())
-            answers.append(_stages.answer(stages, round_, client, sent.submodels, own))
-        return answers
-
-    return RoundProtocol(
-        fleet.clients,
-        init_server=init_server,
-        init_client=init_client,
-        send=send,
-        answer=answer,
-        aggregate=aggregate,
-        shapes=lambda client, current: shapes_at(level_of(client)),
-        model=lambda state: Variables(*map(state.shared.values.get, Variables._fields)),
-        norms=lambda key, state, answers: norms(
-            key, state, stacked(key, state, answers)
-        ),
-        carried=lambda own: own,
-        draws=draws,
-        rehearse=rehearse,
+    common = Messages(stages, x, y)
+    made = RoundProtocol(
+        common.fleet.clients,
+        shapes=lambda client, current: common.shapes_at(common.level_of(client)),
+        **_server_side.functions(common),
+        **_client_side.functions(common),
+    )
+    if not stages.personal:
+        return _with_ending(made, lambda: common.like, stages.oracle.solution, None)
+    return _with_ending(
+        made,
+        lambda: Variables(common.like.x, None, None),
+        stages.oracle.solution,
+        lambda state: Variables(None, *_client_side.without_feedback(state)),
     )
 
 
-def _showing_nan(stages: _stages.Method) -> Compressor | None:
-    """Return the uplink's compressor, but one that cannot omit a NaN."""
-    plain = stages.channel.compressor
-    return plain and plain._replace(
-        compress=lambda key, v: plain.compress(key, _trees.nan_unless_finite(v))
-    )
+def _with_ending(
+    made: RoundProtocol, like: Callable, name: str, personal: Callable | None
+) -> RoundProtocol:
+    """Let a run end with x and the variable of this name, which may be personal."""
+
+    def shared(model: Variables) -> tuple[Tree, Tree]:
+        return model.x, getattr(model, name)
+
+    def completed(sent: tuple[Tree, Tree], state: Tree) -> tuple[Tree, Tree]:
+        if personal is None or sent[1] is not None:
+            return sent
+        return sent[0], getattr(personal(state), name)
+
+    return made._replace(ending=Ending(like, shared, personal and completed))
 
 
 def _checked(for_shapes: Callable | None, x: Tree, y: Tree) -> _stages.Method:
@@ -299,8 +131,11 @@ def _checked(for_shapes: Callable | None, x: Tree, y: Tree) -> _stages.Method:
     if for_shapes is None:
         raise ValueError(
             "`method` must be `rabo`, `rafbo`, `simfbo`, `shrofbo`, `fedbio` or "
-            "`federated` of `dbo.federated`, or a method of the SOBA family with a "
-            "server. For optimizers, use `dbo.optim.protocol`."
+            "`federated` of `dbo.federated`, a method of the SOBA family with a "
+            "server, `fg2u` with shared directions, `fg2u_plus`, or `personal` with a "
+            "server. With `hyper`, that needs "
+            "`upper_rule=dbo.strategies.allreduce`. For "
+            "optimizers, use `dbo.optim.protocol`."
         )
     stages = for_shapes(x, y)
     _check.that(

@@ -19,6 +19,7 @@ from dbojax._helpers._staging import Parcel, Stages
 from dbojax.base import Tree
 from dbojax.federated.submodels import Drawn, Kept, Level
 from dbojax.nodes import _participants, routes
+from dbojax.nodes._parcels import to_all
 
 
 class Slots(NamedTuple):
@@ -62,7 +63,11 @@ def assign(drawn: Drawn, level: Level, clients: int, mesh: Any) -> Slots:
     first = jnp.argsort(~here, axis=1, stable=True)[:, :count]
     numbers, kept = jax.tree.map(lambda leaf: leaf[first.ravel()], drawn)
     used = jnp.take_along_axis(here, first, axis=1).ravel()
-    return Slots(numbers, kept, numbers % block, used)
+    slots = Slots(numbers, kept, numbers % block, used)
+    if not routes.spans_processes(mesh):
+        return slots
+    # Every device computes all slots, which would otherwise cross the links.
+    return jax.lax.with_sharding_constraint(slots, jax.NamedSharding(mesh, jax.P()))
 
 
 def on_devices(mesh: Any, f: Callable, *args: Tree, **shared: Tree) -> Tree:
@@ -79,6 +84,16 @@ def sum_over_devices(mesh: Any, f: Callable, *args: Tree) -> Stages[Tree]:
         return f(*args)
     rows = on_devices(mesh, lambda *args: _trees.as_row(f(*args)), *args)
     return (yield Parcel(_Sum(mesh), rows))
+
+
+def with_all_slots(mesh: Any, f: Callable, slots: Tree, parts: Tree) -> Stages[Tree]:
+    """Send the slots' parts to all devices, which each compute ``f(slots, parts)``."""
+    devices = mesh.shape["nodes"]
+    rows = jax.tree.map(lambda a: a.reshape(devices, a.size // devices), parts)
+    arrived = jax.tree.map(lambda a, b: a.reshape(b.shape), (yield to_all(rows)), parts)
+    with nodes.along("nodes", mesh):
+        at_each = nodes.on_blocks(lambda _, given: f(*given), equal=True)
+        return at_each(rows, given=(slots, arrived))
 
 
 class _Sum(NamedTuple):

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 
 from dbojax import _joined, channels, nodes
-from dbojax._helpers import _check, _printing, _trees, _warnings
+from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._traits import declare
 from dbojax._pairings import rules as pairings
@@ -22,7 +22,6 @@ from dbojax.algorithms.compose import solution_of
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import (
     Algorithm,
-    BiasWarning,
     Calls,
     Channel,
     Compressor,
@@ -35,7 +34,7 @@ from dbojax.base import (
     Tree,
     Variables,
 )
-from dbojax.compressors.direct import without_payload
+from dbojax.compressors.direct import for_joined, without_payload
 from dbojax.data.datasets import unweighted
 from dbojax.federated import _rescaling, _stages
 from dbojax.federated._clients import Client as Client
@@ -57,7 +56,7 @@ from dbojax.federated.settings import Sample
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.federated.submodels import layout as make_layout
 from dbojax.hypergradients._bounds import Bounds
-from dbojax.nodes._summaries import common_mean, counted_mean
+from dbojax.nodes._summaries import common_mean, counted_mean, is_remote
 from dbojax.nodes.axis import check_undivided
 from dbojax.oracles import soba
 
@@ -136,8 +135,9 @@ def begin_round(
     if len(jax.tree.leaves(state.y)[0]) != (clients if personal else 1):
         raise ValueError("`state` is of another method. Write `method.init(x, y)`.")
     server = Variables(*map(first_row, (state.x, state.y, state.z)))
+    form = for_joined if is_remote(batch) else without_payload
     round_ = open_round(channel, local, key, server)._replace(
-        compressor=channel.compressor and without_payload(channel.compressor),
+        compressor=channel.compressor and form(channel.compressor),
         mesh=mesh_of(batch, clients),
         data=batch,
     )
@@ -323,8 +323,9 @@ def federated(
     An entry that no participant holds keeps its value.
 
     If the batch is placed on a mesh, each device computes its own clients. The server
-    is simulated: devices add up the decoded results at full width, so they send other
-    numbers of bytes than ``Traffic`` counts.
+    is simulated: devices add up the decoded results at full width. Processes instead
+    send their payloads to all others if that takes fewer bytes. Neither is what
+    ``Traffic`` counts, and no ``downlink`` is sent.
 
     Args:
         problem: objectives of one client.
@@ -481,19 +482,10 @@ def federated(
         quality = _trust(round_, answers)
         return state, metrics._replace(hyperobjective=hyperobjective, **quality)
 
-    def stages(x, y):  # for `dbo.federated.protocol`
-        if error_feedback:
-            _warnings.warn(
-                "Clients on separate hosts keep no error feedback, so a biased "
-                "compressor leaves an error in x. Use an unbiased one, e.g. `qsgd`.",
-                BiasWarning,
-            )
-        return method
-
     made = Algorithm(init, step)
     if not isinstance(channel.uplink, Channel) or _joined.accepted(channel.uplink):
         made = _joined.algorithm(init, step, functools.partial(_checked, channel))
-    declare(*made, stages=stages)
+    declare(*made, stages=lambda x, y: method)
     declare(made.step, common=fleet.participants < fleet.clients)
     made = solving(made, level, problem)
     return made.with_solution(solution_of(whole_model))

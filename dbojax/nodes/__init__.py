@@ -33,6 +33,7 @@ from dbojax.nodes.placing import (
     place,
     replicate,
     start,
+    unload,
 )
 
 __all__ = [
@@ -59,6 +60,7 @@ __all__ = [
     "start",
     "threefry",
     "transpose",
+    "unload",
     "vmap",
     "without_absent",
     "zeros",

@@ -29,6 +29,7 @@ __all__ = [
     "place",
     "replicate",
     "start",
+    "unload",
 ]
 
 
@@ -420,6 +421,48 @@ def load(read: Callable[[int], Tree], n: int, mesh: jax.sharding.Mesh) -> Tree:
         return jax.make_array_from_single_device_arrays(shape, sharding, parts)
 
     return jax.tree.map(joined, *parts)
+
+
+def unload(tree: Tree) -> dict[int, Tree]:
+    """Return the rows of this process's nodes, as the inverse of :func:`load`.
+
+    Use it to read a site's own y. Between processes, ``y[site]`` gives the sum of all
+    sites' rows, since JAX assumes that all processes pass the same index.
+
+    Args:
+        tree: stacked arrays ``(n, ...)``.
+
+    Returns:
+        A tree of NumPy arrays for each node's number. Nothing is sent, so a process may
+        call it alone. A single process holds all nodes.
+
+    Raises:
+        ValueError: if the leaves differ in their number of rows, or if a row is divided
+            among processes.
+
+    Examples:
+        >>> rows = unload(load(lambda node: np.full(2, node), 4, mesh(4)))
+        >>> list(rows), rows[3].tolist()
+        ([0, 1, 2, 3], [3, 3])
+    """
+    n, (leaves, structure) = _check.stacked(tree, "tree"), jax.tree.flatten(tree)
+    rows = list(map(_held_rows, leaves))
+    held = sorted(set(range(n)).intersection(*rows))
+    return {node: structure.unflatten([own[node] for own in rows]) for node in held}
+
+
+def _held_rows(leaf: Any) -> dict[int, np.ndarray]:
+    if getattr(leaf, "is_fully_addressable", True):
+        return dict(enumerate(np.array(leaf)))
+    rows, entries = {}, 0
+    for shard in {str(each.index): each for each in leaf.addressable_shards}.values():
+        (span, *place), block = shard.index, np.asarray(shard.data)
+        for node, part in zip(range(len(leaf))[span], block, strict=True):
+            rows.setdefault(node, np.empty(leaf.shape[1:], leaf.dtype))[*place] = part
+        entries += block.size
+    is_whole = entries == sum(row.size for row in rows.values())
+    _check.that(is_whole, "Other processes hold parts of this process's rows.")
+    return rows
 
 
 def _empty(length: int, like: np.ndarray) -> np.ndarray:

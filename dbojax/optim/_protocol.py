@@ -16,7 +16,7 @@ from dbojax._helpers._traits import declared, refuse_wrappers
 from dbojax._tracing import kept
 from dbojax.base import Channel, Payload, RoundProtocol, State, Tree
 from dbojax.channels._links import Ends, ServerState
-from dbojax.optim._sides import chain, server_params, sides_of
+from dbojax.optim._sides import Sides, chain, server_params, sides_of
 
 
 class _Replica(NamedTuple):
@@ -57,6 +57,9 @@ class Exchange(NamedTuple):
     drawn: Callable[[jax.Array], jax.Array] | None = None  # key -> participants, (n,)
     needs: Callable[[Tree], Tree] | None = None  # the parameters that `work` reads
     reset: Callable[[Tree], Tree] | None = None  # of them, when all clients restart
+    personal: Callable[[State], Tree] | None = None  # the variables in a local state
+    # (the round's key, parameters) -> parameters. A client moves one round later.
+    opened: Callable[[jax.Array, Tree], Tree] | None = None
 
 
 def protocol(
@@ -106,8 +109,15 @@ def protocol(
     n = sides.workers
     if n is None:
         raise ValueError("`optimizer` needs the number of clients. Pass it `nodes=n`.")
-    after = optax.chain(*sides.after) if sides.after else optax.identity()
     params = _trees.floating(_trees.arrays(params, "params"), "params")
+    return of_exchange(of_sides(sides, loss, params, sample), n, params)
+
+
+def of_sides(
+    sides: Sides, loss: Callable, params: Tree, sample: Callable | None = None
+) -> Exchange:
+    """Return the exchange of an optimizer."""
+    after = optax.chain(*sides.after) if sides.after else optax.identity()
 
     def init(params):
         shared, local = sides.init(params)
@@ -124,7 +134,7 @@ def protocol(
         updates, state = after.update(mean, state, shared)
         return optax.apply_updates(shared, updates), state
 
-    exchange = Exchange(
+    return Exchange(
         lambda _: ends_of(sides.channel, "`optimizer`"),
         init,
         key=lambda key, t: sides.key(params, t),
@@ -133,7 +143,6 @@ def protocol(
         move=move,
         at_server=sides.at_server,
     )
-    return of_exchange(exchange, n, params)
 
 
 def ends_of(channel: Channel, argument: str) -> Ends:
@@ -186,6 +195,12 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         new = _Replica(*method.move(mean, replica.optimizer, replica.params), downlink)
         return optax.tree.cast_like(new, replica)
 
+    def opened(key: jax.Array, state: Any) -> Any:
+        if method.opened is None:
+            return state
+        params = method.opened(key, state.replica.params)
+        return state._replace(replica=state.replica._replace(params=params))
+
     def message(state: _Server, current: bool) -> Payload:
         if needs:
             return needs(state.replica.params)
@@ -205,7 +220,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         )
 
     def compute(work, key, t, client, state: _Client, received, data: Tree):
-        new = state if needs else listen(state, received)
+        new = state if needs else opened(key, listen(state, received))
         params = received if needs else new.replica.params
         v, local, uplink = work(key, client, params, state.local, state.uplink, data)
         v = _trees.nan_unless_finite(v)
@@ -231,7 +246,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         exact = method.at_server and server_params(state.replica.params, channel)
         v, optimizer = at_server.update(mean, state.optimizer, exact)
         broadcast, channel = ends.broadcast(method.key(key, state.round), v, channel)
-        replica = updated(state.replica, broadcast)
+        replica = updated(opened(key, state).replica, broadcast)
         new = _Server(replica, channel, broadcast, state.round, optimizer)
         new = jax.tree.map(functools.partial(jnp.where, counted.any()), new, state)
         return new._replace(round=state.round + 1), counted
@@ -266,6 +281,11 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         zeros = jax.tree.map(jnp.zeros_like, state.channel.server)
         return state._replace(channel=state.channel._replace(server=zeros))
 
+    def carried(state: _Client) -> Tree:
+        if method.personal is None:
+            return state.uplink
+        return state.uplink, method.personal(state.local)
+
     is_coupled = method.reset or jax.tree.leaves(server_like.channel.server)
     return RoundProtocol(
         n,
@@ -278,7 +298,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
         model=lambda state: method.model(state.replica.params),
         reset=reset if is_coupled else None,
         norms=lambda key, state, answers: norms(state, stacked(answers)),
-        carried=lambda state: state.uplink,
+        carried=carried,
         draws=draws,
         rehearse=rehearse,
         listeners=listeners,

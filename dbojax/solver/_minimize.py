@@ -105,6 +105,8 @@ def minimize(
             ``dbo.federated``. It gets ``problem``, and ``steps`` and ``personal`` if it
             takes them. Bind its other arguments with ``functools.partial``.
         personal: whether each node has its own y, so that ``result.y`` has a node axis.
+            ``dbo.unload(result.y)[i]`` is that of node i. Between processes,
+            ``result.y[i]`` with each site's own i would give the sum of all.
             By default ``method`` decides, and Newton's method shares y.
         bounds: ``(low, high)``, for Newton's method or one that takes them; each is
             None, a number, or a tree or prefix like x. A ``scipy.optimize.Bounds``

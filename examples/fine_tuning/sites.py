@@ -219,9 +219,9 @@ def load(
         raise ValueError(
             f"{jax.process_count()} processes cannot share {n} sites evenly."
         )
-    mesh, rows = dbo.mesh(n), {}
-    for block in dbo.load(np.int32, n, mesh).addressable_shards:
-        rows |= {i: list(read(paths[i], encoding, layout)) for i in block.data.tolist()}
+    mesh = dbo.mesh(n)
+    here = dbo.unload(dbo.load(np.int32, n, mesh))
+    rows = {i: list(read(paths[i], encoding, layout)) for i in here}
     for i in rows:
         if not any(row.text for row in rows[i]):
             raise ValueError(f"{paths[i]} holds no text.")

@@ -12,6 +12,7 @@ import pickle
 import shutil
 import tarfile
 from pathlib import Path
+from unittest import mock
 
 import chex
 import equinox as eqx
@@ -23,6 +24,7 @@ import pytest
 from flax import serialization
 
 import dbojax as dbo
+from dbojax.channels import _drift
 from tests.compat import serialized
 from tests.compat.serialized import LAST, SHIFTS, arrays, as_nnx, four
 from tests.compat.test_stored_data import assert_agrees
@@ -80,6 +82,11 @@ def recipes():
     return names
 
 
+def with_released_gossip(step):
+    """Return a step with the constants of the releases, whose noise could grow."""
+    return mock.patch.multiple(_drift, KEPT=1, graph_gain=lambda *_: 0.75)(step)
+
+
 @functools.cache
 def start(name, place):
     mesh = None if place == "one" else four()
@@ -88,6 +95,8 @@ def start(name, place):
         options["penalty"] = 1.0 if name == "c2dfb_plus+lower_step" else 2.0
     with contextlib.nullcontext() if "penalty" in options else released_rule():
         step, state = serialized.start(name, mesh, **options)
+    if name.startswith("c2dfb_plus") and "local_steps" in name:
+        step = with_released_gossip(step)
     return jax.jit(step), state, mesh
 
 
@@ -184,10 +193,17 @@ def test_later_states_open_unchanged_and_resume(name, place, top, resume):
 @pytest.mark.parametrize("name", ["ef_soba_plus+lower_step", serialized.BOTH[1]])
 def test_a_state_keeps_its_measured_penalty(name, top, resume):
     step, start = serialized.start(name)
+    step = with_released_gossip(step)
     for release in "v0_8", "v0_9":
         directory = top / release / name / "one"
         _, end = pickle.loads((directory / "arrays").read_bytes())
         assert_agrees(resume(directory, jax.jit(step), start)[0], end, 1e-6, 1e-7)
+
+
+def test_a_state_with_local_steps_on_a_graph_resumes_with_todays_gossip(top, resume):
+    step, start = serialized.start(name := "c2dfb_plus+local_steps")
+    _, history = resume(top / "v0_9" / name / "one", jax.jit(step), start)
+    assert history["upper"][-1] < history["upper"][LAST - 1]
 
 
 def test_a_state_without_a_measured_penalty_measures_it_when_it_resumes(top):

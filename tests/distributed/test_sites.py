@@ -28,7 +28,14 @@ exec "$@"
 
 
 def test_differences_are_reported_before_the_first_step():
-    checks = "ef_soba", "c2dfb", "fg2u", "rabo", "cd_adam", "others"
+    at_two_sites("ef_soba", "c2dfb", "fg2u", "rabo", "cd_adam", "others")
+
+
+def test_each_site_reads_its_own_model():
+    at_two_sites("own_models")
+
+
+def at_two_sites(*checks):
     command = [*LAUNCH, str(Path(__file__).with_name("two_sites.py")), *checks]
     subprocess.run(
         hosts.isolated(command) if hosts.can_isolate() else command,

@@ -135,6 +135,19 @@ def differences(name):
         assert "UserWarning: The version of dbojax differs" in report(name)
 
 
+def own_models():
+    def f(x, y, target):
+        return ((y - target) ** 2).sum()
+
+    given = dbo.Problem(f, lambda x, y, b: f(x, y, b) + f(x, y, x)), *np.zeros((2, 1))
+    targets = dbo.load(lambda site: np.float32([1 + 4 * site]), 2, MESH)
+    result = dbo.minimize(*given, targets, personal=True, check_rounds=0)
+    [(site, y)] = dbo.unload(result.y).items()
+    assert (site, round(y.item(), 2)) == (RANK, (2, 4)[RANK])
+    rows = dbo.unload((dbo.load(np.int32, 4, MESH), -np.arange(4)))
+    assert rows == {node: (node, -node) for node in (2 * RANK, 2 * RANK + 1)}
+
+
 def others():
     with pytest.raises(ValueError, match=r"read.*process 1.*\[200\].*\[100\]"):
         dbo.load(lambda site: np.arange(100 + 100 * site), 2, MESH)
@@ -172,4 +185,5 @@ def others():
 
 if __name__ == "__main__":
     for argument in sys.argv[1:]:
-        others() if argument == "others" else differences(argument)
+        checks = {"others": others, "own_models": own_models}
+        checks[argument]() if argument in checks else differences(argument)

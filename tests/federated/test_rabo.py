@@ -283,8 +283,6 @@ def test_error_feedback_delays_moves_and_loses_none():
     # Client 0 sent entries 0, 1, 0 and 1; client 1 sent 2, 1 and 2.
     np.testing.assert_allclose(end.uplink["x"], [[3, 0, 4], [3, 5, 0]])
     np.testing.assert_allclose(-end.x[0], [9 / 2, 14 / 2 + 4, 21 / 2])
-    with pytest.warns(UserWarning, match="keep no error feedback"):
-        F.protocol(method, x[0], x[0])
 
 
 def test_rafbo_plus_warns_of_small_clients_without_labels(task):

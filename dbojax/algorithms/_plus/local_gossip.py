@@ -229,7 +229,8 @@ class _Method:
         log_norms = link_ends(self.mix, before["probe"]) if "probe" in before else ()
         pulls = nodes.vmap(at_node)(walk.sizes, theirs, weights, ends, log_norms)
         contraction = _drift.CONTRACTION / self.exact_gamma  # for a consensus step of 1
-        rates = [a * _drift.graph_gain(a * contraction) for a in memory.gammas]
+        count = self.walker.length
+        rates = [a * _drift.graph_gain(a * contraction, count) for a in memory.gammas]
         return {
             name: optax.tree.add(
                 c, _trees.scaled(rates[name in ("y", "z")], pulls[name])

@@ -280,4 +280,5 @@ def simulated(
     declare(*method, replicas=Variables._fields, local_steps=plan.local_steps)
     declare(method.step, common=sides.participants is not None)
     method = solving(method, LowerLevel(bounds=plan.bounds), problem)
-    return method if tree else with_server_step(method, sides)
+    on_clients = sides._replace(solution=update.rule.oracle.solution)
+    return method if tree else with_server_step(method, on_clients)

@@ -79,6 +79,13 @@ def cd_adam():
     return server, wrapped(client, faulty)
 
 
+def personal():
+    from examples.over_files import load, protocol
+
+    server = flower.server_app(protocol, 2, "~/personal", min_clients=3, solution=True)
+    return server, flower.client_app(protocol, load)
+
+
 def with_local_steps():
     return timed("with_local_steps", 60, 128, local_steps=10)
 
