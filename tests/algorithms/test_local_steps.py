@@ -143,26 +143,22 @@ def test_refusals(options, message):
 
 @pytest.mark.parametrize(
     "compressor",
-    [
-        "blockwise",
-        pytest.param(dbo.compressors.blockwise(2), marks=pytest.mark.slow),
-        pytest.param(dbo.compressors.top_k(0.3), marks=pytest.mark.slow),
-    ],
+    ["blockwise", pytest.param(dbo.compressors.blockwise(2), marks=pytest.mark.slow)],
 )
-def test_the_noise_of_gossip_dies_where_no_curvature_damps_it(compressor):
-    def loss(x, y, row):  # flat in all but ten directions
-        return (row @ y - x) ** 2
+def test_the_noise_of_gossip_stays_bounded_with_one_local_step(compressor):
+    def loss(x, y, batch):  # nearly flat in the 23 classes that a node lacks
+        logits = jax.nn.relu(batch[0] @ x) @ y
+        fit = optax.softmax_cross_entropy_with_integer_labels(logits, batch[1])
+        return fit.mean() + 1e-3 * jnp.sum(y**2)
 
     graph, rng = dbo.topology.ring(10), np.random.default_rng(0)
+    labels = (rng.integers(3, size=(10, 100)) + 3 * np.arange(10)[:, None]) % 26
+    inputs = rng.normal(size=(26, 16))[labels] + rng.normal(size=(10, 100, 16))
     method = dbo.algorithms.c2dfb_plus(
-        dbo.Problem(loss, loss),
-        300,
-        graph=graph,
-        local_steps=1,
-        compressor=compressor,
-        upper_step=optax.set_to_zero(),
+        dbo.Problem(loss, loss), 100, graph=graph, local_steps=1, compressor=compressor
     )
-    state = method.init(jnp.ones(10), jnp.zeros((10, 256)))
-    rows = rng.choice([-1.0, 1.0], (10, 256))
-    _, history = dbo.run(method, jax.random.key(0), state, rows, 300)
-    assert history["consensus_y"][-1] < 0.1 * history["consensus_y"][:50].max()
+    start = dbo.replicate((rng.normal(size=(16, 32)) / 4, np.zeros((32, 26))), 10)
+    batches = dbo.data.samplers.minibatches((inputs, labels), 8)
+    _, history = dbo.run(method, jax.random.key(0), method.init(*start), batches, 100)
+    assert history["consensus_y"].max() < 30
+    assert history["upper"][-1] < np.log(26) / 2

@@ -191,7 +191,8 @@ def on_graph(nodes, x, y, leaves, signs, W, factor=1, **penalty):
     v, c = [start] * len(W), [{n: 0 * a for n, a in start.items()} for _ in W]
     known, reports, gamma = v, [], min(1, 2 / 3 / (1 - W.diagonal().min()))
     contraction, kept = min(1 - (1 - factor) ** 2, 0.75), 1 if factor == 1 else 0.7
-    gamma, gain = gamma * contraction / 0.75, contraction / (1 - contraction) / 4
+    gamma *= contraction / 0.75
+    gain = min(3, signs.shape[2] * contraction / (1 - contraction)) / 4
     for t, own in enumerate(signs):
         walks = [s.walk(t, v[i], c[i], common, own[i]) for i, s in enumerate(sites)]
         ends, sums, rows = zip(*walks, strict=True)

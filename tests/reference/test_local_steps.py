@@ -54,10 +54,10 @@ def test_compressed_ef_soba_plus(key):
 def test_c2dfb_plus(key):
     star = dbo.topology.star(N)  # its consensus step is below 1
     shrinking = dbo.Compressor(
-        lambda key, v: optax.tree.scale(0.45, v), lambda sent, like: sent, lambda d: 0.6
+        lambda key, v: optax.tree.scale(0.1, v), lambda sent, like: sent, lambda d: 0.1
     )
     W = dbo.topology.metropolis(star)
-    for compressor, factor in (None, 1), (shrinking, 0.45):
+    for compressor, factor in (None, 1), (shrinking, 0.1):
         given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": compressor}
         assert_same(*given, local_steps.on_graph, key, W=W, factor=factor)
 
