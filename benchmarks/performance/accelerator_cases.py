@@ -326,7 +326,7 @@ def rafbo_plus(n: int, params: Tree) -> dbo.Algorithm:
     labels = jax.tree.map(lambda leaf: " ".join(leaf.ndim * ["hidden"]), params)
     capacities = [0.5 if i % 2 else 1.0 for i in range(n)]
     return dbo.federated.rafbo_plus(
-        PROBLEM, capacities=capacities, labels=(labels, labels), **STEPS
+        PROBLEM, capacities=capacities, labels=(labels, labels), rescale=True, **STEPS
     )
 
 

@@ -53,7 +53,7 @@ def bilevel(name: str, mesh: Any, f: Callable, x: Any, y: Any, **options: Any) -
     if name == "rafbo_plus":
         labels = jax.tree.map(lambda a: " ".join("h" * a.ndim), (x, y))
         clients = {"capacities": [1] * NODES, "labels": labels}
-        method = dbo.federated.rafbo_plus(problem, **clients, **RATES)
+        method = dbo.federated.rafbo_plus(problem, rescale="io", **clients, **RATES)
         start = jax.eval_shape(lambda *both: dbo.replicate(both, 1), x, y)
         return method.step, jax.eval_shape(method.init, *start)
     needed = {

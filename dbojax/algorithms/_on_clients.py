@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple, NoReturn
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _trees
@@ -84,6 +85,8 @@ def server_step_of(
         point = variables(replica)._replace(**{name: own[name] for name in personal})
         directions, memory = reading(oracle.directions)(key, *point, memory, batch)
         along = Variables(*directions)._asdict()
+        if personal and (estimated := Estimated.within(memory)):
+            along["x"] = _nan_if_discarded(along["x"], estimated)
         moved = {name: optax.tree.sub(own[name], along[name]) for name in personal}
         return send(along, (memory, own | moved))
 
@@ -111,6 +114,15 @@ def server_step_of(
         solution=oracle.solution,
         personal=own_variables if personal else None,
     )
+
+
+def _nan_if_discarded(direction: Tree, estimated: Estimated) -> Tree:
+    """Undo the zeros that replace an estimate which is not finite.
+
+    A server sees no ``metrics.ok``, so it must leave this client out, and report it.
+    """
+    is_discarded = (estimated.ok == 0) & (_trees.norm(direction) == 0)
+    return jax.tree.map(lambda a: jnp.where(is_discarded, jnp.nan, a), direction)
 
 
 def refuse(moves: dict[str, Strategy], x: Tree, y: Tree) -> NoReturn:

@@ -173,7 +173,8 @@ def kept_solution(protocol: RoundProtocol, top: epath.Path, client: int) -> Tree
     _check.that(
         runs and listing.entries(runs[0] / _SOLUTION),
         f"{top} holds no solution of client {client}. The server sends it with "
-        "`receipts(connected, solution=True)`, or `server_app(solution=True)`.",
+        "`receipts(connected, solution=True)`, or `server_app(solution=True)`. A "
+        "client that has lost its personal y must first take part in further rounds.",
     )
     place, ending = runs[0] / _SOLUTION, ending_of(protocol)
     if (place / _OUTDATED).exists():

@@ -128,7 +128,7 @@ class Server:
     def requests(self, connected: Iterable[int]) -> dict[int, Packet]:
         """Begin the next round; return a request for each connected participant."""
         ledger, key = self._ledger, self._key()
-        current = {client: bool(ledger.current[client]) for client in connected}
+        current = {c: bool(ledger.current[c]) for c in self._numbers(connected)}
         messages = self.protocol.send(key, ledger.state, current)
         self._tag = new_tag()
         header = {
@@ -200,6 +200,7 @@ class Server:
             solution: send each of them the shared part of the solution, whole and
                 without compression. It saves that for :func:`solution`.
         """
+        connected = self._numbers(connected)
         header = _identity.of(self.protocol) | {"receipt": True, "solution": solution}
         if solution:
             shared = _client.ending_of(self.protocol).shared(self.model)
@@ -207,6 +208,12 @@ class Server:
             return {c: Packet(self._header(c, header), data) for c in connected}
         counted = self._ledger.current & (self._ledger.tags == self._tag)
         return {c: Packet(self._header(c, header)) for c in connected if not counted[c]}
+
+    def _numbers(self, connected: Iterable[int]) -> list[int]:
+        given, n = list(connected), self.protocol.clients
+        message = f"`connected` must hold numbers from 0 to {n - 1}, got {given}."
+        _check.that(all(client in range(n) for client in given), message)
+        return list(map(int, given))
 
     def _header(self, client: int, given: Mapping[str, Any]) -> dict[str, Any]:
         """Add which state a client continues from, and which it has to keep."""
@@ -308,7 +315,8 @@ def solution(
     Returns:
         ``(x, y)`` as ``method.solution`` has them, without a node axis. With a penalty,
         that y is ``model.z``. A personal y is the client's own from its last counted
-        round, and None at the server. For ``dbo.optim.protocol``, the parameters.
+        round, or the initial one if it had none, and None at the server. For
+        ``dbo.optim.protocol``, the result is the parameters.
 
     Raises:
         ValueError: if the directory holds no solution.

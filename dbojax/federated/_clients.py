@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from dbojax import _joined
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _trees
 from dbojax.base import Compressor, Problem, Tree, Variables
 from dbojax.federated import _rescaling
 from dbojax.federated._slots import Slots, assign, on_devices
@@ -27,6 +27,7 @@ from dbojax.federated.submodels import (
     take,
     unit_scores,
 )
+from dbojax.nodes._summaries import counted_mean
 
 
 class Local(NamedTuple):
@@ -197,6 +198,19 @@ def collect(round_: Round, results: list[jax.Array]) -> jax.Array:
             result = result[jnp.flatnonzero(slots.used, size=level.participants)]
         parts.append(result.ravel())
     return jnp.concatenate(parts)
+
+
+def mean_loss(round_: Round, losses: list[jax.Array], counted: Round | None) -> Any:
+    """Return the participants' mean, without the uncounted ones that are not finite."""
+    if counted is None and round_.mesh is not None:  # each device sends one sum
+        rows = [
+            jnp.where(slots.used, loss, 0).reshape(round_.mesh.shape["nodes"], -1)
+            for slots, loss in zip(round_.slots, _trees.widened(losses), strict=True)
+        ]
+        mean = jnp.hstack(rows).sum() / round_.channel.fleet.participants
+        return mean.astype(losses[0].dtype)
+    present = counted and collect(round_, [slots.used for slots in counted.slots])
+    return counted_mean(collect(round_, losses), present)
 
 
 def as_client(round_: Round, level: int, number, kept: Kept, data: Tree) -> Client:

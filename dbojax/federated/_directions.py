@@ -8,13 +8,16 @@ from typing import Any
 import jax
 import optax
 
-from dbojax import nodes
+from dbojax import channels, nodes
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import for_clients
 from dbojax.algorithms._server_step import OneLevel, ServerStep
+from dbojax.algorithms._step_sizes import as_optimizer
 from dbojax.base import Tree, Variables
 from dbojax.channels._links import Ends, ServerState
 from dbojax.optim._protocol import Exchange, ends_of, of_sides
-from dbojax.optim._sides import sides_of
+from dbojax.optim._sides import chain, sides_of
+from dbojax.optim.communicate import communicate
 
 
 def exchange_of(step: ServerStep, n: int) -> Exchange:
@@ -69,7 +72,16 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
 
 def with_one_level(step: OneLevel, x: Tree, y: Tree, n: int) -> Exchange:
     """Return the exchange of `single_level`, whose optimizer gets the step's key."""
-    sides = sides_of(step.optimizer)
+    tx = as_optimizer(step.optimizer)
+    if not _trees.senders(jax.eval_shape(tx.init, y)):
+        tx = chain(communicate(channels.server(), nodes=n, axis_name=None), tx)
+    _check.that(
+        for_clients("the optimizer", *tx).sides,
+        "On real clients, `single_level` takes `cd_adam`, `cd_adam_plus`, `ef21_sgdm` "
+        "or a plain optimizer. In place of `optax.chain(communicate(...), tx)`, write "
+        "`dbo.optim.protocol([communicate(...), tx], loss, params)`.",
+    )
+    sides = sides_of(tx)
     message = f"`clients` is {n}, but the optimizer has `nodes={sides.workers}`."
     _check.that(sides.workers in (None, n), message)
     made = of_sides(sides, lambda y, batch: step.loss(x, y, batch), y)

@@ -43,6 +43,7 @@ from dbojax.federated._clients import (
     Round,
     at_clients,
     collect,
+    mean_loss,
     only,
     open_round,
     with_participants,
@@ -56,7 +57,7 @@ from dbojax.federated.settings import Sample
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.federated.submodels import layout as make_layout
 from dbojax.hypergradients._bounds import Bounds
-from dbojax.nodes._summaries import common_mean, counted_mean, is_remote
+from dbojax.nodes._summaries import common_mean, is_remote
 from dbojax.nodes.axis import check_undivided
 from dbojax.oracles import soba
 
@@ -469,9 +470,8 @@ def federated(
     def step(key, state, batch, mask=None):
         round_ = begin_round(channel, local, key, state, batch, personal)
         state, counted, answers, move_x, up = _simulate(method, round_, state, mask)
-        present = mask and collect(round_, [slots.used for slots in counted.slots])
         upper, hyperobjective = (
-            counted_mean(collect(round_, [getattr(a, name) for a in answers]), present)
+            mean_loss(round_, [getattr(a, name) for a in answers], mask and counted)
             for name in ("upper", "hyperobjective")
         )
         # A move is the sum of the directions in all local steps, times the step size.

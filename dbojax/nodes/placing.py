@@ -430,7 +430,8 @@ def unload(tree: Tree) -> dict[int, Tree]:
     sites' rows, since JAX assumes that all processes pass the same index.
 
     Args:
-        tree: stacked arrays ``(n, ...)``.
+        tree: stacked arrays ``(n, ...)``. Beside them, an array of one row belongs to
+            all nodes, like the x of RABO.
 
     Returns:
         A tree of NumPy arrays for each node's number. Nothing is sent, so a process may
@@ -445,8 +446,14 @@ def unload(tree: Tree) -> dict[int, Tree]:
         >>> list(rows), rows[3].tolist()
         ([0, 1, 2, 3], [3, 3])
     """
-    n, (leaves, structure) = _check.stacked(tree, "tree"), jax.tree.flatten(tree)
-    rows = list(map(_held_rows, leaves))
+    leaves, structure = jax.tree.flatten(tree)
+    lengths = [_check.stacked(leaf, "tree") for leaf in leaves]
+    n, message = max(lengths, default=0), "The arrays of `tree` need equally many rows"
+    _check.that(set(lengths) <= {1, n}, f"{message}, got {sorted(set(lengths))}.")
+    rows = [
+        own if length == n else dict.fromkeys(range(n), own[0])
+        for own, length in zip(map(_held_rows, leaves), lengths, strict=True)
+    ]
     held = sorted(set(range(n)).intersection(*rows))
     return {node: structure.unflatten([own[node] for own in rows]) for node in held}
 

@@ -60,6 +60,7 @@ METHODS = {
     "cd_adam_plus": lambda: row("cd_adam_plus"),
     "fg2u_plus": lambda: row("fg2u_plus_both"),
     "ef_soba_plus": lambda: row("ef_soba_plus"),
+    "dense Adam": lambda: A.single_level(PROBLEM, optax.adam(0.1)),
     "rabo": lambda: row("rabo:error_feedback=true+top_k:0.5"),
     "a penalty": lambda: A.ef_soba_plus(PROBLEM, 40, lower_step=0.05),
     "a black box": lambda: A.fg2u(
@@ -76,7 +77,8 @@ METHODS = {
         participants=2,
     ),
 }
-WITHOUT_MASK = "fg2u", "cd_adam_plus", "a black box", "bounds and participants"
+ONE_LEVEL = "cd_adam_plus", "dense Adam"
+WITHOUT_MASK = *ONE_LEVEL, "fg2u", "a black box", "bounds and participants"
 
 
 @functools.cache
@@ -128,7 +130,7 @@ def test_each_site_ends_with_the_solution_of_the_simulation(name, tmp_path):
     counted = metrics["traffic"] if isinstance(metrics, dict) else metrics.traffic
     assert traffic[1][0] == traffic[4][0] == counted.total
     assert len(json.dumps(traffic[4][1])) < 3 * 400 < len(json.dumps(traffic[0][1]))
-    moving = int(name == "cd_adam_plus")
+    moving = int(name in ONE_LEVEL)
     assert abs(state[moving] - first[moving]).max() > 0.03
 
     server.save()
@@ -180,6 +182,27 @@ def test_a_client_that_loses_its_state_is_reported_and_returns(name, tmp_path):
     with pytest.raises(ValueError, match="several runs of client 0"):
         rounds.solution(protocol, tmp_path, 0)
     np.testing.assert_array_equal(rounds.solution(protocol, own, 0)[0], server.model.x)
+
+
+@pytest.mark.parametrize(
+    "name", ["personal", pytest.param("fg2u_plus", marks=pytest.mark.slow)]
+)
+def test_a_site_with_broken_data_is_reported(name, tmp_path):
+    def broken(site, *given):
+        batch = load(site, *given)
+        if site:
+            batch[site - 1].data[0, 1] = np.nan
+        return batch
+
+    server = rounds.Server(protocol := protocol_of(name), tmp_path / "server")
+    with pytest.raises(ValueError, match="numbers from 0 to 2"):
+        server.requests([3])
+    asked = server.requests(np.arange(3)).items()
+    report = server.finish(
+        {c: rounds.reply(protocol, broken, c, tmp_path, carried(r)) for c, r in asked}
+    )
+    assert report.counted == (0,)
+    assert all("not finite" in report.absent[site] for site in (1, 2))
 
 
 def test_a_client_that_changes_during_a_run_is_judged_by_its_details(tmp_path):

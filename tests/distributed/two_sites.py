@@ -144,8 +144,8 @@ def own_models():
     result = dbo.minimize(*given, targets, personal=True, check_rounds=0)
     [(site, y)] = dbo.unload(result.y).items()
     assert (site, round(y.item(), 2)) == (RANK, (2, 4)[RANK])
-    rows = dbo.unload((dbo.load(np.int32, 4, MESH), -np.arange(4)))
-    assert rows == {node: (node, -node) for node in (2 * RANK, 2 * RANK + 1)}
+    rows = dbo.unload((dbo.load(np.int32, 4, MESH), -np.arange(4), np.ones(1)))
+    assert rows == {node: (node, -node, 1) for node in (2 * RANK, 2 * RANK + 1)}
 
 
 def others():

@@ -48,7 +48,7 @@ def built(
         "CD-Adam+": lambda: whole(plus(adam)),
         "CD-Adam+, clipped AdamW": lambda: whole(plus(clip, optax.adamw(RATE))),
         "RAFBO": lambda: dbo.federated.rafbo(problem, **SUBMODELS),
-        "RAFBO+": lambda: dbo.federated.rafbo_plus(problem, **SUBMODELS),
+        "RAFBO+": lambda: dbo.federated.rafbo_plus(problem, rescale="io", **SUBMODELS),
         "(FG)²U": lambda: A.fg2u(
             problem, inner_steps=2, upper_step=1e-3, lower_step=0.05
         ),

@@ -113,7 +113,7 @@ TASKS = {
     "distillation": Family(
         unrolled.distillation,
         lower_step=0.2,
-        adam_step=0.3,  # a linear model has a second, worse basin at a tenth of it
+        adam_step=3.0,  # a linear model has a second, worse basin below a tenth of it
         model_in_y=True,
         methods=("fg2u", "unrolled"),
         fractions=(0.1, 0.7, 0.2),  # the lower level reads no real data
