@@ -183,7 +183,7 @@ def contraction(compressor: Compressor, name: str) -> Compressor:
     kind(compressor, Compressor, f"{name}(compressor)", example)
     advice = "Wrap an unbiased compressor as `dbo.compressors.scaled(compressor)`."
     if not compressor.omega:
-        advice += " For `blockwise`, omit `unbiased`."
+        advice += " `blockwise(unbiased=True)` suits only `ef14`, with its rotation."
     that(compressor.delta, f"`{name}` needs a contraction (one with `delta`). {advice}")
     return compressor
 

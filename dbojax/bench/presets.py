@@ -74,7 +74,7 @@ _TUNED_SYSTEMS = (
         step_sizes={
             "fg2u": (1.0, 0.316),
             "unrolled": (10.0, 0.316),
-            "fg2u_plus_both": (3.16, 0.316),
+            "fg2u_plus_both": (10.0, 0.316),
             "unrolled_both": (10.0, 0.316),
             "unrolled_alone": (0.01, 3.16),
         },

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 
 from dbojax import _joined
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Tree, Variables
 from dbojax.federated.labels import WHOLE, parse
 from dbojax.federated.submodels import Fleet, Level
@@ -75,6 +75,19 @@ def hidden_groups(labels: Tree, rescale: Tree) -> set[str]:
     leaves = _leaves(labels, rescale)
     outputs = {group for leaf in leaves for group in leaf.outputs}
     return {group for leaf in leaves for group in leaf.inputs} & outputs - {WHOLE}
+
+
+def warn_of_vectors(labels: Tree, order: str | bool) -> None:
+    """Warn of units that only a vector, which counts as a bias, could sum over."""
+    leaves = _leaves(labels, order)
+    outputs = {group for leaf in leaves for group in leaf.outputs} - {WHOLE}
+    vectors = {leaf.groups[0] for leaf in leaves if len(leaf.groups) == 1}
+    if unread := sorted(outputs & vectors - hidden_groups(labels, order)):
+        _warnings.warn(
+            f"No kernel sums over the units {unread}, so they are not rescaled. If a "
+            'vector does, as an output layer, give that leaf "i" in `rescale`, e.g. '
+            '`("io", "i")` if it is y. If not, pass `("io", "io")` or False.'
+        )
 
 
 def factors(fleet: Fleet, level: Level, rescale: Tree) -> Factors:

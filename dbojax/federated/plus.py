@@ -101,8 +101,9 @@ def rafbo_plus(
             'belong together one group, e.g. `labels=("unit", "unit")`, or pass '
             "`keep=True`."
         )
-    is_open = settings.get("rescale") is None and np.min(capacities) < 1
-    if labels and is_open and not (settings.get("rule") or settings.get("keep")):
+    is_open = not (settings.get("rule") or settings.get("keep"))
+    is_open &= settings.get("rescale") is None
+    if labels and is_open and np.min(capacities) < 1:
         settings["rescale"] = _rescales(labels)
     return rafbo(
         problem,
@@ -138,7 +139,7 @@ def _rescales(labels: tuple[Tree, Tree]) -> bool:
             'outputs), which is wrong for any other order. Pass `rescale="io"` '
             'to confirm it, `rescale="oi"` for (outputs, inputs), or `rescale=False`.'
         )
-    return bool(hidden)
+    return True
 
 
 def _scaled(factor: float, size: StepSize) -> StepSize:

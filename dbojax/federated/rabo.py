@@ -33,7 +33,7 @@ from dbojax.base import (
 )
 from dbojax.federated import submodels
 from dbojax.federated._local_steps import WithLowerStep
-from dbojax.federated._rescaling import hidden_groups
+from dbojax.federated._rescaling import hidden_groups, warn_of_vectors
 from dbojax.federated.labels import rows_as_units
 from dbojax.federated.rounds import federated
 from dbojax.federated.rules import Rule, tiles
@@ -160,6 +160,9 @@ def rafbo(
     if capacities is None:
         raise ValueError("The clients need `capacities`, e.g. `[1.0, 0.5, 0.25]`.")
     settings.setdefault("extracted", labels is not None)
+    order = settings.get("rescale")
+    if labels and isinstance(order, bool | str) and np.min(capacities) < 1:
+        warn_of_vectors(labels, order)
 
     def for_shapes(x: Tree, y: Tree) -> Algorithm:
         layout = _layout(x, y, labels, capacities)

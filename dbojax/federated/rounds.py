@@ -373,9 +373,10 @@ def federated(
         rescale: let the hidden units of a sub-model stand for all units of their
             layers, so that the whole network does not overshoot. The objectives get
             each kernel divided by the held share of its inputs, and the steps shrink
-            to match. The value states the order of the kernels' axes: True or ``"io"``
-            for (inputs, outputs) as in flax, ``"oi"`` for (outputs, inputs) as in
-            Equinox, ``"i"`` for a vector that is an output layer, and False for what
+            to match. Tiny clients count less. Leave it off for a model that divides by
+            its own width. The value states the order of the kernels' axes: True or
+            ``"io"`` for (inputs, outputs) as in flax, ``"oi"`` for (outputs, inputs) as
+            in Equinox, ``"i"`` for a vector that is an output layer, and False for what
             is no network. It may be a prefix of the labels of ``(x, y)``, such as
             ``(False, "oi")``.
 

@@ -19,6 +19,7 @@ def test_gathered_submodels_equal_one_device():
         dbo.Problem(loss, loss),
         capacities=[1, 0.5, 0.5, 0.5] * 2,
         labels=("_ h", "h"),
+        rescale=("io", "i"),
         participants=5,
         compressor=C.blockwise(),
         upper_step=0.01,

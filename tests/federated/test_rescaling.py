@@ -218,6 +218,9 @@ def test_what_the_labels_leave_open_is_said():
         build(labels=(None, own))
     with pytest.warns(UserWarning, match="same labels, so the sub-models are not"):
         build(labels=(own, own))
+    with pytest.warns(UserWarning, match="No kernel sums over the units"):
+        build(labels=("_ h", "h"))
+    build(labels=("feature", "feature _"))
     for silent in {"rescale": False}, {"rule": F.static()}, {"capacities": [1, 1]}:
         build(labels=(None, own), **silent).init(*start)
     for wrong in "y", (True,), (False, {"a": True}), 2:
