@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -32,7 +31,7 @@ def without_feedback(state: State) -> State:
     return state.own if isinstance(state, WithFeedback) else state
 
 
-def functions(common: Messages) -> dict[str, Callable]:
+def functions(common: Messages) -> dict[str, Any]:
     """Return a client's fields of a `RoundProtocol`."""
     stages, fleet, x, like = common.stages, common.fleet, common.x, common.like
 

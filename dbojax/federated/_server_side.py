@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -22,7 +22,7 @@ class _Server(NamedTuple):
     round: jax.Array
 
 
-def functions(common: Messages) -> dict[str, Callable]:
+def functions(common: Messages) -> dict[str, Any]:
     """Return the server's fields of a `RoundProtocol`."""
     stages, fleet = common.stages, common.fleet
 
