@@ -26,8 +26,11 @@ def run(name: str, part: str, out: Path, jobs: int | None) -> None:
     """Run one part on one set, and store its numbers beside its report."""
     if own := experiments.of(name, part, jobs):
         print(f"Running {part} on {name}.", flush=True)
-        results = bench.running.compare(own, out / name / part)
-        text = json.dumps(experiments.numbers(results))
+        found = bench.running.compare(own, out / name / part).comparisons
+        if part == "fg2u":  # whose searches may end in different basins
+            equal = [experiments.at_equal_steps(*found)], out / name / "equal_steps"
+            found = [*found, *bench.running.compare(*equal).comparisons]
+        text = json.dumps(experiments.numbers(found))
         directory.replace(out / name / f"{part}.json", text.encode())
         jax.clear_caches()
 

@@ -37,9 +37,16 @@ def of(name: str, part: str, jobs: int | None = None) -> list[bench.Experiment]:
     return found
 
 
-def numbers(results: bench.Results) -> dict[str, Any]:
+def at_equal_steps(tuned: bench.Comparison) -> bench.Experiment:
+    """Return the row without compression, with the step sizes of the compressed one."""
+    plus, plain, _ = tuned.outcomes
+    changes = {"methods": [plain.name], "step_sizes": {plain.name: plus.step_sizes}}
+    return dataclasses.replace(tuned.experiment, **changes)
+
+
+def numbers(comparisons: list[bench.Comparison]) -> dict[str, Any]:
     """Return what the page shows. The target is near the end of the last dense row."""
-    first = results.comparisons[0]
+    first = comparisons[0]
     score = first.score
     target = statistics.near_best(first.outcomes[-1:], score)
 
@@ -59,5 +66,5 @@ def numbers(results: bench.Results) -> dict[str, Any]:
         "score": score,
         "target": target,
         "untrained": statistics.untrained(first.outcomes[0], score).mean(),
-        "rows": [row(own) for each in results.comparisons for own in each.outcomes],
+        "rows": [row(own) for each in comparisons for own in each.outcomes],
     }

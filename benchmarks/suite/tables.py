@@ -24,6 +24,7 @@ def points(numbers: dict[str, Any], row: int) -> np.ndarray:
 def costs(found: Found) -> list[dict[str, str]]:
     """Return the points that a row loses against its reference, seed by seed."""
     compared = [(f"compression, {p.title}", part, 0, 1) for part, p in PAIRS.items()]
+    compared.append(("compression, (FG)²U+ at equal step sizes", "fg2u", 0, 3))
     compared.append(("sub-models, RAFBO+", "rafbo", 1, 2))
     compared += [
         (f"compression, C²DFB+ with K = {count}", "local_steps", 2 * i, 2 * i + 1)
@@ -52,7 +53,10 @@ def _titles(part: str) -> list[str]:
         forms = [f"**C²DFB+, K = {count}**" for count in LOCAL_STEPS]
         return [each for form in forms for each in (form, "without compression")]
     own, dense = f"**{PAIRS[part].title}**", f"dense baseline: {PAIRS[part].baseline}"
-    return [own, "without compression", dense, "the smallest model for all"]
+    last = "without compression, at equal step sizes"
+    if part == "rafbo":
+        last = "the smallest model for all"
+    return [own, "without compression", dense, last]
 
 
 def _rows(part: str, numbers: dict[str, Any]) -> Iterator[dict[str, Any]]:

@@ -26,7 +26,7 @@ def test_compression_and_sub_models_have_their_own_costs():
     def numbers(*ends):
         rows = [outcome("", [0.5, end], size) for size, end in enumerate(ends, 1)]
         own = types.SimpleNamespace(score="test_accuracy", outcomes=rows)
-        return {"rafbo": experiments.numbers(types.SimpleNamespace(comparisons=[own]))}
+        return {"rafbo": experiments.numbers([own])}
 
     lines = tables.lines({"a": numbers(0.7, 0.71, 0.75), "b": numbers(0.8, 0.8, 0.81)})
     assert lines[2:4] == [

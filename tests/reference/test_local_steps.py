@@ -18,7 +18,7 @@ def upper(x, y, b):
     return PROBLEM.upper(x, y, b) + 50 * jnp.sum(jnp.hstack(x) ** 2)
 
 
-def assert_same(build, options, loop, key, steps=STEPS, **twin):
+def assert_same(build, options, loop, key, steps=STEPS, K=K, **twin):
     rng, keys = np.random.default_rng(0), jax.random.split(key, steps)
     roots = rng.normal(size=(N, D, D)) * np.geomspace(1, 9, D)
     hessians = roots.mT @ roots
@@ -54,12 +54,12 @@ def test_compressed_ef_soba_plus(key):
 def test_c2dfb_plus(key):
     star = dbo.topology.star(N)  # its consensus step is below 1
     shrinking = dbo.Compressor(
-        lambda key, v: optax.tree.scale(0.1, v), lambda sent, like: sent, lambda d: 0.1
+        lambda key, v: optax.tree.scale(0.2, v), lambda sent, like: sent, lambda d: 0.3
     )
     W = dbo.topology.metropolis(star)
-    for compressor, factor in (None, 1), (shrinking, 0.1):
+    for compressor, factor, count in (None, 1, K), (shrinking, 0.2, 4):
         given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": compressor}
-        assert_same(*given, local_steps.on_graph, key, W=W, factor=factor)
+        assert_same(*given, local_steps.on_graph, key, K=count, W=W, factor=factor)
 
 
 @pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])
