@@ -12,7 +12,7 @@ from dbojax._helpers import _check, _printing, _warnings
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Algorithm, Compressor, Problem, Tree
 from dbojax.federated._rescaling import hidden_groups
-from dbojax.federated.labels import Derived, parse
+from dbojax.federated.labels import WHOLE, Derived, parse
 from dbojax.federated.rabo import rafbo
 from dbojax.federated.settings import RafboPlus
 from dbojax.hypergradients._bounds import Bounds
@@ -122,10 +122,13 @@ def _rescales(labels: tuple[Tree, Tree]) -> bool:
 
     def is_kernel(label: str) -> bool:
         axes = parse(label)
-        return len(axes) > 1 and any(axis.group in hidden for axis in axes)
+        return len(axes) > 1 and any(axis.group != WHOLE for axis in axes)
 
     of_x, of_y = ([*filter(is_kernel, jax.tree.leaves(own))] for own in labels)
-    if set(of_x) & set(of_y):
+    are_shared = not set(of_x).isdisjoint(of_y)
+    if not hidden:  # `rafbo` then only warns of a vector as the output layer
+        return not are_shared
+    if are_shared:
         _warnings.warn(
             "x and y have kernels with the same labels, so the sub-models are not "
             "rescaled, and the whole model may overshoot. Name the variables that hold "

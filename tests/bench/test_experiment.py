@@ -95,7 +95,7 @@ def test_released_default_experiments_keep_their_step_sizes():
     tuned = presets.stored(cleaning, ["fg2u", "unrolled", "fg2u_plus", "frozen fg2u"])
     assert tuned.step_sizes["fg2u_plus"] == (0.316, 3.16)
     tuned = presets.stored(bench.SYSTEMS[2], ["rafbo_plus"])
-    assert tuned.step_sizes["rafbo_plus"] == (10, 0.1)
+    assert tuned.step_sizes["rafbo_plus"] == (31.6, 0.0316)
 
 
 @pytest.mark.usefixtures("bench_on_one_device")
@@ -109,7 +109,8 @@ def test_rows_compress_the_downlink_only_under_their_own_names(system, name):
         table[entry].parts(run).step.results[1]["traffic"] for entry in table.entries
     )
     assert both.message == uplink.message < dense.message / 10
-    assert 10 * both.down < uplink.down == dense.down == dense.message
+    saving = 7.8 if name == "rafbo_plus" else 10  # eight bits in place of 64
+    assert saving * both.down < uplink.down == dense.down == dense.message
 
 
 @pytest.mark.usefixtures("bench_on_one_device")

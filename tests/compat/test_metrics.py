@@ -27,7 +27,7 @@ HARMLESS = {
     "Part": "row_labels",
     "Remote": "sha256",
     "Result": "optimality",
-    "RoundProtocol": "carried draws listeners norms rehearse",
+    "RoundProtocol": "carried draws listeners ending norms rehearse",
     "Table": "files notes",
 }
 

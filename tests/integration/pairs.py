@@ -145,6 +145,7 @@ OPTIONS = {
         "perturbation": [0.02],
         "local_steps": [2],
         "normalise": [True],
+        "rescale": [True],
     },
     "cd_adam_plus": {
         "data": [*DATA],
