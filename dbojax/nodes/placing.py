@@ -424,7 +424,7 @@ def load(read: Callable[[int], Tree], n: int, mesh: jax.sharding.Mesh) -> Tree:
 
 
 def unload(tree: Tree) -> dict[int, Tree]:
-    """Return the rows of this process's nodes, as the inverse of :func:`load`.
+    """Return the rows of this process's nodes, as the inverse of ``dbo.load``.
 
     Use it to read a site's own y. Between processes, ``y[site]`` gives the sum of all
     sites' rows, since JAX assumes that all processes pass the same index.
