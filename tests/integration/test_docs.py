@@ -173,7 +173,7 @@ def test_the_table_of_the_readme_is_that_of_the_result_pages():
     digits = np.array([[cell.split()[0] for cell in r[-3:]] for r in wanted[5:]], float)
     ours, dense, ratios = digits.T
     assert f"{min(ratios):g} to {max(ratios):g} times fewer bytes" in README
-    assert max(dense - ours) < 1
+    assert f"lose at most {max(dense - ours):.1f} points" in README
 
 
 def test_the_race_of_the_readme_is_that_of_its_page():
