@@ -139,15 +139,20 @@ def _width(text: str) -> float:
 
 
 def _widths(table: Cells, marks: list[str]) -> list[float]:
-    """Return the widths of the columns: headers wrap first, then the widest cells."""
+    """Return the widths of the columns. Headers wrap first, then cells, then words."""
     rows = [[row[0] + mark, *row[1:]] for row, mark in zip(table, marks, strict=True)]
     room = _BLOCK - _GAP * (len(rows[0]) - 1)
     columns = list(zip(*rows, strict=True))
     widths = [max(map(_width, column)) for column in columns]
     least = [max(map(_width, [*head.split(), *rest])) for head, *rest in columns]
+    words = [max(map(_width, " ".join(column).split(" "))) for column in columns]
     while sum(widths) > room:
         spare = [width - 1 - own for width, own in zip(widths, least, strict=True)]
-        ranks = spare if max(spare) >= 0 else widths
+        wrappable = [
+            width if width - 1 >= min(word, _LONGEST_WORD * _DIGIT) else 0
+            for width, word in zip(widths, words, strict=True)
+        ]
+        ranks = spare if max(spare) >= 0 else wrappable if any(wrappable) else widths
         widths[ranks.index(max(ranks))] -= 1
     return widths
 
