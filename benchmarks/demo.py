@@ -2,7 +2,7 @@
 
 python benchmarks/demo.py           # tables, CSV files, figures and a report
 python benchmarks/demo.py --tune    # search the step sizes again, and print the tries
-python benchmarks/demo.py --save    # also write results/demo.md and the README's figure
+python benchmarks/demo.py --save    # also write results/demo.md
 """
 
 import sys
@@ -17,7 +17,7 @@ ensure("bench")
 import argparse
 import shutil
 
-from benchmarks.common.report import ROOT, insert
+from benchmarks.common.report import insert
 from dbojax import cli
 from dbojax.bench import directory, report
 
@@ -46,7 +46,6 @@ def main():
         lines = (out / "summary.md").read_text("utf-8").splitlines()
         insert(page, "The five systems on digits", lines)
         shutil.copy(out / "curves.png", page.with_suffix(".png"))
-        shutil.copy(out / "systems.png", ROOT / "docs/pictures/bytes.png")
 
 
 if __name__ == "__main__":

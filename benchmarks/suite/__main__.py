@@ -13,12 +13,13 @@ from pathlib import Path
 
 import jax
 
-from benchmarks.common.report import ROOT, header, insert
-from benchmarks.suite import experiments, sets, tables
+from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.suite import experiments, overview, sets, tables
 from dbojax import bench
 from dbojax.bench import directory
 
 PAGE = ROOT / "benchmarks" / "results" / "suite.md"
+TITLE = "The five systems on six data sets"
 GROUPS = {"development": sets.DEVELOPMENT, "confirmation": sets.CONFIRMATION}
 
 
@@ -26,7 +27,8 @@ def run(name: str, part: str, out: Path, jobs: int | None) -> None:
     """Run one part on one set, and store its numbers beside its report."""
     if own := experiments.of(name, part, jobs):
         print(f"Running {part} on {name}.", flush=True)
-        found = bench.running.compare(own, out / name / part).comparisons
+        given, is_system = (own, out / name / part), part in experiments.PAIRS
+        found = bench.running.compare(*given, with_reference=is_system).comparisons
         if part == "fg2u":  # whose searches may end in different basins
             equal = [experiments.at_equal_steps(*found)], out / name / "equal_steps"
             found = [*found, *bench.running.compare(*equal).comparisons]
@@ -51,7 +53,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--out", type=Path, default=Path("results/suite"))
     parser.add_argument("--jobs", type=int, help="runs at once")
-    parser.add_argument("--save", action="store_true", help="write the page")
+    parser.add_argument("--save", action="store_true", help="write page and figure")
     flags = parser.parse_args()
     for name in flags.sets:
         sets.fields(name)  # names a missing file before the first run
@@ -61,7 +63,12 @@ def main() -> None:
         if found := stored(members, flags.out):
             print("", *(lines := [*tables.lines(found), "", f"{header()}."]), sep="\n")
             if flags.save:
-                insert(PAGE, "The five systems on six data sets", lines, group)
+                insert(PAGE, TITLE, lines, group)
+    if rows := overview.rows(found := stored(names, flags.out)):
+        print("", *table(rows), sep="\n")
+        if flags.save:
+            insert(PAGE, TITLE, table(rows), "overview")
+            overview.figure(found).savefig(ROOT / "docs" / "pictures" / "bytes.png")
 
 
 if __name__ == "__main__":

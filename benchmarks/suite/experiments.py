@@ -66,5 +66,6 @@ def numbers(comparisons: list[bench.Comparison]) -> dict[str, Any]:
         "score": score,
         "target": target,
         "untrained": statistics.untrained(first.outcomes[0], score).mean(),
+        "simple": first._baseline and first._baseline.scores,
         "rows": [row(own) for each in comparisons for own in each.outcomes],
     }

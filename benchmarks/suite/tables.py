@@ -1,12 +1,13 @@
 """The tables of the suite, from the numbers of each set and part."""
 
+import collections
 import math
 from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 
-from benchmarks.common.report import table
+from benchmarks.common.report import spread, table
 from benchmarks.suite.experiments import LOCAL_STEPS, PAIRS
 from dbojax.bench import statistics
 
@@ -15,7 +16,17 @@ Found = dict[str, dict[str, Any]]  # set -> part -> `experiments.numbers`
 
 def points(numbers: dict[str, Any], row: int) -> np.ndarray:
     """Return each seed's accuracy, or the percent of the first error that is gone."""
-    scores = np.array(numbers["rows"][row]["scores"])
+    return _in_points(numbers, np.array(numbers["rows"][row]["scores"]))
+
+
+def simple(parts: dict[str, Any], part: str) -> np.ndarray:
+    """Return the points of a task's simple baseline, or NaN if it has not run."""
+    # The task of CD-Adam+ has none, so it gets the linear model of the same rows.
+    own = parts.get("ef_soba" if part == "cd_adam" else part, {})
+    return _in_points(parts[part], np.array(own.get("simple") or [math.nan]))
+
+
+def _in_points(numbers: dict[str, Any], scores: np.ndarray) -> np.ndarray:
     if statistics.is_percent(numbers["score"]):
         return 100 * scores
     return 100 * (1 - scores / numbers["untrained"])
@@ -59,25 +70,28 @@ def _titles(part: str) -> list[str]:
     return [own, "without compression", dense, last]
 
 
-def _rows(part: str, numbers: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    titles = _titles(part)
+def _rows(parts: dict[str, Any], part: str) -> Iterator[dict[str, Any]]:
+    titles, numbers = _titles(part), parts[part]
     for i, row in enumerate(numbers["rows"]):
         score, cost = points(numbers, i), np.median(row["to_target"] or [math.inf])
         yield {
             "method": ", ".join(filter(None, [titles[i], row["failures"]])),
-            "test score": f"{score.mean():.1f} ± {score.std(ddof=1):.1f}",
+            "test score": spread(list(score)),
             "validation loss": statistics.number(np.mean(row["losses"])),
             "MB": statistics.number(row["megabytes"]),
             "MB to the target": statistics.number(cost) if cost < math.inf else "never",
             "step sizes": ", ".join(f"{a:g}" for a in row["step_sizes"] if a),
             "tuning runs": row["trials"],
         }
+    if np.isfinite(score := simple(parts, part)).all():
+        cells = {"method": "simple baseline", "test score": spread(list(score))}
+        yield collections.defaultdict(str, cells)
 
 
 def lines(found: Found) -> list[str]:
     """Return the table of the costs, and one table for each set."""
     made = table(costs(found))
     for name, parts in found.items():
-        rows = [row for part, numbers in parts.items() for row in _rows(part, numbers)]
+        rows = [row for part in parts for row in _rows(parts, part)]
         made += ["", f"### `{name}`", "", *table(rows)]
     return made

@@ -4,7 +4,7 @@ import types
 
 import pytest
 
-from benchmarks.suite import experiments, tables
+from benchmarks.suite import experiments, overview, tables
 from dbojax.bench.registry import entries
 from tests.benchmarks.test_ranking import outcome
 
@@ -26,9 +26,18 @@ def test_compression_and_sub_models_have_their_own_costs():
     def numbers(*ends):
         rows = [outcome("", [0.5, end], size) for size, end in enumerate(ends, 1)]
         own = types.SimpleNamespace(score="test_accuracy", outcomes=rows)
+        own._baseline = types.SimpleNamespace(scores=(0.5, 0.7))
         return {"rafbo": experiments.numbers([own])}
 
-    lines = tables.lines({"a": numbers(0.7, 0.71, 0.75), "b": numbers(0.8, 0.8, 0.81)})
+    found = {"a": numbers(0.7, 0.71, 0.75), "b": numbers(0.8, 0.8, 0.81)}
+    lines = tables.lines(found)
+    assert lines[-1].startswith("| simple baseline | 60.0 ± 14.1 |")
+    (row,) = overview.rows(found)
+    assert [*row.values()] == ["RAFBO+", "75.0", "78.0", "60.0", "5.0, a", "3 to 3 ×"]
+    # The uncompressed "+" form may be the best dense run, unless it has sub-models.
+    for part, best in ("ef_soba", 90), ("rafbo", 80):
+        own = {"a": {part: numbers(0.7, 0.9, 0.8)["rafbo"]}}
+        assert overview.ends(own, part)["a"].dense == pytest.approx(best)
     assert lines[2:4] == [
         "| compression, RAFBO+ | 1.0 ± 0.0 | 0.0 ± 0.0 | 0.50 |",
         "| sub-models, RAFBO+ | 4.0 ± 0.0 | 1.0 ± 0.0 | 2.50 |",
