@@ -49,6 +49,9 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.network.controls results/link
 	$(RUN) benchmarks.performance.network.race results/link
 	$(RUN) benchmarks.sites --save
+	$(RUN) benchmarks.suite --sets digits fashion letter clinc satellite diamonds --save
+	$(RUN) benchmarks.below_one_bit --save
+	$(RUN) benchmarks.deployment --save
 	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.problems --save

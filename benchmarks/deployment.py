@@ -9,7 +9,6 @@ import argparse
 import json
 import subprocess
 import sys
-import tempfile
 from typing import Any
 from unittest import mock
 
@@ -21,6 +20,7 @@ from jax.experimental.multihost_utils import sync_global_devices
 
 import dbojax as dbo
 from benchmarks.common import rows
+from benchmarks.common.clients import counted, packets
 from benchmarks.common.report import ROOT, header, insert, table
 from benchmarks.performance.network import hosts
 from dbojax.distributed import rounds
@@ -30,44 +30,27 @@ CAPACITIES, STEPS = (1, 0.5, 0.5, 0.5, 0.5), 20
 ROWS = {"RAFBO+": "rafbo_plus_both", "RAFBO, dense whole models": "rafbo_full"}
 
 
-def size(packets: dict[int, rounds.Packet]) -> int:
+def size(packets: list[rounds.Packet]) -> int:
     """Return the bytes of packets whose headers travel as JSON."""
-    return sum(len(json.dumps(p.header)) + len(p.data) for p in packets.values())
+    return sum(len(json.dumps(p.header)) + len(p.data) for p in packets)
 
 
 def clients() -> list[dict[str, Any]]:
     backbone = dbo.tasks.representation.dense(64, (32,))
     task, found = dbo.tasks.hyper_representation(backbone=backbone), []
-    start, data = (task.x0, task.y0), dbo.unload(task.batch)
+    start = task.x0, task.y0
     for name in "rafbo_plus_both", "ef_soba_plus":
         given = task.problem, start, np.resize(CAPACITIES, task.n)
         method = rows.method(name, *given, labels=(backbone.x, backbone.y))
-        state = jax.eval_shape(method.init, *dbo.replicate(start, task.n))
-        metrics = jax.eval_shape(method.step, jax.random.key(0), state, task.batch)[1]
-        protocol = dbo.federated.protocol(method, *start, clients=task.n)
-        with tempfile.TemporaryDirectory() as home:
-            server, sizes = rounds.Server(protocol, f"{home}/server"), []
-            for t in range(6):
-                sent = (
-                    server.requests(data)
-                    if t < 5
-                    else server.receipts(data, solution=True)
-                )
-                replies = {
-                    c: rounds.reply(protocol, lambda c, *_: data[c], c, home, packet)
-                    for c, packet in sent.items()
-                }
-                sizes.append(size(sent) + size(replies))
-                if t < 5:
-                    assert not server.finish(replies).absent
-                    server.save()
+        total = counted(method, start, task.batch)
+        sizes = [*map(size, packets(method, start, task.batch, 5))]
         found.append(
             {
                 "bytes": f"`{name}`",
-                "counted in a round": metrics.traffic.total,
+                "counted in a round": total,
                 "first round": sizes[0],
                 "last round": sizes[4],
-                "over the count": f"{sizes[4] / metrics.traffic.total:.2f}",
+                "over the count": f"{sizes[4] / total:.2f}",
                 "sending the solution": sizes[5],
             }
         )

@@ -1,0 +1,1 @@
+"""Compression below one bit per entry, beside local steps."""
