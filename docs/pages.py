@@ -57,12 +57,13 @@ def write(docs: Path) -> None:
     """Write the gallery and the pages behind it; copy the tables."""
     directory = docs / "notebooks"
     directory.mkdir(exist_ok=True)
-    first = "Begin with :doc:`06_own_problem`, which states the bilevel problem."
-    lines = ["Notebooks", "=========", "", first, "", ".. container:: gallery"]
+    index = (ROOT / "notebooks" / "README.md").read_text("utf-8")
+    lines = [index, "```{eval-rst}", ".. container:: gallery"]
     for path in sorted(ROOT.glob("notebooks/*.ipynb")):
         shown = notebook(path, directory).name
         lines += ["", f"   .. figure:: {shown}", f"      :target: {path.stem}.html"]
         lines += ["      :alt:", "", f"      :doc:`{path.stem}`"]
-    lines += ["", ".. toctree::", "   :hidden:", "   :glob:", "", "   [01]*", ""]
-    (directory / "index.rst").write_text("\n".join(lines), "utf-8")
+    lines += ["", ".. toctree::", "   :hidden:", "   :glob:", "", "   [01]*", "```", ""]
+    (directory / "index.md").write_text("\n".join(lines), "utf-8")
+    (directory / "index.rst").unlink(missing_ok=True)  # of an earlier build
     shutil.copytree(ROOT / "benchmarks/results", docs / "results", dirs_exist_ok=True)
