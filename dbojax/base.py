@@ -60,6 +60,22 @@ class BiasWarning(UserWarning):
 
     The message has the cause and a remedy. To run a biased baseline on purpose, write
     ``warnings.filterwarnings("ignore", category=dbo.BiasWarning)``.
+
+    It comes from a method's ``init``, or from ``dbo.run`` if it depends on the batches.
+    Python shows one text only once for each line of yours; in a loop, write
+    ``warnings.simplefilter("always", dbo.BiasWarning)``.
+
+    Where the components' declared guarantees do not decide, ``init`` runs the
+    optimizer, the projection or the server's channel on tiny arrays. This check has
+    limits:
+
+    - It uses very large gradients, so even inactive clipping warns. A traced number
+      counts as 0.5, so a clipping threshold in a sweep always warns.
+    - It skips a component that calls the host or has a ``while_loop``, and a channel
+      with traced numbers. If a component raises, e.g. for lack of extra arguments, the
+      error goes to the logger ``dbojax.checks`` at the level ``DEBUG``.
+    - It does not see a nonlinear transform before ``dbo.communicate``, the channel of
+      ``fg2u``, the uplink of ``fednest``, or a ``relay`` of two or of over 32 nodes.
     """
 
 
@@ -242,7 +258,8 @@ class Oracle(NamedTuple):
     init: Callable[[Tree, Tree], tuple[Tree, State]]  # (x, y) -> (z, state)
     # (key, x, y, z, state, batch) -> ((d_x, d_y, d_z), state)
     directions: Callable[..., tuple[tuple[Tree, Tree, Tree], State]]
-    calls: tuple[Calls, Calls, Calls]  # cost of d_x, d_y and d_z, each computed alone
+    # Cost of d_x, d_y and d_z, each computed alone; `Calls()` for a z that is unused.
+    calls: tuple[Calls, Calls, Calls]
     solution: str = "y"  # the variable that estimates y*(x), "y" or "z"
 
     __repr__ = _printing.text
@@ -253,7 +270,8 @@ class Strategy(NamedTuple):
 
     init: Callable[[Tree], State]  # v -> state
     # (key, v, direction, state) -> (v, state, Traffic). Strategies that work while some
-    # nodes are absent also take a keyword `mask`, a `Participation`.
+    # nodes are absent also take a keyword `mask`, a `Participation`, and pass it to
+    # their channel. If the strategy of y reports no traffic, each node has its own y.
     update: Callable[..., tuple[Tree, State, Traffic]]
 
     __repr__ = _printing.text

@@ -1,4 +1,11 @@
-"""Mixing weights for a graph, and copies of the values that neighbors sent."""
+"""Mixing weights for a graph, and copies of the values that neighbors sent.
+
+A channel takes ``mixer(dbo.topology.metropolis(graph))``. :func:`lossy` makes such
+weights lose messages, :func:`absent` takes nodes away for a while, and several matrices
+in one :func:`mixer` take turns. A changing graph needs to be connected only over
+several steps together. Use gradient tracking there, and
+``dbo.strategies.gradient_push`` with one-way links.
+"""
 
 from __future__ import annotations
 

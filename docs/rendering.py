@@ -54,13 +54,14 @@ def add_commands(app, docname, source):
 
 _PAGES = [
     (r"(\.\./)+benchmarks/results/", "/results/"),
-    (r"(\.\./)+notebooks>", "/notebooks/index.rst>"),
+    (r"(\.\./)+notebooks/README\.md>", "/notebooks/index.md>"),
     (r"(\.\./)+notebooks/(\w+)\.ipynb", r"/notebooks/\2.md"),
     (r"\((\w+)\.ipynb\)", r"(\1.md)"),
     (r"\(\.\./docs/", "(/"),
     (r"\((\.\./)+CHANGELOG\.md\)", "(/changelog.md)"),
     (r"(\.\./)+README\.md>", "/examples.md>"),
     (r"`([^`<>]+?)\s<([\w./]+)\.(?:rst|md|ipynb)>`__", r":doc:`\1 <\2>`"),
+    (r"`([^`<>]+?)\s<([\w./]+\.py)>`__", r":download:`\1 <\2>`"),
 ]
 
 

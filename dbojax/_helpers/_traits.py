@@ -18,7 +18,9 @@ class Traits:
     """The optional abilities of a compressor, channel, strategy, oracle or method.
 
     A component works without any. Its functions carry the record, so one that you wrap
-    or replace gets plain trees, unless you pass the record on.
+    or replace gets plain trees, unless you pass the record on. For a new component,
+    write ``Traits(flattened=True).on(component)``. If a method declares ``replicas``,
+    the sites of a run compare those fields.
 
     Examples:
         >>> inner = dbo.channels.server()

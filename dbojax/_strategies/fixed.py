@@ -16,6 +16,7 @@ def fixed() -> Strategy:
     Fix z if the oracle does not use it. Fix x and z to minimize the mean of g over y,
     e.g. on a graph; x may then be ``()``. With a fixed x, the metrics are ``lower``,
     the mean of g after the step, ``consensus``, ``traffic`` and ``calls``.
+    ``dbo.minimize`` and ``dbo.true_scores`` refuse a method whose x or y is fixed.
 
     Examples:
         >>> fixed().update(jax.random.key(0), 1.0, 5.0, ())

@@ -1,4 +1,39 @@
-"""Compare methods on one task at equal tuning: the library behind ``dbojax bench``."""
+"""Compare methods on one task at equal tuning: the library behind ``dbojax bench``.
+
+The option ``compressor`` applies to your own methods, and to those that
+``dbojax bench --list`` shows with one. The named methods have the defaults of their
+functions, except as follows:
+
+- ``_adaptive`` variants use :class:`~dbojax.algorithms.AdaptiveSteps`, and ``_msc``
+  variants send two messages per direction.
+- ``soba_adam`` moves x by Adam with a cosine decay, and ``ef_soba_plus_tree`` runs on a
+  spanning tree of the graph.
+- A step of a ``_local`` variant is one exchange after ten local steps, each on its own
+  minibatch. The learning rate of ``adam_local`` decays linearly.
+- ``fg2u`` uses 16 directions and Adam. Its baselines send a gradient of the same inner
+  steps: ``unrolled``, ``nested`` and ``binomial`` the exact one, and ``truncated`` and
+  ``hessian_free`` a biased one. In ``unrolled_alone``, each node follows its own exact
+  gradient, and sends nothing.
+- ``fg2u_plus_both`` and ``unrolled_both`` send ``blockwise(unbiased=True)`` both ways,
+  with error feedback. ``rafbo_plus_both`` compresses the uplink with its compressor,
+  and the downlink with ``per_leaf(int8())``. With ``+none``, they are dense.
+  ``fg2u_plus`` and ``rafbo_plus`` never compress the downlink.
+- Federated methods take 5 local steps on one minibatch, compress the uplink if their
+  name has a ``+compressor``, and clip z to norm 3 in ``loss_tuning``. ``_capable``
+  variants leave out the small clients, and ``_full`` variants give all clients the
+  whole model.
+- If the task has no neural network, the small clients of RABO and RAFBO hold unrelated
+  entries of x and y, which biases x. The table then has a note. Pass
+  ``--capacities 1``, or write ``rafbo:keep=true``.
+- ``personal`` moves x by Adam, solves each node's g by Newton's method, and compresses
+  both ways if its name has a ``+compressor``. The oracle calls of those solves are not
+  counted, so its ``gradients`` and ``products`` are NaN.
+- With a batch size, each inner round of a composed method gets a fresh minibatch. Up to
+  ten inner rounds of a named method, such as C²DFB or MA-DSBO, share one.
+- Single-level methods divide their learning rate by 10 after 50 % and 75 % of the
+  steps, unless you pass ``--schedule``. That option does not change C²DFB+ and
+  EF-SOBA+, and the ``_adaptive`` variants refuse it.
+"""
 
 from dbojax.bench import statistics
 from dbojax.bench._predictor import Predictor

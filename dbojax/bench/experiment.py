@@ -58,6 +58,45 @@ class Experiment:
     In ``file.py:function``, a compressor or a partition takes no argument, a graph the
     number of nodes, and a model the shape of one example.
 
+    **The search.** A method is tuned unless it has no step sizes, or ``step_sizes`` or
+    its keywords give them. The default benchmark has stored step sizes, which
+    ``tune="auto"`` searches again. A sweep repeats the tuning at each value.
+
+    1. On one seed, the search moves the step sizes by half decades until the loss is
+       worse in every direction. It also follows the limit of stability toward larger
+       lower step sizes. It tries no new point after 40 runs per searched value, and
+       none that the method refuses. Weights such as ``b1`` stay in (0, 1).
+    2. It repeats the three best points on three seeds, or on eight if these disagree,
+       and chooses by their mean.
+    3. It excludes a point that diverges on any seed, or makes under a tenth of its
+       first seed's progress there. It then also excludes the larger upper step sizes,
+       and the lower step sizes between two such points. If that leaves no point with 80
+       % of the best progress, only a divergence excludes a point.
+
+    **The score of the search** is the validation loss in the last quarter of a run, or
+    the true hypergradient where the task knows it. With ``batch_size``, our tasks
+    validate on at most 256 examples of each node. With ``true_scores``, it is the true
+    F, unless x is frozen or the validation loss ignores y, as in ``few_shot``.
+
+    ``tune_by`` names any other score that does not read the test data. It is maximized
+    if its name ends in acc, accuracy, auc, f1, precision, recall, recovery or r2, or if
+    it is the main score of a task with ``maximize=True``. All others are minimized, as
+    is a task's own ``tuning_score`` with the word neg, negative, minus, inverse, loss
+    or error before its last one. A gradient's norm vanishes on any plateau, so
+    ``true_hypergradient_norm`` only ranks the points with 99 % of the best progress in
+    F. A norm of your own has no such guard.
+
+    **Early stopping.** With ``hold_out``, each evaluation reports the iterate with the
+    least ``held_out_loss`` so far, and ``Outcome.solutions`` has that iterate. A run
+    takes all its steps, and counts as diverged if it diverges later. Each model is
+    scored on the held-out samples of all nodes, for which the bytes count one number
+    per node, both ways. Nodes with unequal models would have to share those samples.
+
+    **Budgets.** A method that sends nothing takes ``steps``. A ``budget`` below one
+    step is refused, as is one whose cost is not known in advance: the oracle calls of
+    ``personal``, the bytes of ``one_bit_adam``, or a step whose cost depends on the
+    length of the run. With ``seed_offset``, the results still number the seeds from 0.
+
     Examples:
         >>> experiment = Experiment(methods=("c2dfb:penalty=100", "ma_dsbo"),
         ...                         sweep={"graph": ["ring", "complete"]})

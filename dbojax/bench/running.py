@@ -45,9 +45,37 @@ def run(
     Each method is tuned on seeds of its own, and scored at the nodes' own models. By
     default the first bilevel method also runs with x frozen, as its control.
 
+    **Workers.** Their number respects ``jobs`` and the limits of all enclosing cgroups,
+    such as those of a SLURM job. Each needs ten file descriptors, for which the soft
+    limit is raised. Workers get your JAX settings, code and pytree classes, also those
+    of a notebook, and return prints, warnings and errors. Results do not depend on them
+    beyond rounding. A task's function is called only in your process. Runs stay there,
+    too:
+
+    - with ``jobs=1``, several devices, an accelerator or ``jax.disable_jit()``.
+      ``jobs=1`` gives all devices to the nodes of one run;
+    - without ``jobs``, for one run, or for at most two rows with 2000 steps in all;
+    - for a row that cannot be pickled, which a message names.
+
+    A worker that dies, or has not computed for three minutes, is replaced, and its run
+    is repeated once. If memory ran out, half of the workers continue.
+
+    **Clusters.** All hosts of an executor need the same Python and packages. Without a
+    shared disk, an interrupted run starts again from step 0. On Ray, each run gets a
+    GPU or TPU in a new process, so set ``JAX_COMPILATION_CACHE_DIR`` on the hosts. If
+    your script runs on one of them, start it with ``JAX_PLATFORMS=cpu``.
+
+    **Seconds on a link** are the sum of the simulation's seconds, the time of all bytes
+    on that link, and a round trip for each round. With ``each``, the computation is
+    divided by the number of nodes, and only the busiest node's bytes count; a server's
+    own link is not limited. Packet headers are left out, although they dominate
+    messages of a few hundred bytes. Another ``link`` reuses the stored runs.
+
     Args:
         experiments: one or several; ``run(*SYSTEMS)`` is the default benchmark.
         out: directory for tables, figures, the report and each finished run.
+            Runs that call back into Python are not stored. A file that you edited
+            moves to ``earlier/`` before it is written again.
         resume: use the finished runs in ``out``. False discards them first.
         progress: show what was read from files, the progress and the time left. By
             default, only a notebook shows them.

@@ -119,6 +119,9 @@ def from_vectors(
 ) -> OnVectors:
     """Make a compressor of trees from two functions of flat vectors.
 
+    If you need the shapes of the leaves, build a ``dbo.Compressor`` instead, whose
+    functions get the trees.
+
     Args:
         compress: ``(key, vector) -> payload``, for a vector of any positive length.
         decompress: ``(payload, zeros) -> vector`` with the shape and dtype of zeros.

@@ -4,9 +4,31 @@
     python train.py sites                            # all sites in one process
     dbojax launch -n 4 --devices 1 train.py sites    # or a process for each, on CPUs
 
-A site's file is CSV or JSON Lines, with the columns text, label, part (trusted, train
-or test) and source; flags give other names. A file without parts is split at random.
-A process needs only its own sites' files. A killed run resumes.
+With a GPU for each process, omit `--devices`. A killed run resumes. After a change of
+the texts, it starts from scratch and replaces the results.
+
+A site's file is CSV or JSON Lines; other files are named and left out. Sites may differ
+in size, and may lack some labels. Flags give other names to the four columns:
+
+- `text`, and `label`, which is any name or number. Test texts whose label no other text
+  has, such as -1 or an empty cell, are reported and left out.
+- `part` is trusted, train or test; some site needs each of the first two. Without it, a
+  random tenth of each label's texts is trusted, a tenth is for the test, and equal
+  texts stay together. Such trusted labels are only as good as the file's others.
+- `source` is by default the file's name. Equal names are one source, also at different
+  sites. All sources start with the same weight.
+
+The number of processes must divide that of the sites. They take the files in the order
+of their names, and each needs only its own. They tell each other the names of files,
+labels and sources, the numbers of texts, and a digest of each file.
+
+`--model` takes a name such as sentence-transformers/all-MiniLM-L6-v2, or a directory
+with config.json, model.safetensors or its shards, and tokenizer.json or vocab.txt. A
+deeper model may need a lower `--rate`. Only BERT's encoder and tokenizer work.
+
+The results are weights.json with each source's weight, and adapters.safetensors with
+the adapters and the classifier. An adapted weight is weight + 2 * lora_B @ lora_A. The
+directory peft has them in PEFT's format, with the tokenizer's handling of case.
 """
 
 import argparse
@@ -140,7 +162,9 @@ def draw(x: np.ndarray, file: Path, is_planted: bool = True) -> None:
 
 def main() -> None:
     """Train, and write the adapters and the figure."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("directory", type=Path, help="holds a file for each site")
     parser.add_argument(
         "--model",

@@ -91,6 +91,13 @@ def test_latex_tables_fit_the_text_block(size, tmp_path):
     assert "Overfull" not in log
 
 
+def test_latex_wraps_cells_at_spaces_before_it_breaks_a_word():
+    table = [["method", *"abcdefg"], ["Regularization", *["1.113 ± 0.010"] * 7]]
+    text = formats.as_latex(table, "")
+    assert "parbox" in text
+    assert "Regularization" in text
+
+
 @pytest.mark.slow
 def test_names_stay_text_in_all_files(out):
     assert {path.name for path in out.iterdir()} == {

@@ -88,6 +88,27 @@ class Paper(NamedTuple):
     ``report`` gets the result of each part by name: a ``Comparison``, a list of them
     for a sweep, or a measurement's JSON value. It makes claims with
     :mod:`dbojax.bench.statistics`.
+
+    A claim is *not reproduced* if a seed of the claimed method diverges or collapses.
+    Otherwise it is *inconclusive* if neither method learns, if it holds only against a
+    baseline with such a seed, or if a control that should fail does not. The exit
+    status of ``dbojax reproduce`` is 0 for any verdict. Finished runs resume, but a
+    :class:`Measurement` is computed each time.
+
+    Examples:
+        >>> from dbojax.bench import Experiment, papers, statistics
+        >>> def parts(size):
+        ...     return {"main": Experiment(
+        ...         task="quadratic", methods=["soba", "ef_soba_plus"], steps=1000,
+        ...         step_sizes={"soba": (0.1, 0.1)})}
+        >>> def report(results):
+        ...     dense, ours = results["main"].outcomes
+        ...     yield statistics.cheaper("EF-SOBA+ halves the bytes", ours, dense,
+        ...                              "hypergradient_norm", target=0.1, factor=2)
+        ...     yield papers.Table.of(results["main"])
+        >>> PAPER = Paper("mine", "A quadratic", "Your reference", parts, report)
+        >>> [claim.statement for claim in papers.reproduce(PAPER).claims]
+        ['EF-SOBA+ halves the bytes']
     """
 
     name: str  # of the command's argument and of the page
