@@ -15,7 +15,7 @@ import pytest
 
 import dbojax
 from dbojax import cli
-from dbojax.bench import command, sweeps
+from dbojax.bench import command, presets, sweeps
 from dbojax.bench.registry import entries
 from dbojax.bench.sources import command as sources_command
 
@@ -103,7 +103,7 @@ def test_the_first_example_of_the_readme_succeeds(capsys):
 @pytest.mark.parametrize("is_dense", [False, True])
 def test_the_second_example_of_the_readme_prints_what_it_says(is_dense, capsys):
     run_example(EXAMPLES[1], "steps=300", "steps=300" + ", compressor=None" * is_dense)
-    accuracy, sent = re.findall(r"[\d.]+", capsys.readouterr().out)
+    accuracy, sent = re.findall(r"\d[\d.]*", capsys.readouterr().out)
     said = re.findall(r"prints about (\d+) % for ([\d.]+) MB", README)[is_dense]
     assert abs(int(accuracy) - int(said[0])) <= 1
     assert sent == said[1]
@@ -162,27 +162,45 @@ def test_the_table_of_the_readme_is_that_of_the_result_pages():
         row("sites", "Real", 1, 0, "x frozen", "EF-SOBA+", "weights by agreement, f"),
         row("networks", "Adapters", 1, 3, *sources),
         row("networks", "A convolutional", 1, 3, *sources),
-        row("demo", "C²DFB", 0, 4, "C²DFB, top 20 %, x", "C²DFB+", "C²DFB, dense"),
-        row("demo", "C-SOBA", 0, 4, "C-SOBA, random 10 %, x", "EF-SOBA+", "SOBA"),
-        row("demo", "(FG)²U", 0, 3, "(FG)²U+", "exact"),
-        row("demo", "RABO", 0, 4, "RAFBO+", "RAFBO, full size"),
-        row("demo", "CD-Adam", 0, 3, "CD-Adam+", "AMSGrad"),
     ]
     rows = re.findall(r"^\| .*±.*", README, re.M)
     assert [re.findall(r"[\d.]+ (?:± [\d.]+|×)", row) for row in rows] == wanted
-    digits = np.array([[cell.split()[0] for cell in r[-3:]] for r in wanted[5:]], float)
-    ours, dense, ratios = digits.T
-    assert f"{min(ratios):g} to {max(ratios):g} times fewer bytes" in README
-    assert f"lose at most {max(dense - ours):.1f} points" in README
+
+
+def test_the_headline_of_the_readme_is_that_of_the_suite():
+    lost, ratios = {}, []
+    for pair in presets.PAIRS:
+        *scores, largest, fewer = measured("suite", "Overview", pair.title)
+        row = re.search(rf"^\| {re.escape(pair.title)} .*", README, re.M)[0]
+        assert re.findall(r"\d+\.\d", row) == scores
+        lost[pair.title] = float(largest.split(",")[0])
+        ratios += map(int, re.findall(r"\d+", fewer))
+    assert f"{min(ratios)} to {max(ratios)} times fewer bytes" in README
+    small = lost.pop("RAFBO+")
+    assert f"at most {max(lost.values())} points of accuracy, or {small} " in README
 
 
 def test_the_race_of_the_readme_is_that_of_its_page():
-    assert "over twice as fast" in README
+    assert "FedBiO with our compressor was as fast as EF-SOBA+" in README
     for race in "Race 1", "Race 2":
-        ratios = measured("link", race, "EF-SOBA+, local steps / FedBiO, bfloat16")
-        seconds, with_compilation = map(float, ratios)
-        assert seconds < 0.5
-        assert with_compilation > 1
+        ratio, _ = measured("link", race, "EF-SOBA+, local steps / FedBiO, compressed")
+        assert 0.9 < float(ratio) < 1.1
+    page = (DOCS.parent / "benchmarks/results/link.md").read_text("utf-8")
+    assert "with version " + re.search(r"dbojax ([\d.]+),", page)[1] in README
+
+
+def test_a_page_links_each_file_that_it_includes():
+    """A repository's viewer does not expand `literalinclude`."""
+    for page in DOCS.rglob("*.rst"):
+        text = page.read_text("utf-8")
+        for file in re.findall(r"literalinclude:: (.*)", text):
+            assert f"<{file}>`__" in text, page
+
+
+def test_the_index_has_every_notebook():
+    index = DOCS.parent / "notebooks/README.md"
+    linked = re.findall(r"\w+\.ipynb", index.read_text("utf-8"))
+    assert sorted(linked) == sorted(p.name for p in index.parent.glob("*.ipynb"))
 
 
 @pytest.mark.slow
@@ -215,6 +233,8 @@ def test_the_commands_of_the_pages_are_accepted(page, tmp_path):
     for block in re.findall(r"code-block:: toml\n\n(.*?)\n\n", text, re.DOTALL):
         file.write_text(textwrap.dedent(block), "utf-8")
         lines.append([str(file)])
+    for option in re.findall(r"(?m)  ``(--\w.*?)``", text):  # those in tables
+        parser.parse_args(shlex.split(option))
     for flags in map(parser.parse_args, lines):
         if sources_command.is_requested(flags):
             assert sources_command._options(flags).methods
