@@ -233,7 +233,7 @@ def test_the_commands_of_the_pages_are_accepted(page, tmp_path):
     for block in re.findall(r"code-block:: toml\n\n(.*?)\n\n", text, re.DOTALL):
         file.write_text(textwrap.dedent(block), "utf-8")
         lines.append([str(file)])
-    for option in re.findall(r"(?m)  ``(--\w.*?)``", text):  # those in tables
+    for option in re.findall(r"  ``(--[\w-]+ [^`]+)``", text):  # those in tables
         parser.parse_args(shlex.split(option))
     for flags in map(parser.parse_args, lines):
         if sources_command.is_requested(flags):
