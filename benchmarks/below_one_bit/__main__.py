@@ -38,8 +38,8 @@ def rows(task: str) -> list[dict[str, Any]]:
     shown = [(name, 0) for name in methods.ROWS]
     shown += [(RECIPE, rank) for rank in range(1, len(methods.tuned(task, RECIPE)))]
     if task == tasks.AS_Y:
-        shown += [(name, 0) for name in (*methods.OWN_STEP, FROZEN)]
-    dense, found = measured(task, DENSE), []
+        shown = [*((name, 0) for name in methods.OWN_STEP), *shown, (FROZEN, 0)]
+    dense, found = measured(task, methods.variant(task, DENSE)), []
     for name, rank in shown:
         own, (rate, b1) = measured(task, name, rank), methods.tuned(task, name)[rank]
         found.append(
@@ -57,8 +57,9 @@ def rows(task: str) -> list[dict[str, Any]]:
     return found
 
 
-def on_clients(name: str) -> dict[str, Any]:
-    """Return the bytes of the first three rounds, with a network as y."""
+def on_clients() -> dict[str, Any]:
+    """Return the recipe's bytes in its first three rounds, with a network as y."""
+    name = methods.variant(tasks.AS_Y, RECIPE)
     x, y, data = tasks.drawn(tasks.AS_Y, 0)
     method = methods.method(tasks.AS_Y, name, *methods.tuned(tasks.AS_Y, name)[0])
     given = method, (x, y), jax.tree.map(lambda a: a[:, : methods.BATCH], data)
@@ -76,7 +77,7 @@ def figure() -> Figure:
     """Draw the final accuracy over the bytes, with the range of the seeds."""
     made = Figure(figsize=(10, 3.4), dpi=150, layout="constrained")
     for task, ax in zip(tasks.TASKS, made.subplots(1, 3, sharey=True), strict=True):
-        found = {name: measured(task, name) for name in methods.ROWS}
+        found = {n: measured(task, methods.variant(task, n)) for n in methods.ROWS}
         series = {"dense, and blockwise": (DENSE, DEFAULT), **SERIES}
         styles = "k:o", "-s", "--^"
         for (label, names), style in zip(series.items(), styles, strict=True):
@@ -104,7 +105,7 @@ def main() -> None:
     flags, lines = parser.parse_args(), []
     for task in tasks.TASKS:
         lines += [f"## {task.capitalize()}", "", *table(rows(task)), ""]
-    lines += ["## Real clients", "", *table([*map(on_clients, (DENSE, RECIPE))])]
+    lines += ["## Real clients", "", *table([on_clients()])]
     print(*(lines := [*lines, "", f"{header()}."]), sep="\n")
     if flags.save:
         insert(PAGE, "Below one bit on Fashion-MNIST", lines)

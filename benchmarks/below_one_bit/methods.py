@@ -35,10 +35,15 @@ def top(fraction: float) -> Row:
 DENSE, DEFAULT, RECIPE, FROZEN = "dense", "`blockwise`", "top 4 %, signs", "x frozen"
 SPARSE = {RECIPE: top(0.04), "top 1 %, signs": top(0.01)}
 LOCAL = {f"`blockwise`, {k} local steps": Row("blockwise", k) for k in (6, 18)}
-# With a network as y: the rows that these repeat, with Adam at this rate for x.
-OWN_STEP = {f"{name}, Adam for x": name for name in (DENSE, *SPARSE, *LOCAL)}
-RATE_OF_X = 80 / STEPS
 ROWS = {DENSE: Row(None), DEFAULT: Row("blockwise"), **SPARSE, **LOCAL}
+# With a network as y, these repeat the rows with Adam in place of the rule of x.
+OWN_STEP = {f"{name}, Adam for x": name for name in ROWS}
+RATE_OF_X = 80 / STEPS
+
+
+def variant(task: str, name: str) -> str:
+    """Return the form of a row that the manual recommends."""
+    return f"{name}, Adam for x" if task == tasks.AS_Y else name
 
 
 def _row(name: str) -> Row:
@@ -114,7 +119,7 @@ def run(task: str, name: str, seed: int, rate: float | None, b1: float | None) -
 
 def tuned(task: str, name: str) -> list[tuple]:
     """Return the setting of least validation loss, and the best for each other b1."""
-    if name in OWN_STEP:
+    if name in OWN_STEP and OWN_STEP[name] != DENSE:
         return tuned(task, OWN_STEP[name])
     losses: dict[tuple, float] = {}
 

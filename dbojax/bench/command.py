@@ -58,6 +58,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--link",
         metavar="BANDWIDTH,LATENCY[,each]",
         help="estimate the seconds on a link that all nodes share, e.g. 10mbit,20ms; "
+        "each round pays this one-way latency twice, and an exchange with a server "
+        "has two rounds; "
         "with `each`, every node has such a link and a computer of its own, and "
         "the busiest link counts",
     )

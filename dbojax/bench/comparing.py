@@ -345,8 +345,8 @@ class Job:
             yield "The inputs are centered."
         if e.hold_out:
             yield (
-                f"Scores are of the best iterate so far on {100 * e.hold_out:g} % "
-                "of the upper data, which are held out."
+                f"Early stopping: {100 * e.hold_out:g} % of the upper data are held "
+                "out, and select the iterate with which a run ends."
             )
         if self._sampled:
             yield f"Validation uses {self._sampled} examples of each node."

@@ -4,6 +4,7 @@ import csv
 import dataclasses
 import functools
 import inspect
+import warnings
 
 import flax.linen as nn
 import jax
@@ -339,28 +340,32 @@ def test_clients_hold_rows_of_a_linear_model_on_sparse_data(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:y is shared:dbojax.BiasWarning")  # of VRDBO
 def test_every_method_takes_a_scheduled_step_and_counts_its_bytes():
     experiment = Experiment(
         task="representation", model="mlp:4", methods=list(bench.METHODS), nodes=11,
         batch_size=4,
     )  # fmt: skip
-    trainer, sent = Trainers(experiment), {}
+    trainer, sent, biased = Trainers(experiment), {}, set()
     task, sizes = trainer.problems.instance(0).task, jnp.ones(2)
     scheduled = Trainers(
         dataclasses.replace(experiment, methods=["soba"], schedule="cosine")
     )
     for entry in trainer.entries:
         own = trainer if entry.method.relative else scheduled  # those have their own
-        program = own[entry].program(own.run(0, {}))
         sampler = entry.method.batches(task, 4)
-        state = jax.eval_shape(program.init, sizes, task.x0, task.y0)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", dbo.BiasWarning)
+            program = own[entry].program(own.run(0, {}))
+            state = jax.eval_shape(program.init, sizes, task.x0, task.y0)
+            batch = jax.eval_shape(sampler, key := jax.random.key(0), 0)
+            after, costs = program.step.eval_shape(sizes, key, state, batch)
+        if caught:
+            biased.add(entry.name)
         x, y = jax.eval_shape(program.solution, state)
         assert jax.tree.structure((x, y)) == jax.tree.structure((task.x0, task.y0))
-        batch = jax.eval_shape(sampler, key := jax.random.key(0), 0)
-        after, costs = program.step.eval_shape(sizes, key, state, batch)
         assert jax.tree.structure(after) == jax.tree.structure(state), entry.name
         sent[entry.name] = costs["traffic"]
+    assert biased == {"vrdbo", "ma_dsbo_adaptive", "mdbo_adaptive"}
     x, y = (8 * optax.tree.size(v) for v in (task.x0, task.y0))
     assert sent["soba"].message == sent["rafbo_full"].message == x + 2 * y
     assert sent["unrolled"].message == sent["rabo_full"].message == x

@@ -109,10 +109,14 @@ def test_the_second_example_of_the_readme_prints_what_it_says(is_dense, capsys):
     assert sent == said[1]
 
 
+def program_on_sources():
+    page = (DOCS / "tutorials/fine_tuning.rst").read_text("utf-8")
+    return page, textwrap.dedent(re.search(r"   import jax.*?\n(?=\S)", page, re.S)[0])
+
+
 @pytest.mark.slow
 def test_the_program_on_sources_needs_its_upper_level():
-    page = (DOCS / "tutorials/fine_tuning.rst").read_text("utf-8")
-    program = textwrap.dedent(re.search(r"   import jax.*?\n(?=\S)", page, re.S)[0])
+    page, program = program_on_sources()
     names = run_example(program)
     assert names["accuracy"] > 0.8
     is_wrong = np.arange(40) % 10 < 6
@@ -134,6 +138,18 @@ def test_the_program_on_sources_needs_its_upper_level():
     said = list(map(int, re.findall(r"(?:prints|gives) about (\d+) %", page)))
     found = [100 * run["accuracy"] for run in (names, frozen, alone)]
     np.testing.assert_allclose(found, said, atol=3)
+
+
+@pytest.mark.slow
+def test_the_sparse_recipe_learns_the_sources_of_the_tutorial():
+    page = (DOCS / "howto/below_one_bit.rst").read_text("utf-8")
+    sources = [example.source for example in doctest.DocTestParser().get_examples(page)]
+    recipe = "".join(s for s in sources if s.startswith(("c =", "adam =", "def sp")))
+    program = program_on_sources()[1].replace("batches, 400", "batches, 300")
+    line = re.search("method = .*", program)[0]
+    names = run_example(program, line, recipe + "method = sparse_method(problem)")
+    assert names["accuracy"] > 0.75  # the trusted images alone give 0.73
+    assert names["x"][np.arange(40) % 10 < 6].max() < -2
 
 
 def cells(line):

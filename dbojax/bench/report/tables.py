@@ -91,7 +91,7 @@ def _tuning(comparisons: Sequence[Comparison]) -> Iterator[str]:
         outcomes = (o for c in comparisons if c.tuning == origin for o in c.outcomes)
         if counts := {len(outcome.trials) for outcome in outcomes} - {0}:
             runs = " to ".join(map(str, sorted({min(counts), max(counts)})))
-            origin += f", with {runs} run{'s' * (runs != '1')} for each row"
+            origin += f", with {runs} run{'s' * (runs != '1')} for each tuned row"
         yield origin
 
 
