@@ -31,8 +31,8 @@ def logits(x: dict, y: dict, inputs: jax.Array) -> jax.Array:
     """Apply the layers of x, if it has any, and then those of y."""
     *hidden, head = *x.get("layers", ()), *y["layers"]
     for kernel, bias in hidden:
-        inputs = jax.nn.relu(inputs @ kernel + bias)
-    return inputs @ head[0] + head[1]
+        inputs = jax.nn.relu(inputs @ kernel + bias[None])
+    return inputs @ head[0] + head[1][None]
 
 
 def loss(x: dict, y: dict, batch: tuple) -> jax.Array:

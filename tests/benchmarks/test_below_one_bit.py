@@ -28,7 +28,8 @@ def test_the_sites_are_skewed_and_only_the_planted_labels_are_wrong():
 @pytest.mark.slow
 def test_real_clients_send_under_a_hundredth_of_the_dense_bytes():
     x, y, data = tasks.drawn(tasks.AS_Y, 0)
-    method = methods.method(tasks.AS_Y, methods.RECIPE, 0.01, 0.0)
+    name = methods.variant(tasks.AS_Y, methods.RECIPE)
+    method = methods.method(tasks.AS_Y, name, 0.01, 0.0)
     given = method, (x, y), jax.tree.map(lambda a: a[:2, :4], data)
     with jax.enable_x64(False):
         *_, last, _ = clients.packets(*given, 3)
