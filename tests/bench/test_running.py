@@ -365,7 +365,7 @@ def test_every_method_takes_a_scheduled_step_and_counts_its_bytes():
         assert jax.tree.structure((x, y)) == jax.tree.structure((task.x0, task.y0))
         assert jax.tree.structure(after) == jax.tree.structure(state), entry.name
         sent[entry.name] = costs["traffic"]
-    assert biased == {"vrdbo", "ma_dsbo_adaptive", "mdbo_adaptive"}
+    assert biased == {"vrdbo", "ma_dsbo_adaptive"}
     x, y = (8 * optax.tree.size(v) for v in (task.x0, task.y0))
     assert sent["soba"].message == sent["rafbo_full"].message == x + 2 * y
     assert sent["unrolled"].message == sent["rabo_full"].message == x
