@@ -144,7 +144,7 @@ def test_the_program_on_sources_needs_its_upper_level():
 def test_the_sparse_recipe_learns_the_sources_of_the_tutorial():
     page = (DOCS / "howto/below_one_bit.rst").read_text("utf-8")
     sources = [example.source for example in doctest.DocTestParser().get_examples(page)]
-    recipe = "".join(s for s in sources if s.startswith(("c =", "adam =", "def sp")))
+    recipe = "".join(s for s in sources if s.startswith(("c =", "adam =", "def s")))
     program = program_on_sources()[1].replace("batches, 400", "batches, 300")
     line = re.search("method = .*", program)[0]
     names = run_example(program, line, recipe + "method = sparse_method(problem)")
