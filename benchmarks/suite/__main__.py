@@ -27,8 +27,11 @@ def run(name: str, part: str, out: Path, jobs: int | None) -> None:
     """Run one part on one set, and store its numbers beside its report."""
     if own := experiments.of(name, part, jobs):
         print(f"Running {part} on {name}.", flush=True)
-        given, is_system = (own, out / name / part), part in experiments.PAIRS
-        found = bench.running.compare(*given, with_reference=is_system).comparisons
+        is_system = part in experiments.PAIRS
+        results = bench.running.compare(
+            own, out / name / part, with_reference=is_system
+        )
+        found = results.comparisons
         if part == "fg2u":  # whose searches may end in different basins
             equal = [experiments.at_equal_steps(*found)], out / name / "equal_steps"
             found = [*found, *bench.running.compare(*equal).comparisons]
