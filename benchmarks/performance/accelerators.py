@@ -53,6 +53,8 @@ os.environ.setdefault("TPU_MIN_LOG_LEVEL", "3")
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 
 
+import jax
+
 import dbojax as dbo
 from benchmarks.common.report import table
 from benchmarks.performance import accelerator_bench
@@ -210,6 +212,8 @@ def main():
         targets.without_devices(options.targets)
     elif len(options.targets) > 1:
         parser.error("name `here` without other targets")
+    # A cached program has neither a memory report nor a time of compilation.
+    jax.config.update("jax_enable_compilation_cache", False)
     programs = chosen(options)
     if not programs:
         parser.error(f"no program has {options.only!r} in its name")

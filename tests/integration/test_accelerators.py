@@ -116,12 +116,16 @@ def test_programs_compile_for_a_tpu():
 
 
 @pytest.mark.slow
-def test_programs_run_on_the_devices_at_hand():
-    printed = benchmark("here", "--size", "1e4", "--only", "communicate, sign")
-    names, _, row = (line.split(" | ") for line in printed.strip().splitlines())
-    row = dict(zip(names, row, strict=True))
-    assert row["sent as"] == "messages to all"
-    assert float(row["measured, ms |"].rstrip("|")) > 0
+def test_programs_run_on_the_devices_at_hand(tmp_path, monkeypatch):
+    """A second run must compile again, since a cached program has no memory report."""
+    monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", str(tmp_path))
+    monkeypatch.setenv("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
+    for _ in range(2):
+        printed = benchmark("here", "--size", "1e4", "--only", "communicate, sign")
+        names, _, row = (line.split(" | ") for line in printed.strip().splitlines())
+        row = dict(zip(names, row, strict=True))
+        assert row["sent as"] == "messages to all"
+        assert float(row["measured, ms |"].rstrip("|")) > 0
 
 
 @pytest.mark.parametrize(
