@@ -1,6 +1,7 @@
 """Local steps and short exchanges: numbers from loops, invariants, bytes, bad input."""
 
 import functools
+import re
 
 import chex
 import jax
@@ -381,7 +382,7 @@ EXTRA = {
 
 
 @pytest.mark.slow
-def test_extra_arguments_are_those_of_each_worker():
+def test_extra_arguments_are_those_of_each_worker(failing_checks, caplog):
     """As in optax alone; there are as many parameters as workers."""
     starts, targets = np.random.default_rng(1).normal(size=(2, N, N))
 
@@ -415,6 +416,11 @@ def test_extra_arguments_are_those_of_each_worker():
         assert np.abs(alone - starts).max() > 1e-7, name
         for params in ours:
             np.testing.assert_allclose(params, alone, 0, 1e-12, err_msg=name)
+    # A probe has no extra arguments, and may fail for that reason alone.
+    errors = [r.exc_info[1] for r in caplog.records if r.name == "dbojax.checks"]
+    assert errors
+    for error in errors:
+        assert re.search("missing .* 'value'|_fn must be provided", str(error))
 
 
 @pytest.mark.slow
