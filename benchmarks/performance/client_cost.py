@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.common.report import ROOT, header, table
-from benchmarks.performance.regression import checkout
+from benchmarks.common.versions import checkout
 
 PARTS = "JAX, optax and Flower", "our import", "the protocol", "the reply"
 

@@ -21,7 +21,7 @@ import numpy as np
 import psutil
 
 from benchmarks.common.report import ROOT, header, table
-from benchmarks.performance.regression import checkout
+from benchmarks.common.versions import checkout
 
 MNIST = "--task representation --data mnist --side 14 --model mlp:64 --batch-size 64"
 TUNED = f"{MNIST} --methods soba,ma_soba,c_soba --steps 400 --tune 12 --seeds 3"

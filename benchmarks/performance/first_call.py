@@ -25,7 +25,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.common.report import ROOT, header, table
-from benchmarks.performance.regression import checkout
+from benchmarks.common.versions import checkout
 
 LONGEST, IMPORTS = 300, 10  # seconds
 SMALL, LARGE = "transformer:96", "transformer:304"  # 1.0 and 10.0 million parameters

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import ROOT, TIMINGS, header, insert, table
-from benchmarks.performance.regression import checkout
+from benchmarks.common.versions import checkout
 
 CHUNKS, LEAN = {"chunks": True}, {"windows": 1, "chunk": 1}
 # Name, role of the network, and options.

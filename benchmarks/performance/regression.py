@@ -15,8 +15,6 @@ import argparse
 import collections
 import contextlib
 import functools
-import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -27,6 +25,7 @@ import numpy as np
 
 from benchmarks.common.report import ROOT, quartiles, table
 from benchmarks.common.timing import in_turns, prepare
+from benchmarks.common.versions import checkout, environment
 from benchmarks.performance.speed_cases import CASES
 
 RELEASE = "3b87925"
@@ -46,7 +45,7 @@ def version(folder: Path) -> Iterator[Callable[[int], tuple[str, float]]]:
     """Yield a function that times a case with the package in a folder."""
     with subprocess.Popen(
         [sys.executable, "-P", __file__, "--serve"],
-        env=os.environ | {"PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"},
+        env=environment(folder),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -78,16 +77,6 @@ def row(label: str, seconds: list[np.ndarray]) -> dict[str, str]:
         "before, ms": quartiles(1e3 * before),
         "ratio": quartiles(now / before, 2),
     }
-
-
-def checkout(commit: str, folder: Path) -> Path:
-    """Return a new directory in ``folder`` with the package of a commit."""
-    archive = folder / "package.zip"
-    command = ["git", "archive", f"--output={archive}", commit, "dbojax"]
-    if subprocess.run(command, cwd=ROOT, check=False).returncode:
-        raise SystemExit(f"This needs a clone with the commit {commit}.")
-    shutil.unpack_archive(archive, folder / "checkout")
-    return folder / "checkout"
 
 
 def main() -> None:

@@ -1,0 +1,1 @@
+"""The same programs on two versions of the package."""

@@ -1,0 +1,105 @@
+"""Run the same programs on two versions, and list those that have got worse.
+
+    python -m benchmarks.against 80c7b083              # a commit, and the working tree
+    python -m benchmarks.against 5698c506 80c7b083     # two commits
+    python -m benchmarks.against HEAD --system rafbo_plus
+
+Each program of `programs.py` trains with five seeds, which draw its start, minibatches
+and messages. Its score is the last loss on rows that no method sees, or the remaining
+share of a quadratic's gap. A program is listed, and the exit status is 1, if
+
+- it raises an error, or more of its seeds are not finite;
+- its best seed is worse than the worst earlier one; or
+- its mean exceeds the worst earlier seed by more than the range of the earlier seeds.
+
+A difference below 0.5 % of the earlier decrease of the loss does not count. Results are
+kept by the content of the package and of the programs, so the same command resumes.
+"""
+
+import argparse
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from benchmarks.against.programs import PROGRAMS
+from benchmarks.against.results import results_of
+from benchmarks.against.training import Program
+from benchmarks.against.verdict import harm
+from benchmarks.common.report import ROOT, table
+from benchmarks.common.versions import checkout
+
+SEEDS, OTHER_SEEDS = range(5), range(5, 10)
+Result = dict[str, Any] | None
+
+
+def measured(
+    commit: str | None, programs: Sequence[Program], seeds: Sequence[int], out: Path
+) -> list[Result]:
+    """Return the results of a commit, or of the working tree as it is now."""
+    print(commit or "The working tree", file=sys.stderr)
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        if commit:
+            folder = checkout(commit, folder)
+        else:
+            shutil.copytree(ROOT / "dbojax", folder / "dbojax")
+        results = results_of(folder, programs, seeds, out)
+    minutes = sum(result["seconds"] for result in results if result) / 60
+    print(f"  Its programs took {minutes:.1f} CPU minutes.", file=sys.stderr)
+    return results
+
+
+def cell(result: Result, name: str) -> str:
+    if result is None:
+        return "error"
+    row = result["rows"][name]
+    mean, low, high = (f(row["last"]) for f in (np.mean, np.min, np.max))
+    rate = f" at {row['rate']:g}" if name.endswith("retuned") else ""
+    return f"{mean:.3g} [{low:.3g}, {high:.3g}]{rate}"
+
+
+def compared(program: Program, old: Result, new: Result) -> Iterator[dict[str, str]]:
+    for name in new["rows"] if new else [program.name]:
+        reason = "" if new else "it raises an error"
+        if old and new:
+            reason = harm(old["rows"][name], new["rows"][name])
+        losses = {"before": cell(old, name), "after": cell(new, name)}
+        yield {"program": name, "listed because": reason, **losses}
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.against",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("before", help="a commit")
+    add("after", nargs="?", help="another commit; by default the working tree")
+    add("--system", choices=sorted({p.system for p in PROGRAMS}), help="run only this")
+    add("--other-seeds", action="store_true", help="for the second version")
+    add("--all", action="store_true", help="also print the programs that are no worse")
+    add("--out", type=Path, default=ROOT / "results" / "against", help="keeps results")
+    options = parser.parse_args(arguments)
+    programs = [p for p in PROGRAMS if options.system in (None, p.system)]
+    seeds = OTHER_SEEDS if options.other_seeds else SEEDS
+    before = measured(options.before, programs, SEEDS, options.out)
+    after = measured(options.after, programs, seeds, options.out)
+    rows = [row for own in map(compared, programs, before, after) for row in own]
+    listed = [row for row in rows if row["listed because"]]
+    if shown := rows if options.all else listed:
+        print("Last validation loss: mean [best, worst] of the seeds.\n")
+        print(*table(shown, left=2), "", sep="\n")
+    print(f"{len(listed)} of {len(rows)} rows got worse, in {len(programs)} programs.")
+    if skipped := before.count(None):
+        print(f"{skipped} programs raise on {options.before}, and were not compared.")
+    return int(bool(listed))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,86 @@
+"""Compute and keep the results of one version, in a process that imports it."""
+
+import hashlib
+import importlib.metadata
+import json
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+
+from benchmarks.against.training import Program, rows_of
+from benchmarks.common.versions import environment
+
+_SOURCES = "data.py", "tasks.py", "training.py", "../common/rates.py"
+_LIBRARIES = "jax", "jaxlib", "optax", "flax", "numpy"
+# Compiling takes most of the time of such small programs.
+_FLAGS = "--xla_backend_optimization_level=1 --xla_cpu_multi_thread_eigen=false"
+if jax.__version__.startswith("0.10."):  # later ones refuse it
+    _FLAGS += " --xla_cpu_use_fusion_emitters=false"
+
+
+def _digest(parts: Iterable[str]) -> str:
+    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
+
+
+def results_of(
+    folder: Path, programs: Sequence[Program], seeds: Sequence[int], out: Path
+) -> list[dict[str, Any] | None]:
+    """Return each program's result with the package in ``folder``; None if it raised.
+
+    A file in ``out`` is named by all that its result depends on, so none is stale.
+    """
+    package = sorted((folder / "dbojax").rglob("*.py"))
+    directory = out / _digest(file.read_text("utf-8") for file in package)
+    directory.mkdir(parents=True, exist_ok=True)
+    setting = [(Path(__file__).parent / name).read_text("utf-8") for name in _SOURCES]
+    setting += [*map(importlib.metadata.version, _LIBRARIES), str(list(seeds))]
+    files = {p: directory / f"{_digest([p.name, *setting])}.json" for p in programs}
+    jobs = [(p, list(seeds), str(f)) for p, f in files.items() if not f.exists()]
+    if jobs:
+        options = {
+            "JAX_PLATFORMS": "cpu",
+            "JAX_ENABLE_X64": "0",
+            "JAX_COMPILATION_CACHE_DIR": str(out / "executables"),
+            "XLA_FLAGS": _FLAGS,
+        }
+        worker = subprocess.run(
+            [sys.executable, "-P", "-m", __name__],
+            input=json.dumps(jobs).encode(),
+            env=environment(folder) | options,
+            check=False,
+        )
+        if worker.returncode:
+            raise SystemExit("The programs were cut short. The same command resumes.")
+    return [json.loads(f.read_bytes()) if f.exists() else None for f in files.values()]
+
+
+def _compute(program: Program, seeds: Sequence[int], file: Path) -> None:
+    begin = time.process_time()
+    try:
+        rows = rows_of(program, seeds)
+    except Exception:  # any error of a version is a finding, and the others still run
+        traceback.print_exc()
+        return
+    partial = file.with_suffix(".partial")
+    seconds = time.process_time() - begin
+    partial.write_text(json.dumps({"rows": rows, "seconds": seconds}))
+    partial.replace(file)
+
+
+def _work() -> None:
+    jobs = json.load(sys.stdin)
+    for number, (fields, seeds, file) in enumerate(jobs, 1):
+        program = Program(*fields)
+        print(f"  {number} of {len(jobs)}: {program.name}", file=sys.stderr)
+        _compute(program, seeds, Path(file))
+        jax.clear_caches()
+
+
+if __name__ == "__main__":
+    _work()

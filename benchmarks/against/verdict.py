@@ -1,0 +1,28 @@
+"""The rule by which a program has got worse."""
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+Row = Mapping[str, Sequence[float]]  # the "first" and the "last" loss of each seed
+NEGLIGIBLE = 0.005  # share of the earlier decrease of the loss
+
+
+def harm(before: Row, after: Row) -> str:
+    """Return why the later losses are worse, or nothing.
+
+    By chance, five seeds are all worse than five others once in 252 times. The test of
+    the mean finds a collapse that only some seeds have.
+    """
+    old, new = (np.array(row["last"]) for row in (before, after))
+    old, new = old[np.isfinite(old)], new[np.isfinite(new)]
+    if new.size < old.size:
+        return "more seeds are not finite"
+    if new.size > old.size or not old.size:
+        return ""
+    decrease = abs(np.mean(before["first"]) - old.mean())
+    if new.mean() - old.mean() <= NEGLIGIBLE * decrease:
+        return ""
+    if new.min() > old.max():
+        return "all seeds are worse"
+    return "some seeds are far worse" if new.mean() > old.max() + np.ptp(old) else ""
