@@ -26,7 +26,7 @@ class Break(NamedTuple):
 SYSTEMS = [
     Break(
         "federated/_rescaling.py",
-        "damping * share(leaf.groups)",
+        "damping * step(leaf)",
         "damping * share(leaf.inputs)",
         "federated/test_rescaling.py::test_rafbo_plus_equals_its_loop",
     ),

@@ -7,6 +7,7 @@ docs/explanation/rabo.md has the equations.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
@@ -15,6 +16,7 @@ import numpy as np
 from dbojax import _joined
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Tree, Variables
+from dbojax.federated import rules
 from dbojax.federated.labels import WHOLE, parse
 from dbojax.federated.submodels import Fleet, Level
 
@@ -28,6 +30,10 @@ class _Leaf(NamedTuple):
     groups: tuple[str, ...] = ()
     inputs: tuple[str, ...] = ()  # over which its layer sums
     outputs: tuple[str, ...] = ()
+
+    def is_between(self, groups: set[str]) -> bool:
+        """Return whether this kernel both reads and puts out units of the groups."""
+        return not (groups.isdisjoint(self.inputs) or groups.isdisjoint(self.outputs))
 
 
 class Factors(NamedTuple):
@@ -90,6 +96,16 @@ def warn_of_vectors(labels: Tree, order: str | bool) -> None:
         )
 
 
+def default_rule(
+    labels: Tree, rescale: Tree, capacities: Sequence[float] | np.ndarray
+) -> rules.Rule | None:
+    """Return the rule that selects the units, or None if nothing is rescaled."""
+    hidden = hidden_groups(labels, rescale)
+    inner = [leaf for leaf in _leaves(labels, rescale) if leaf.is_between(hidden)]
+    linked = hidden.intersection(group for leaf in inner for group in leaf.groups)
+    return rules.aligned_tiles(linked, np.asarray(capacities)) if hidden else None
+
+
 def factors(fleet: Fleet, level: Level, rescale: Tree) -> Factors:
     """Return the factors of the clients of one capacity; z has those of y."""
     layout = fleet.layout
@@ -101,12 +117,20 @@ def factors(fleet: Fleet, level: Level, rescale: Tree) -> Factors:
     def share(groups: tuple[str, ...]) -> float:
         return math.prod(level.kept[g] / layout.units[g] for g in groups if g in cut)
 
+    def value(leaf: _Leaf) -> float:
+        # The square root preserves the variance of a sum over random weights. The full
+        # factor preserves its mean, but multiplies that variance in every layer.
+        return 1 / share(leaf.inputs) ** (0.5 if leaf.is_between(cut) else 1)
+
+    def step(leaf: _Leaf) -> float:
+        return share(leaf.outputs if leaf.is_between(cut) else leaf.groups)
+
     # A step size that suits most clients is too large for the noise of a tiny one.
     usual = min(_SMALL, float(np.sort(fleet.capacities)[fleet.clients // 2]))
     damping = min(1.0, level.capacity / usual) ** 2
     leaves, as_trees = _leaves(labels, rescale), jax.tree.structure(labels).unflatten
-    values = as_trees([1 / share(leaf.inputs) for leaf in leaves])
-    x, y = as_trees([damping * share(leaf.groups) for leaf in leaves])
+    values = as_trees([value(leaf) for leaf in leaves])
+    x, y = as_trees([damping * step(leaf) for leaf in leaves])
     return Factors(Variables(*values), Variables(x, y, y))
 
 

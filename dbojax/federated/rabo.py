@@ -33,10 +33,10 @@ from dbojax.base import (
 )
 from dbojax.federated import submodels
 from dbojax.federated._local_steps import WithLowerStep
-from dbojax.federated._rescaling import hidden_groups, warn_of_vectors
+from dbojax.federated._rescaling import default_rule, warn_of_vectors
 from dbojax.federated.labels import rows_as_units
 from dbojax.federated.rounds import federated
-from dbojax.federated.rules import Rule, tiles
+from dbojax.federated.rules import Rule
 from dbojax.federated.settings import Rabo, Rafbo
 from dbojax.federated.submodels import FederatedChannel
 from dbojax.hypergradients._bounds import Bounds
@@ -103,7 +103,7 @@ def rafbo(
         compressor: of the clients' messages; by default nothing is compressed. A biased
             one, e.g. ``top_k``, leaves an error in x unless ``error_feedback=True``.
         rule: selects the units of a client; by default ``dbo.federated.staggered()``.
-            With ``rescale``, the default window moves by its own length.
+            With ``rescale``, clients by default take turns on fixed sub-networks.
         upper_step: local step size of x, or a schedule of the round number; or an
             optax transform, which the server applies to the mean hypergradient.
         lower_step: local step size of y, or a schedule.
@@ -166,8 +166,7 @@ def rafbo(
 
     def for_shapes(x: Tree, y: Tree) -> Algorithm:
         layout = _layout(x, y, labels, capacities)
-        is_rescaled = hidden_groups((layout.x, layout.y), settings.get("rescale"))
-        windows = tiles if rule is None and is_rescaled else rule
+        windows = rule or default_rule((layout.x, layout.y), order, capacities)
         fleet = submodels.fleet(layout, capacities, windows, participants)
         return method(channel=submodels.channel(fleet, compressor), **settings)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -143,6 +143,14 @@ def staggered(
     return order
 
 
+def _places(kinds: np.ndarray) -> jax.Array:
+    """Return for each client the number of earlier ones of its kind."""
+    places = np.zeros(len(kinds), np.int32)
+    for kind in np.unique(kinds):
+        places[kinds == kind] = np.arange(np.sum(kinds == kind))
+    return jnp.asarray(places)
+
+
 def tiles(q: jax.Array, client: jax.Array, group: Any, scores: Any) -> jax.Array:
     """Move each window by its own length, which is the rule of rescaled sub-models.
 
@@ -150,15 +158,30 @@ def tiles(q: jax.Array, client: jax.Array, group: Any, scores: Any) -> jax.Array
     """
     del scores
     held = group.held.astype(np.int32)
-    places = np.zeros_like(held)  # among the clients of the same width
-    for length in np.unique(held):
-        places[held == length] = np.arange(np.sum(held == length))
-    length, place = jnp.asarray(held)[client], jnp.asarray(places)[client]
+    length, place = jnp.asarray(held)[client], _places(held)[client]
     # After each pass, the groups shift by unrelated amounts, so that all tiles meet.
     passes = q // _trees.ceil_div(group.size, length)
     shift = 37 * group.number * (passes % 101) % 101
     start = length * ((q + place + shift) % group.size) % group.size
     return (start + jnp.arange(group.size)) % group.size
+
+
+def aligned_tiles(linked: Container[str], capacities: np.ndarray) -> Rule:
+    """Hold the same tile of all ``linked`` groups, and :func:`tiles` of the others.
+
+    A deep network then has a few fixed sub-networks. If each tile met all tiles of the
+    next layer, their number would grow exponentially with the depth.
+    """
+
+    def order(q, client, group, scores):
+        if group.name not in linked:
+            return tiles(q, client, group, scores)
+        counts = np.ceil(1 / capacities - 1e-6).astype(np.int32)
+        count = jnp.asarray(counts)[client]
+        tile = (q + _places(counts)[client]) % count
+        return (tile * group.size // count + jnp.arange(group.size)) % group.size
+
+    return order
 
 
 def magnitude() -> Rule:

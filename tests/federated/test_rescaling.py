@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from sklearn.datasets import load_diabetes
+from sklearn.datasets import load_diabetes, load_digits
 
 import dbojax as dbo
 from dbojax.federated import _rescaling, rules
@@ -22,14 +22,14 @@ CAPACITIES, WIDTH = [1, 0.4, 0.4, 0.25, 0.125], 8
 
 def gradients(layers, rows, share, ridge):
     """Differentiate the loss of a rescaled sub-model by hand."""
-    first, second, head = layers[0], layers[1] / share, layers[2] / share
+    first, second, head = layers[0], layers[1] / share**0.5, layers[2] / share
     a = np.tanh(rows[:, 1:] @ first)
     b = np.tanh(a @ second)
     error = 2 * (b @ head - rows[:, :1]) / len(rows)
     at_b = error @ head.T * (1 - b**2)
     at_a = at_b @ second.T * (1 - a**2)
     of_head = b.T @ error + 2 * ridge * head
-    return [rows[:, 1:].T @ at_a, a.T @ at_b / share, of_head / share]
+    return [rows[:, 1:].T @ at_a, a.T @ at_b / share**0.5, of_head / share]
 
 
 def local_step(values, rows, share, damping):
@@ -41,7 +41,7 @@ def local_step(values, rows, share, damping):
         gradients([*x, y + s * delta * z], rows, share, 1) for s in (0, 1, -1)
     )
     d = [own - (p - m) / (2 * delta) for own, p, m in zip(f, plus, minus, strict=True)]
-    moves = 0.1 * d[0], 0.1 * share * d[1], 0.05 * g[2], -0.015 * d[2]
+    moves = 0.1 * d[0], 0.1 * d[1], 0.05 * g[2], -0.015 * d[2]
     return [v - damping * share * move for v, move in zip(values, moves, strict=True)]
 
 
@@ -51,9 +51,9 @@ def loop(layers, data, present):
         moves, holders = ([0 * v for v in values] for _ in range(2))
         for i in np.flatnonzero(clients):
             k, place = int(np.ceil(CAPACITIES[i] * WIDTH)), int(i == 2)
-            shifts = 0, 37 * (q // -(-WIDTH // k)) % 101
-            a, b = ((k * (q + place + s) + np.arange(k)) % WIDTH for s in shifts)
-            held = np.s_[:, a], np.ix_(a, b), b, b
+            count = int(np.ceil(1 / CAPACITIES[i]))
+            a = ((q + place) % count * WIDTH // count + np.arange(k)) % WIDTH
+            held = np.s_[:, a], np.ix_(a, a), a, a
             own = [v[index] for v, index in zip(values, held, strict=True)]
             for _ in range(2):
                 own = local_step(
@@ -132,8 +132,59 @@ def test_the_whole_model_predicts_on_the_right_scale(options):
     assert explained(rescale=False) < 0.2
 
 
-def assert_half_equals_whole(apply, params, labels, rescale=True):
-    """A network whose units are two copies of one half equals that half, rescaled."""
+def test_the_default_trains_four_hidden_layers():
+    images, digits = load_digits(return_X_y=True)
+    rng = np.random.default_rng(0)
+    order = rng.permutation(len(digits))
+    images, digits = (images[order] - 5) / 6, digits[order]
+    sites = images[:400].reshape(5, 80, 64), digits[:400].reshape(5, 80)
+    model = dbo.models.from_flax(dbo.models.MLP((32,) * 4, 10), images[:2])
+
+    def he(a):
+        return (a.ndim > 1) * (2 / len(a)) ** 0.5 * rng.normal(size=a.shape)
+
+    def upper(x, y, batch):
+        logits = model.apply(y, batch[0])
+        return optax.softmax_cross_entropy_with_integer_labels(logits, batch[1]).mean()
+
+    def lower(x, y, batch):
+        return upper(x, y, batch) + jnp.exp(x) * optax.tree.vdot(y, y)
+
+    method = F.rafbo_plus(
+        dbo.Problem(upper, lower),
+        capacities=[1] + [0.25] * 4,
+        labels=(None, model.labels()),
+        upper_step=0.1,
+        lower_step=0.1,
+        clip=1.0,
+    )
+    state = method.init(*dbo.replicate((-9.0, jax.tree.map(he, model.params)), 1))
+    state, _ = dbo.run(method, KEY, state, sites, 200)
+    logits = model.apply(dbo.node_mean(state.y), images[400:])
+    assert np.mean(logits.argmax(1) == digits[400:]) > 0.65
+
+
+def test_a_deep_sub_model_starts_with_the_variance_of_the_whole():
+    rng, labels = np.random.default_rng(0), ["_ a", "a b", "b c", "c d", "d e", "e _"]
+    kernels = list(rng.normal(size=(6, 400, 400)) / 20)
+    fleet = F.fleet(F.layout((), kernels, (None, labels)), [1, 0.25])
+    values, _ = _rescaling.factors(fleet, fleet.levels[1], True)
+    h = rng.normal(size=(50, 400))
+    for kernel, factor in zip(kernels[:5], values.y[:5], strict=True):
+        h = factor * h @ kernel[: h.shape[1], :100]
+    assert h.var() == pytest.approx(1, rel=0.3)
+
+
+def assert_half_equals_whole(apply, params, labels, rescale=True, inner=()):
+    """A network whose units are two copies of one half equals that half, rescaled.
+
+    The kernels of the ``inner`` layers get only the square root of that factor.
+    """
+
+    def completed(path, a):
+        name = jax.tree_util.keystr(path)
+        return a * 2**0.5 if any(f"'{n}']['kernel" in name for n in inner) else a
+
     rng = np.random.default_rng(0)
     params = jax.tree.map(lambda a: 0.4 * rng.normal(size=a.shape), params)
     fleet = F.fleet(F.layout((), params, (None, labels)), [1, 0.5])
@@ -148,6 +199,7 @@ def assert_half_equals_whole(apply, params, labels, rescale=True):
             {g: np.arange(n // d) % (n // 2) for g, n in units.items()} for d in (1, 2)
         )
         whole, half = (take(labels, units, own, params) for own in kept)
+        half = jax.tree.map_with_path(completed, half)
         return apply(whole), apply(_rescaling.multiplied(values, "y", half))
 
     np.testing.assert_allclose(*outputs(params), atol=1e-6)
@@ -164,10 +216,14 @@ class Attending(nn.Module):
 def test_each_sum_over_hidden_units_is_rescaled():
     a = np.random.default_rng(1).normal(size=(2, 4, 4))
     convolving = nn.Sequential([nn.Conv(4, (2,)), nn.relu, nn.Conv(3, (2,))])
-    for module in Attending(), convolving, nn.MultiHeadDotProductAttention(2):
+    for module, inner in (
+        (Attending(), ("query", "key", "value", "out", "Dense_2")),
+        (convolving, ()),
+        (nn.MultiHeadDotProductAttention(2), ()),
+    ):
         model = dbo.models.from_flax(module, a)
         apply = functools.partial(lambda y, model: model.apply(y, a), model=model)
-        assert_half_equals_whole(apply, model.params, model.labels())
+        assert_half_equals_whole(apply, model.params, model.labels(), inner=inner)
     for order, kernel in ("io", "_ h"), ("oi", "h _"):  # a vector as the output layer
 
         def apply(y, order=order):
@@ -208,6 +264,21 @@ def test_tiles_hold_all_units_equally_often_and_meet(capacity):
     pairs, units = jax.vmap(lambda q: F.mask(fleet, q, 1, x, y))(jnp.arange(96))
     assert pairs.any(0).all()
     assert len(set(units.sum(0).tolist())) == 1
+
+
+@pytest.mark.parametrize(("capacity", "count"), [(1 / 3, 3), (0.3, 4), (0.75, 2)])
+def test_layers_of_unequal_widths_have_a_few_sub_networks_that_hold_all_units(
+    capacity, count
+):
+    y = [jnp.ones(shape) for shape in ((2, 13), (13, 20), (20, 1))]
+    labels, capacities = (None, ["_ a", "a b", "b _"]), [1, capacity]
+    rule = _rescaling.default_rule(labels, True, capacities)
+    fleet = F.fleet(F.layout((), y, labels), capacities, rule)
+    _, masks = jax.vmap(lambda q: F.mask(fleet, q, 1, (), y))(jnp.arange(96))
+    first, between, last = map(np.asarray, masks)
+    assert len(np.unique(between, axis=0)) == count
+    assert first[:count].any(0).all()
+    assert last[:count].any(0).all()
 
 
 def test_what_the_labels_leave_open_is_said():
