@@ -21,7 +21,8 @@ from dbojax.channels._codec import DENSE, Link, SummedLink
 from dbojax.channels._links import Server
 
 GAIN = 0.5  # weight of an exchange in the control variates
-# Exact gossip is stable for the eigenvalues of γ (I - W) up to 4 / (2 + `graph_gain`).
+GRAPH_GAIN = 0.75  # the same on a graph
+# Exact gossip is stable for the eigenvalues of γ (I - W) up to 4 / (2 + `GRAPH_GAIN`).
 # They are at most 4 / 3 if no node gives away more than this share of its value.
 OUTFLOW = 2 / 3
 # The error of a message moves the values and the corrections, whose changes cause the
@@ -160,12 +161,13 @@ def units(slope: Tree, like: Tree, scales: Tree | None) -> Tree:
 
 
 def graph_gain(delta: Any, steps: int) -> jax.Array:
-    """Return `GAIN` for a graph, given a contraction of at most `CONTRACTION`.
+    """Return the gain of x on a graph, given a contraction of at most `CONTRACTION`.
 
     The corrections integrate copies that lag by (1 - delta) / delta rounds or more.
-    Each of the local ``steps`` damps the oscillation that this lag causes.
+    Each of the local ``steps`` damps the oscillation that this lag causes. For y and z,
+    the curvature of g damps it, and x waits for them, so they keep `GRAPH_GAIN`.
     """
-    return jnp.minimum(3, steps * delta / (1 - delta)) / 4
+    return jnp.minimum(GRAPH_GAIN, steps * delta / (1 - delta) / 4)
 
 
 def on_link(difference: Tree, sizes: tuple[Sizes, Sizes], scales: list[Tree]) -> Tree:

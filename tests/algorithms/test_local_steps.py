@@ -12,6 +12,7 @@ import pytest
 import dbojax as dbo
 from dbojax._helpers._traits import declare, declared
 from dbojax.algorithms._plus import local_server
+from tests.helpers.toys import THOROUGH
 
 A, N, K = dbo.algorithms, 8, 3
 RING = dbo.topology.ring(N)
@@ -162,3 +163,24 @@ def test_the_noise_of_gossip_stays_bounded_with_one_local_step(compressor):
     _, history = dbo.run(method, jax.random.key(0), method.init(*start), batches, 100)
     assert history["consensus_y"].max() < 30
     assert history["upper"][-1] < np.log(26) / 2
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(1, marks=pytest.mark.slow)])
+def test_sparse_gossip_closes_the_gap(count):
+    task, steps = dbo.tasks.quadratic(n=N, dx=20, dy=40), 1500
+    sparse = dbo.compressors.top_k(0.1)
+    method = A.c2dfb_plus(
+        task.problem, steps, graph=RING, compressor=sparse, local_steps=count
+    )
+
+    def step(state, key):
+        return method.step(key, state, task.batch)[0], ()
+
+    @jax.jit(compiler_options=THOROUGH)
+    def values(key):
+        start = method.init(*dbo.replicate((task.x0, task.y0), N))
+        end, _ = jax.lax.scan(step, start, jax.random.split(key, steps))
+        return [*map(task.exact.value, (task.x0, end.x.mean(0), task.exact.x_star))]
+
+    first, last, best = values(jax.random.key(0))
+    assert last - best < 0.05 * (first - best)

@@ -229,8 +229,9 @@ class _Method:
         log_norms = link_ends(self.mix, before["probe"]) if "probe" in before else ()
         pulls = nodes.vmap(at_node)(walk.sizes, theirs, weights, ends, log_norms)
         contraction = _drift.CONTRACTION / self.exact_gamma  # for a consensus step of 1
-        count = self.walker.length
-        rates = [a * _drift.graph_gain(a * contraction, count) for a in memory.gammas]
+        gamma_x, gamma_y = memory.gammas
+        gain_x = _drift.graph_gain(gamma_x * contraction, self.walker.length)
+        rates = gamma_x * gain_x, gamma_y * _drift.GRAPH_GAIN
         return {
             name: optax.tree.add(
                 c, _trees.scaled(rates[name in ("y", "z")], pulls[name])
