@@ -9,6 +9,7 @@ from dbojax import _joined, nodes, oracles, strategies
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._traits import declare, declared
+from dbojax._pairings import rules as pairings
 from dbojax.algorithms.compose import Phase, as_optimizer, compose, local_update
 from dbojax.algorithms.settings import Step
 from dbojax.algorithms.single_loop import Rule
@@ -21,6 +22,7 @@ from dbojax.base import (
     Tree,
     has_lower,
 )
+from dbojax.channels.server import Compressing, ErrorFeedback
 from dbojax.hypergradients._bounds import Bounds, check_pair, clip
 from dbojax.hypergradients._solved import solved
 
@@ -58,7 +60,8 @@ def personal(
             ``dbo.hypergradients`` that has an inner solver.
         upper_rule: function that makes the strategy of x from a channel and an optax
             transform. By default it is ``gradient_tracking``; with a server it is
-            ``allreduce``, unless you pass ``hyper`` without ``participants``.
+            ``allreduce``, unless you pass ``hyper`` with neither compression nor
+            ``participants``.
         lower_step: ignored. Other methods accept it.
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The start is clipped to them.
@@ -68,8 +71,9 @@ def personal(
     Returns:
         An algorithm whose ``y`` has a row for each node. That belongs to the x and the
         batch of the node's last step. To fit it to other data, take a few steps with
-        ``upper_step=optax.set_to_zero()``. ``calls`` counts the solver as one solve.
-        With ``hyper``, a ``dbo.InnerBatches`` has samples for each inner step.
+        ``upper_step=optax.set_to_zero()``. ``calls`` counts the solver as one solve,
+        and leaves out its gradients and Hessian-vector products. With ``hyper``, a
+        ``dbo.InnerBatches`` has samples for each inner step.
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2)
@@ -89,7 +93,9 @@ def personal(
         "`participants` needs a `channel` with a server, e.g. `dbo.channels.server()`.",
     )
     if upper_rule is None:
-        averages = is_served and (hyper is None or participants is not None)
+        averages = is_served and (
+            hyper is None or participants is not None or _compresses(channel)
+        )
         upper_rule = strategies.allreduce if averages else strategies.gradient_tracking
     x, project = (
         upper_rule(channel, as_optimizer(upper_step)),
@@ -105,6 +111,14 @@ def personal(
     method = compose(problem, oracle, phase, participants=participants)
     method = solving(method, level, problem)
     return method if bounds is None else _from_projected_start(method, project)
+
+
+def _compresses(channel: Channel) -> bool:
+    """Return whether a server's messages are lossy, which biases gradient tracking."""
+    links = declared(channel.exchange).codecs
+    if not links:  # `_replace` keeps the type of a wrapped channel
+        return isinstance(channel, Compressing | ErrorFeedback)
+    return not all(map(pairings.only_rounds, links))
 
 
 def _check_solver(problem: Problem, hyper: Hypergradient | None) -> None:

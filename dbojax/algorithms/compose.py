@@ -251,7 +251,9 @@ def compose(
         if expected != jax.tree.structure(state):
             raise ValueError(
                 "`state` is of another method, or was placed on a mesh after "
-                "`method.init`. Write `method.init(*dbo.place((x, y), mesh))`."
+                "`method.init`. Write `method.init(*dbo.place((x, y), mesh))`. For a "
+                "state of an earlier version, `dbo.migrate(state, method.init(x, y))` "
+                "returns today's form."
             )
         check_batch(problem, state, batch, max(phase.times for phase in rounds))
         is_own = unweighted(batch) is not batch and is_silent(moves["y"], state.y)

@@ -18,7 +18,7 @@ import jax
 import numpy as np
 
 from dbojax._helpers import _check
-from dbojax._legacy import newton_states, plus_states, tuples
+from dbojax._legacy import newton_states, personal_states, plus_states, tuples
 from dbojax.base import Calls, Traffic, Tree
 from dbojax.channels import ServerState
 
@@ -66,16 +66,31 @@ class Forms:
         gone, new = set(saved) - set(wanted), set(wanted) - set(saved)
         if not gone | new:
             return set()
-        retired, added = plus_states.changes(self.states, set(map(path_of, saved)))
+        paths = set(map(path_of, saved))
+        retired, added = plus_states.changes(self.states, paths)
         added += newton_states.added(self.states)
         added += max(tuples.lacking(self.states), key=len)
         # flax writes these constants, which are no leaves.
         retired += [p for p, a in self.nodes.items() if isinstance(a, Traffic | Calls)]
+        roots = personal_states.converted(self.states, paths)
+        dropped = [root + field for root in roots for field in personal_states.DROPPED]
+        changes = (gone, retired), (new, added), ({*saved, *wanted}, dropped)
         return {
             name
-            for names, prefixes in ((gone, retired), (new, added))
+            for names, prefixes in changes
             for name in names
             if path_of(name).startswith(tuple(prefixes))
+        }
+
+    def averaged(self, saved: Collection[str]) -> dict[str, int]:
+        """Return the node axis of each saved leaf whose nodes must become equal."""
+        paths = {path_of(name): name for name in saved}
+        return {
+            name: np.ndim(self.nodes[f"{root}step/"])  # seeds and sweeps come first
+            for root in personal_states.converted(self.states, paths)
+            for field in personal_states.AVERAGED
+            for path, name in paths.items()
+            if path.startswith(root + field)
         }
 
     @functools.cached_property

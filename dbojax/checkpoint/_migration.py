@@ -5,7 +5,7 @@ from __future__ import annotations
 import jax
 
 from dbojax._helpers import _check
-from dbojax._legacy import plus_states, tuples
+from dbojax._legacy import personal_states, plus_states, tuples
 from dbojax.base import Tree
 from dbojax.checkpoint import loading, trees
 from dbojax.checkpoint._forms import Forms, path_of
@@ -18,7 +18,9 @@ def migrate(saved: Tree, like: Tree) -> Tree:
     This is :func:`restore` for a tree in memory. It drops the fields that our states
     have lost since an earlier version, and takes new fields from ``like``. It also
     converts a server's state, as in EF-SOBA+ and CD-Adam+, between whole arrays and the
-    chunks of the workers. All other leaves must match in path, shape and dtype.
+    chunks of the workers. A state of ``personal`` with gradient tracking becomes one
+    for ``allreduce``, at the nodes' mean x. All other leaves must match in path, shape
+    and dtype.
 
     With several processes, all of them call this.
 
@@ -69,8 +71,13 @@ def _by_position(like: Tree, count: int) -> list[str]:
     """Return the paths of so many arrays that were saved without them."""
     today = [path_of(n) for n, a in trees.named(like) if isinstance(a, trees.NUMERIC)]
     states = Forms(like).states
+    layouts = (
+        today,
+        plus_states.with_restarts(states, today),
+        personal_states.with_trackers(states, today),
+    )
     for lacking in tuples.lacking(states):
-        for paths in today, plus_states.with_restarts(states, today):
+        for paths in layouts:
             kept = [path for path in paths if not path.startswith(lacking)]
             if len(kept) == count:
                 return kept

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax._helpers import _check, _warnings
+from dbojax._legacy import personal_states
 from dbojax.base import Tree
 from dbojax.checkpoint import _forms, hosts, plan, trees
 from dbojax.checkpoint.manifest import (
@@ -138,6 +139,7 @@ class _Job(NamedTuple):
     positions: list[int | None]  # of each leaf of the template in the save
     wanted: dict[int, Sequence[Rows]]  # saved leaf -> rows for each process
     copied: np.ndarray | None  # which workers of this process are copies, if any moved
+    averaged: dict[str, int]  # name of a leaf whose nodes become equal -> their axis
 
 
 def _job(where: Any, save: plan.Save, like: Tree, workers: Workers | None) -> _Job:
@@ -150,6 +152,7 @@ def _job(where: Any, save: plan.Save, like: Tree, workers: Workers | None) -> _J
         moves = _moves(where, save, marker, needed, counts)
         copied = moves.copied[needed[jax.process_index()]] if moves else None
     wanted, forms = {}, _forms.Forms(like)
+    averaged = forms.averaged([str(leaf.name) for leaf in save.leaves])
     for (name, leaf), i in zip(leaves, positions, strict=True):
         if i is None:
             continue
@@ -158,6 +161,8 @@ def _job(where: Any, save: plan.Save, like: Tree, workers: Workers | None) -> _J
         per_worker = moves and (*saved.shape[:1], *shape[:1]) == counts
         if forms.differ_in_rows(name, shape, saved.shape):
             shape, rows = saved.shape, [range(len(present[i]))] * len(rows)
+        elif name in averaged:
+            rows = [range(len(present[i]))] * len(rows)
         elif moves and per_worker and (shape != saved.shape or not present[i].all()):
             shape = saved.shape[:1] + shape[1:]
             rows = [moves.source[each] for each in rows]
@@ -165,7 +170,7 @@ def _job(where: Any, save: plan.Save, like: Tree, workers: Workers | None) -> _J
         there = present[i].all() or all(present[i][each].all() for each in rows)
         _check.that(there, f"{where} lacks rows of `{name}` at step {save.step}.")
         wanted[i] = rows
-    return _Job(positions, wanted, copied)
+    return _Job(positions, wanted, copied, averaged)
 
 
 def _moves(
@@ -245,10 +250,12 @@ def _receive(
             blocks[read] = as_block(own, leaf, read.box)
 
 
-def _in_form(name: str, value: Any, like: Any) -> Any:
-    """Return a leaf of a server's state as the template has it: whole, or in rows."""
+def _in_form(name: str, value: Any, like: Any, averaged: dict[str, int]) -> Any:
+    """Return a leaf as the template has it: averaged, whole, or in rows."""
     shape = trees.describe(like)[1]
-    if np.ndim(value) == len(shape):
+    if name in averaged and np.ndim(value) > averaged[name]:
+        value = personal_states.averaged(value, averaged[name])
+    elif np.ndim(value) == len(shape):
         return value
     if np.ndim(value) > len(shape):
         value = _forms.merged(name, value)
@@ -291,7 +298,7 @@ def _assembled(
         return array
 
     contents = [
-        leaf if i is None else _in_form(name, content(i), leaf)
+        leaf if i is None else _in_form(name, content(i), leaf, job.averaged)
         for i, (name, leaf) in zip(job.positions, trees.named(like), strict=True)
     ]
     if workers and job.copied is not None:

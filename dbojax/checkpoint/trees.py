@@ -139,7 +139,7 @@ def match(like: Tree, saved: Sequence[Leaf], where: Any) -> list[int | None]:
     ):
         first = min(names, default="")
         _check.that(not names, f"{where} {fault.format(first)}. {advice}")
-    return [positions.get(name) for name, _ in leaves]
+    return [None if name in known else positions.get(name) for name, _ in leaves]
 
 
 def describe(leaf: Any) -> tuple[str, tuple[int, ...]]:

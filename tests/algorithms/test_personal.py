@@ -160,3 +160,49 @@ assert one.all() and not both.is_fully_addressable
 """
     (tmp_path / "train.py").write_text(script, "utf-8")
     assert dbo.processes.launch([str(tmp_path / "train.py")], n=2, devices=1) == 0
+
+
+def with_own_solver(problem, channel, **options):
+    inner = dbo.hypergradients.descent(problem, optax.sgd(0.4), 5)
+    hyper = dbo.hypergradients.reverse(problem, inner)
+    adam = optax.adam(optax.linear_schedule(0.1, 0, 300))
+    return personal(problem, channel=channel, upper_step=adam, hyper=hyper, **options)
+
+
+def test_an_own_solver_finds_the_solution_over_a_server_that_compresses():
+    targets = np.random.default_rng(1).normal(1, size=(4, 64))
+    problem = dbo.Problem(
+        lambda x, y, b: jnp.sum((y - b) ** 2), lambda x, y, b: jnp.sum((y - x) ** 2)
+    )
+    blocks = dbo.compressors.blockwise(unbiased=True)
+    method = with_own_solver(problem, dbo.channels.ef14(blocks, blocks))
+    state, _ = dbo.run(method, KEY, method.init(0 * targets, 0 * targets), targets, 300)
+    assert abs(state.x - targets.mean(0, keepdims=True)).max() < 0.1
+
+
+def test_an_own_solver_keeps_gradient_tracking_unless_it_is_biased():
+    def averages(channel):
+        return dbo.Traits.of(with_own_solver(PROBLEM, channel)).replicas == ("x",)
+
+    C, Q, ring = dbo.channels, dbo.compressors, dbo.topology.ring(4)
+    top, half = Q.top_k(0.5), Q.cast(jnp.bfloat16)
+    feedback = C.ef14(top)
+    for channel in (
+        feedback,
+        feedback._replace(exchange=lambda *given: feedback.exchange(*given)),
+        C.ef14(Q.top_k(10_000)),
+        C.smoothed(C.ef21(Q.per_leaf(top)), 0.5),
+        C.diana(Q.random_k(0.5)),
+        C.server(downlink=Q.int8()),
+        C.server(half),
+        C.relay(ring, top),
+    ):
+        assert averages(channel), channel
+    for channel in (
+        SERVER,
+        C.server(Q.random_k(1.0), Q.per_leaf(Q.cast(jnp.float16))),
+        C.ef14(half),
+        C.relay(ring),
+        C.choco(dbo.mixing.mixer(dbo.topology.metropolis(ring)), top, 0.3),
+    ):
+        assert not averages(channel), channel

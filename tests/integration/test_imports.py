@@ -100,7 +100,8 @@ def test_each_module_imports_only_from_earlier_layers():
 
 
 def test_the_mission_does_not_import_the_applications_or_the_legacy():
-    readers = "formats", "newton_states", "plus_states", "tuples"  # of old checkpoints
+    # These read old checkpoints.
+    readers = "formats", "newton_states", "personal_states", "plus_states", "tuples"
     readers = tuple(f"dbojax._legacy.{name}" for name in readers)
     rooms = "dbojax._applications", "dbojax._legacy"
     for file in PACKAGE.rglob("*.py"):
