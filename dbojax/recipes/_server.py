@@ -5,7 +5,7 @@ All but MemFBO were published for one machine. Here a server averages each direc
 
 from __future__ import annotations
 
-from functools import partial
+from functools import partial, wraps
 
 import jax
 
@@ -73,8 +73,9 @@ def stocbio(
     inner = Phase(y=y, times=inner_steps), Phase(z=z, times=terms)
     method = compose(problem, oracles.soba(problem), *inner, Phase(x=x))
 
-    def step(key: jax.Array, state: State, batch: Tree) -> tuple:
-        return method.step(key, state._replace(z=nodes.zeros(state.z)), batch)
+    @wraps(method.step)
+    def step(key: jax.Array, state: State, batch: Tree, **mask: Tree) -> tuple:
+        return method.step(key, state._replace(z=nodes.zeros(state.z)), batch, **mask)
 
     return method._replace(step=step)
 

@@ -17,6 +17,16 @@ from dbojax.runner.history import History
 _MARKED = 2**18  # entries of a state that `mark` reads, at most
 
 
+class UntilPickled:
+    """A true value that copies keep, and that a pickle turns into False."""
+
+    def __reduce__(self) -> tuple:
+        return bool, (False,)
+
+    def __deepcopy__(self, memo: dict) -> UntilPickled:
+        return self
+
+
 def mark(key: jax.Array, state: State) -> tuple[str, str]:
     """Return digests of a run's key, and of the smallest arrays of its state."""
     leaves = [

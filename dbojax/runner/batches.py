@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import checkify
 
-from dbojax._helpers import _check, _trees
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax._pairings import rules as pairings
 from dbojax._tracing import cache as programs
 from dbojax.base import InnerBatches, State, Tree
@@ -46,13 +46,27 @@ def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
     return FromHost(batch_at)
 
 
-def for_local_steps(batches: Any, count: int | None, axis: int = 0) -> Any:
+def for_local_steps(
+    batches: Any, count: int | None, axis: int = 0, is_wrapped: bool = False
+) -> Any:
     """Let a sampler or the host give a new batch to each of ``count`` local steps.
 
     These batches are on ``axis``. A fixed batch and ``InnerBatches`` stay as they are.
+    If the step ``is_wrapped``, a warning describes the new layout.
     """
-    if count is None:
+    is_loaded = isinstance(batches, FromHost)
+    if count is None or not (is_loaded or callable(batches)):
         return batches
+    if (is_loaded or is_wrapped) and _gives_inner_batches(batches):
+        return batches
+    if is_wrapped:
+        _warnings.warn(
+            "The wrapper of `step` gets `dbo.InnerBatches(outer, inner)`. In `inner`, "
+            f"axis {axis} counts the {count} local steps or inner rounds, and axis "
+            f"{axis + 1} the nodes. If the wrapper allows for that, decorate it with "
+            "`functools.wraps(method.step)`. To get one plain minibatch for all of "
+            "them, pass the wrapper itself to `dbo.run`, in place of the method."
+        )
 
     def draw(key: jax.Array, step: Any) -> InnerBatches:
         if isinstance(batch := batches(key, step), InnerBatches):
@@ -60,10 +74,15 @@ def for_local_steps(batches: Any, count: int | None, axis: int = 0) -> Any:
         return _moved(fresh_rounds(batches, count)(key, step), axis)
 
     if isinstance(batches, FromHost):
-        is_ready = isinstance(_loaded(batches.batch_at, 0), InnerBatches)
-        load = _InnerLoader(batches.batch_at, count, axis)
-        return batches if is_ready else FromHost(load)
-    return draw if callable(batches) else batches
+        return FromHost(_InnerLoader(batches.batch_at, count, axis))
+    return draw
+
+
+def _gives_inner_batches(batches: FromHost | Callable) -> bool:
+    if isinstance(batches, FromHost):
+        return isinstance(_loaded(batches.batch_at, 0), InnerBatches)
+    first = jax.eval_shape(lambda t: batches(jax.random.key(0), t), np.int32(0))
+    return isinstance(first, InnerBatches)
 
 
 class _InnerLoader(NamedTuple):

@@ -52,6 +52,7 @@ class History(Mapping[str, np.ndarray]):
     _suspects: tuple[str, ...] = ()  # sentences about nodes with broken data
     _outliers = ""  # the nodes whose first gradients are far above the others'
     _is_stopped = False  # whether a callback ended the run as an interrupt came
+    _was_seen: object = False  # whether callbacks of this process saw the last row
 
     def __init__(self, columns: Mapping[str, Any] | None = None, num_steps: int = 0):
         self._columns: dict[str, np.ndarray] = {}  # longer than `_rows`, see `_room`

@@ -92,7 +92,8 @@ def run(
             history continues its run from ``state``, which must be the state after its
             last row. The other arguments stay the same, and ``num_steps`` may grow.
             Another state or key is a ``ValueError``. Callbacks then begin after the
-            next chunk; with a checkpoint, they first see the restored state.
+            next chunk. With a checkpoint or an unpickled history, they first see the
+            restored state, since a new process has lost what they set.
         measure: record metrics every ``measure`` steps; other rows are NaN. Within one
             process they are exact. Between processes, norms of means and consensus
             errors come from a few hundred numbers per node, and are off by about 6 %.
@@ -134,6 +135,8 @@ def run(
     with job.ending(), opened(checkpoint, bool(resume)) as directory:
         if directory is not None:
             job.restore(directory)
+        elif options.earlier and not options.earlier._was_seen:
+            job.repeat_callbacks()
         while len(job.history) < num_steps and not job.is_stopped:
             job.take_chunk(directory)
         job.examine()
@@ -160,7 +163,9 @@ class _Run:
         self.method, self.options, seeds = method, options, options.seeds
         self.key = key = key if _trees.is_key(key) else jax.random.wrap_key_data(key)
         needs = batches_of(method)
-        batches = batching.for_local_steps(batches, needs.local_steps, needs.axis)
+        batches = batching.for_local_steps(
+            batches, needs.local_steps, needs.axis, needs.is_wrapped
+        )
         step, batches = _inputs.step_of(method, batches)
         runs = step.runs if isinstance(step, SweepStep) else None
         self.callbacks = ordered(callbacks, evaluate, runs, seeds)
@@ -209,9 +214,13 @@ class _Run:
         ours = _resuming.identity_of(self.steps, self.keys, state, tree)
         self.state, fetch = None, source.fetch if source.on_host else None
         tree = directory.restore(ours, fetch, tree, self.history)
-        self.state = state = _joined.like(state, tree)
-        if len(self.history):  # callbacks may be new, or set the next learning rate
-            self._call_back(self.as_tree(state), set())
+        self.state = _joined.like(state, tree)
+        if len(self.history):
+            self.repeat_callbacks()
+
+    def repeat_callbacks(self) -> None:
+        """Show a stored state to the callbacks, which may set the next rate."""
+        self._call_back(self.as_tree(self.state), set())
 
     def take_chunk(self, directory: Any) -> None:
         """Take the steps up to the next multiple of ``every``, and call back."""
@@ -245,7 +254,7 @@ class _Run:
                 directory.save(tree, history, done, self.is_stopped)
 
     def _call_back(self, tree: State, names: set) -> None:
-        self.is_stopped = call(self.callbacks, tree, self.history, names)
+        self.is_stopped |= call(self.callbacks, tree, self.history, names)
         if self.is_remote and self.steps.changing:
             self.is_stopped = any(_sites.gather(self.is_stopped))
 
@@ -261,6 +270,7 @@ class _Run:
         """Return the state as users see it, and let the history recognize it."""
         self.state = self.as_tree(self.state)
         self.history._mark = _resuming.mark(self.key, self.state)
+        self.history._was_seen = _resuming.UntilPickled()
         return self.state
 
     @contextlib.contextmanager

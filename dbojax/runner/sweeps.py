@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -10,7 +11,7 @@ import jax.numpy as jnp
 
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import lower_level
-from dbojax._helpers._traits import declare, facts
+from dbojax._helpers._traits import declare, declared, facts
 from dbojax.base import Algorithm, State, Tree
 
 
@@ -67,6 +68,7 @@ class Needs(NamedTuple):
     local_steps: int | None
     rounds: int  # of its longest inner phase
     axis: int = 0  # of these in `InnerBatches.inner`; a sweep's runs may come first
+    is_wrapped: bool = False  # only `init` states them, so `step` may expect one batch
 
     @property
     def fresh(self) -> int | None:
@@ -77,11 +79,23 @@ class Needs(NamedTuple):
 def batches_of(method: Any) -> Needs:
     """Return the needs of a method, of a sweep, or of a step alone."""
     step, own = getattr(method, "step", method), facts(method)
+    is_wrapped = not _states_needs(step)
     if not (runs := step if isinstance(step, SweepStep) else own.sweep):
-        return Needs(own.local_steps, lower_level(method).rounds)
+        return Needs(own.local_steps, lower_level(method).rounds, is_wrapped=is_wrapped)
     found, row = [], jax.tree.map(lambda a: jnp.asarray(a)[0], runs.settings)
     jax.eval_shape(lambda row: found.append(batches_of(runs.build(row))), row)
-    return found[0]._replace(axis=int(runs.batch_axis == 0))
+    is_wrapped |= found[0].is_wrapped
+    return found[0]._replace(axis=int(runs.batch_axis == 0), is_wrapped=is_wrapped)
+
+
+def _states_needs(step: Any) -> bool:
+    """Return whether a step has the record of its batches, or names one that has."""
+    own = declared(step)
+    if own.local_steps or own.lower_level or own.sweep or isinstance(step, SweepStep):
+        return True
+    if isinstance(step, functools.partial):
+        return _states_needs(step.func)
+    return hasattr(step, "__wrapped__") and _states_needs(step.__wrapped__)
 
 
 class SweepStep(NamedTuple):

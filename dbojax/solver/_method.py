@@ -88,7 +88,8 @@ def prepared(
         raise ValueError(f"`{personal=}` does not fit this `method`, which has {has}")
     data = own_data(data) if own else data
     sampler = _sampler(build, data, batch_size, bool(keyed))
-    sampler = batches.for_local_steps(sampler, batches_of(method).fresh)
+    needs = batches_of(method)
+    sampler = batches.for_local_steps(sampler, needs.fresh, is_wrapped=needs.is_wrapped)
     return Method(method, state, data, sampler, own, "steps" in taken, bool(keyed))
 
 

@@ -3,6 +3,7 @@
 A way returns two outcomes: its own, and that of the `dbo.run` which it must equal.
 """
 
+import contextlib
 import functools
 import pickle
 import random
@@ -16,6 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 import dbojax as dbo
 from dbojax.data import samplers
@@ -286,7 +288,7 @@ def interrupted(p, **options):
             state, history = pickle.loads(pickle.dumps((stop.state, stop.history)))
             return finish(presses - 1, state=state, resume=history, donate=True)
         assert not presses, "an interrupt was lost"
-        assert seen == ([2, 2, 4, 4, 6] if options else [2, 4, 6])
+        assert seen == [2, 2, 4, 4, 6]
         return result
 
     return p.outcome(lambda: finish(2)), p.whole
@@ -298,7 +300,13 @@ def checkpoint(p):
 
 
 def wrapped_step(p):
-    return p.outcome(lambda: p.run(p.build(RATE, "method", [1]))), p.whole
+    def run():
+        is_drawn = p.parts.local_steps and p.options["feed"] != "full"
+        warns = pytest.warns(UserWarning, match="wrapper of `step`")
+        with warns if is_drawn else contextlib.nullcontext():
+            return p.run(p.build(RATE, "method", [1]))
+
+    return p.outcome(run), p.whole
 
 
 def wrapped_part(p):

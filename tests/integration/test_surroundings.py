@@ -54,17 +54,20 @@ def test_every_runner_gives_the_rounds_of_a_wrapped_step_their_batches(key):
     def sampler(key, step):
         return jax.random.normal(jax.random.fold_in(key, step), (2, 4, 1))
 
+    def warned():
+        return pytest.warns(UserWarning, match="wrapper of `step`")
+
     local = composed(SHARED, local_steps=3)
     for method, shape in (
         (dbo.sweep(lambda _: spying(local), [0, 1]), "3, 4, 1"),
         (spying(dbo.sweep(lambda _: local, [0, 1])), "2, 3, 4, 1"),
     ):
-        with pytest.raises(Seen, match=shape):
+        with warned(), pytest.raises(Seen, match=shape):
             dbo.run(method, key, method.init(*np.zeros((2, 2, 4, 1))), sampler, 1)
     phases = A.Phase(y=SHARED, z=SHARED, times=3), A.Phase(x=SHARED)
     for method in local, A.compose(PROBLEM, dbo.oracles.soba(PROBLEM), *phases):
         options = {"method": lambda _, m=method: spying(m), "batch_size": 2}
-        with pytest.raises(Seen, match="3, 4, 2"):
+        with warned(), pytest.raises(Seen, match="3, 4, 2"):
             dbo.minimize(PROBLEM, 0.0, 0.0, np.ones((4, 5)), steps=1, **options)
 
 

@@ -106,3 +106,37 @@ def test_diverging_compressed_gossip_names_gamma():
     with pytest.raises(dbo.DivergedError) as caught:
         end(composed(S.allreduce(SERVER, optax.sgd(1e30))), 30)
     assert "gamma" not in str(caught.value)
+
+
+def test_a_wrapper_of_local_steps_is_told_their_layout_and_both_remedies_work(key):
+    problem = dbo.Problem(*[lambda x, y, rows: ((y - rows) ** 2).mean()] * 2)
+    phase = Phase(S.fixed(), SHARED, S.fixed())
+    method = compose(problem, dbo.oracles.soba(problem), phase, local_steps=3)
+    rows = np.ones((4, 8)) * np.c_[[1000, 1, 1, 1]]  # site 0 measures in grams
+    sampler = dbo.data.samplers.minibatches(rows, 4)
+
+    def mean(method, batches=sampler):
+        return dbo.run(method, key, start, batches, 60)[0].y[0]
+
+    def plain(key, state, batch):
+        batch = jax.tree.map(lambda a: a.at[0].divide(1000), batch)
+        return method.step(key, state, batch)
+
+    def aware(key, state, batch):
+        inner = batch.inner.at[:, 0].divide(1000)
+        return method.step(key, state, dbo.InnerBatches(inner[0], inner))
+
+    start = method.init(np.zeros(4), np.zeros(4))
+    for batches in sampler, dbo.from_host(lambda t: rows):
+        with pytest.warns(UserWarning, match="axis 0 counts the 3 local") as said:
+            assert mean(method._replace(step=aware), batches) == pytest.approx(1)
+        assert [each.filename for each in said] == [__file__]
+    silent = (
+        mean(plain),
+        mean(method._replace(step=plain), rows),
+        mean(method._replace(step=aware), dbo.data.samplers.fresh_rounds(sampler, 3)),
+        mean(method._replace(step=functools.wraps(method.step)(aware))),
+    )
+    np.testing.assert_allclose(silent, 1, atol=1e-6)
+    for step in jax.jit(method.step), functools.partial(method.step, mask=None):
+        assert mean(method._replace(step=step)) == pytest.approx(rows.mean())

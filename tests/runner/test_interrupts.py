@@ -1,5 +1,7 @@
 """An interrupt keeps the state and the history, from which a run continues."""
 
+import copy
+import pickle
 import signal
 import threading
 import time
@@ -172,3 +174,29 @@ def test_a_run_that_resumes_in_the_handler_stops_again_and_repeats_no_callback()
         )
     _, history = dbo.run(walk, KEY, stop.state, sampler, 50, resume=stop.history)
     assert (seen, len(history)) == ([10, 20], 20)  # the `Stop` is not lost
+
+
+@pytest.mark.parametrize("options", [{}, {"seeds": 2, "donate": True}])
+def test_callbacks_first_see_the_state_of_a_stored_history(options):
+    def program(state, steps, resume=True):
+        rate, seen = [1.0], []
+
+        def halve(state, history):
+            rate[0] = 0.5 ** (len(history) // 2)
+            seen.append(len(history))
+
+        def step(key, state, batch):
+            return state + rate[0], {"sum": state}
+
+        own = options | {"every": 2, "callbacks": [halve], "evaluate": float}
+        return *dbo.run(
+            step, KEY, np.array(state), (), steps, resume=resume, **own
+        ), seen
+
+    state, history, _ = program(0.0, 4)
+    last, whole, seen = program(state, 6, pickle.loads(pickle.dumps(history)))
+    assert seen == [4, 6]
+    np.testing.assert_array_equal(last, 3.5)
+    np.testing.assert_array_equal(whole["score"], program(0.0, 6)[1]["score"])
+    for kept in history, copy.copy(history), copy.deepcopy(history):
+        assert program(state, 6, kept)[2] == [6]

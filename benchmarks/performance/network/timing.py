@@ -47,6 +47,7 @@ def traffic(metrics: Any) -> dbo.Traffic:
 def without_metrics(method: dbo.Algorithm) -> dbo.Algorithm:
     """Keep only the count of the bytes, since the baselines have no other metrics."""
 
+    @functools.wraps(method.step)
     def step(key: jax.Array, state: Any, batch: Any) -> Any:
         state, metrics = method.step(key, state, batch)
         return state, {"traffic": traffic(metrics)}

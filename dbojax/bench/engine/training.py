@@ -164,13 +164,14 @@ class Trainer(Shared):
         instance, steps = run.instance, steps or self.steps(run)
         program = self.program(run, steps)
         fresh = program.needs.fresh
+        is_wrapped = bool(fresh) and program.needs.is_wrapped
 
         def sampler() -> Traced:
             batches = self.method.batches(instance.task, self.batch_size)
-            batches = batching.for_local_steps(batches, fresh)
+            batches = batching.for_local_steps(batches, fresh, is_wrapped=is_wrapped)
             return programs.drawing(batches, steps, self.setting.mesh)
 
-        kind = "draw", self.method.indexed, self.batch_size, steps, fresh
+        kind = "draw", self.method.indexed, self.batch_size, steps, fresh, is_wrapped
         draw, start = instance.derived(kind, sampler), self._start(instance)[0]
         method = program.traced(run.sizes, start, draw.results)
         return _Parts(*method, draw, instance.scorer.traced(method[-1].results))
