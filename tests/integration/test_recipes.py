@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
+from dbojax.runner.sweeps import batches_of
 from dbojax.testing import check_method
 from examples.recipes import graph, one_level, personal, server
 from examples.recipes.setting import setting
@@ -261,3 +262,63 @@ def test_the_benchmark_takes_them_by_path(task, names):
     )
     for outcome in dbo.bench.run(experiment).comparisons[0].outcomes:
         assert outcome.mean("test_loss") < outcome.untrained[0]["test_loss"] - 0.01
+
+
+# The positional arguments that the files of `examples/recipes/` took in 5698c506.
+POSITIONAL = {
+    "lead_penalty": "penalty",
+    "sldbo": "radius",
+    "dsgda_gt": "penalty inner_steps",
+    "sun_dsbo": "penalty smoothing growth",
+    "vrdbo": "terms rate",
+    "motef": "average",
+    "lead": "rate",
+    "dasha": "momentum",
+    "econtrol": "feedback",
+    "dm_hsgd": "rate",
+    "lopa": "average",
+    "interact": "terms",
+    "diamond": "terms delay",
+    "duet": "ridge power",
+    "amigo": "inner_steps",
+    "stocbio": "inner_steps terms",
+    "f2sa": "penalty increase inner_steps",
+    "srba": "period rows",
+    "memfbo": "penalty local_steps",
+}
+
+
+def test_builders_take_their_options_by_position():
+    s = setting(dbo.tasks.quadratic(n=4, dx=2, dy=3).problem, 4, 0.1, 0.2)
+    for name, recipe in RECIPES.items():
+        usual = inspect.signature(recipe.factory).parameters
+        options = {k: 2 * usual[k].default for k in POSITIONAL.get(name, "").split()}
+        method = recipe.build(s, *options.values())
+        assert all(f"{k}={v}" in repr(method) for k, v in options.items()), method
+        assert not batches_of(method).is_wrapped
+        with pytest.raises(TypeError, match="has the options"):
+            recipe.build(s, *options.values(), 1)
+
+
+def test_the_helpers_of_the_example_files_build_their_parts():
+    task, v = dbo.tasks.quadratic(n=4, dx=2, dy=3), jnp.ones((4, 3))
+    s = setting(task.problem, 4, 0.1, 0.2)
+    for moves, sizes in (
+        (graph.moves(s, graph.step_then_mix), (0.1, 0.2)),
+        (server.moves(s), (0.1, 0.2)),
+        (personal.moves(s, lambda t: 0.5), (0.05, 0.1)),
+    ):
+        for move, size in zip(moves, sizes, strict=True):
+            np.testing.assert_allclose(
+                move.update(KEY, v, v, move.init(v))[0], 1 - size
+            )
+    sent, traffic = one_level.published(s, KEY, v)
+    assert (sent.own.tolist(), traffic.message) == (v.tolist(), v[0].nbytes)
+
+    def build(s):
+        y = dbo.strategies.allreduce(dbo.channels.server(), one_level.sgd(s))
+        return one_level.minimizing(s, y)
+
+    entry = one_level.OnServer("SGD", build)
+    assert (entry.network, entry.bilevel) == ("server", False)
+    check_method(lambda p: entry.build(setting(p, 6, 0.0, 0.05)), kind="single_level")
