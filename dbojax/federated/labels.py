@@ -26,11 +26,7 @@ __all__ = ["WHOLE", "Axis", "parse"]
 WHOLE = "_"  # label of an axis that is never cut
 _WORD = re.compile(r"(?:([1-9]\d*)\*)?([^*]+)(?:\*([1-9]\d*))?")
 
-
-class Derived(str):
-    """A label that we derived from a model, whose axes are thus in flax's order."""
-
-    __slots__ = ()
+Derived = str  # pickles of dbojax 0.10 look for the type of their labels here
 
 
 class Axis(NamedTuple):
@@ -64,6 +60,22 @@ def parse(label: str) -> list[Axis]:
         return Axis(group, int(repeats) if repeats else None, int(span or 1))
 
     return [axis(word) for word in label.split()]
+
+
+def have_known_order(labels: Tree) -> bool:
+    """Return whether all kernels are labeled as ours, which are (inputs, outputs).
+
+    ``Model.labels`` names a group ``layer:units``, and ``representation.dense`` names
+    those of a leaf ``kernel`` h0, h1, and so on. Unlike a type, names survive any file.
+    """
+
+    def is_known(path: tuple, label: str) -> bool:
+        is_kernel = jax.tree_util.keystr(path[-1:], simple=True) == "kernel"
+        ours = r"_|.*:\d+|h\d+" if is_kernel else r"_|.*:\d+"
+        axes = parse(label)
+        return len(axes) < 2 or all(re.fullmatch(ours, axis.group) for axis in axes)
+
+    return jax.tree.all(jax.tree.map_with_path(is_known, labels))
 
 
 def rows_as_units(x: Tree, y: Tree) -> tuple[Tree, Tree]:

@@ -12,7 +12,7 @@ from dbojax._helpers import _check, _printing, _warnings
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Algorithm, Compressor, Problem, Tree
 from dbojax.federated._rescaling import hidden_groups
-from dbojax.federated.labels import WHOLE, Derived, parse
+from dbojax.federated.labels import WHOLE, have_known_order, parse
 from dbojax.federated.rabo import rafbo
 from dbojax.federated.settings import RafboPlus
 from dbojax.hypergradients._bounds import Bounds
@@ -136,7 +136,7 @@ def _rescales(labels: tuple[Tree, Tree]) -> bool:
             "`rescale=False` keeps this rule."
         )
         return False
-    if not all(isinstance(label, Derived) for label in of_x + of_y):
+    if not have_known_order(labels):
         _warnings.warn(
             "The sub-models are rescaled as a network whose kernels are (inputs, "
             'outputs), which is wrong for any other order. Pass `rescale="io"` '

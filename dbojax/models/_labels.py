@@ -12,7 +12,7 @@ import jax.numpy as jnp
 
 from dbojax._helpers import _warnings
 from dbojax.base import Tree
-from dbojax.federated.labels import WHOLE, Axis, Derived, parse
+from dbojax.federated.labels import WHOLE, Axis, parse
 from dbojax.models._layers import HEADS, IN, OUT, Adapter, at, unchanged
 from dbojax.models._wiring import OUTPUTS, Edge, Port, Wiring, trace
 
@@ -161,7 +161,7 @@ def _labels(params: Tree, wiring: Wiring, axes: dict[Port, Axis]) -> Tree:
     def label(keys, leaf):
         last = ports.get(tuple(key.key for key in keys), [])
         words = [str(axes.get(port, WHOLE)) for port in last]
-        return Derived(" ".join([WHOLE] * (leaf.ndim - len(words)) + words))
+        return " ".join([WHOLE] * (leaf.ndim - len(words)) + words)
 
     return jax.tree.map_with_path(label, params)
 

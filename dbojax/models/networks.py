@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import jax
+import jax.numpy as jnp
 
 from dbojax._helpers import _check
 from dbojax.models.convolution import conv_by_patches
@@ -91,7 +92,8 @@ class ResNet(nn.Module):
         image_shape: (height, width, channels), if the examples are flat rows.
         batch_norm: normalize each channel over the batch instead, also in the
             shortcuts, and drop the biases of the convolutions. Test batches use their
-            own statistics too, so they must be large and shuffled.
+            own statistics too, so they must be large and shuffled. For sites of
+            unequal size, also pass ``batch.mask`` in each call.
 
     References:
         He, Zhang, Ren and Sun (2016), arXiv:1512.03385, section 4.2.
@@ -104,14 +106,20 @@ class ResNet(nn.Module):
     batch_norm: bool = dataclasses.field(default=False, kw_only=True)
 
     @nn.compact
-    def __call__(self, inputs: jax.Array) -> jax.Array:
-        """Return features or logits, with one row per image."""
+    def __call__(self, inputs: jax.Array, mask: jax.Array | None = None) -> jax.Array:
+        """Return features or logits, with one row per image.
+
+        Args:
+            inputs: a batch of images.
+            mask: a number for each image; batch statistics leave out those with zero.
+        """
         images = _images(inputs, self.image_shape)
-        hidden = nn.relu(_normalized(images, self.batch_norm, self.widths[0], 3))
+        mask = None if mask is None else _counted(mask, len(images))
+        hidden = nn.relu(_normalized(images, mask, self.batch_norm, self.widths[0], 3))
         for stage, width in enumerate(self.widths):
             for block in range(self.blocks):
                 downsample = stage > 0 and block == 0
-                hidden = _Block(width, downsample, self.batch_norm)(hidden)
+                hidden = _Block(width, downsample, self.batch_norm)(hidden, mask)
         return _head(hidden.mean((1, 2)), self.classes)
 
 
@@ -123,13 +131,13 @@ class _Block(nn.Module):
     batch_norm: bool
 
     @nn.compact
-    def __call__(self, inputs: jax.Array) -> jax.Array:
+    def __call__(self, inputs: jax.Array, mask: jax.Array | None) -> jax.Array:
         stride = 2 if self.downsample else 1
-        hidden = nn.relu(_normalized(inputs, self.batch_norm, self.width, 3, stride))
-        hidden = _normalized(hidden, self.batch_norm, self.width, 3)
+        hidden = _normalized(inputs, mask, self.batch_norm, self.width, 3, stride)
+        hidden = _normalized(nn.relu(hidden), mask, self.batch_norm, self.width, 3)
         shortcut = inputs
         if self.downsample and self.batch_norm:
-            shortcut = _normalized(inputs, True, self.width, 1, stride)
+            shortcut = _normalized(inputs, mask, True, self.width, 1, stride)
         elif self.downsample:
             shortcut = _conv(self.width, 1, stride)(inputs)
         return nn.relu(hidden + shortcut)
@@ -142,13 +150,30 @@ def _conv(width: int, size: int, stride: int = 1, bias: bool = True) -> nn.Conv:
 
 
 def _normalized(
-    images: jax.Array, batch_norm: bool, width: int, size: int, stride: int = 1
+    images: jax.Array,
+    mask: jax.Array | None,
+    batch_norm: bool,
+    width: int,
+    size: int,
+    stride: int = 1,
 ) -> jax.Array:
     """Convolve, then normalize each channel over the batch, or each image."""
     hidden = _conv(width, size, stride, bias=not batch_norm)(images)
-    if batch_norm:
-        return nn.BatchNorm(use_running_average=False)(hidden)
-    return nn.GroupNorm(num_groups=1)(hidden)
+    if not batch_norm:
+        return nn.GroupNorm(num_groups=1)(hidden)
+    hidden = nn.BatchNorm(use_running_average=False)(hidden, mask=mask)
+    # Nothing normalizes the padding, which could grow from layer to layer.
+    return hidden if mask is None else jnp.where(mask, hidden, 0)
+
+
+def _counted(mask: jax.Array, count: int) -> jax.Array:
+    """Return which images enter the statistics; all at an empty site, to avoid NaN."""
+    mask = jnp.asarray(mask) != 0
+    _check.that(
+        mask.shape == (count,),
+        f"`mask` needs an entry for each of {count} images, got shape {mask.shape}.",
+    )
+    return (mask | ~mask.any())[:, None, None, None]
 
 
 def _halved(images: jax.Array) -> jax.Array:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +19,7 @@ from dbojax.data.datasets import Samples, Shards
 from dbojax.data.padding import masked_mean
 from dbojax.data.samplers import minibatches
 from dbojax.tasks._batches import in_batches
-from dbojax.tasks.representation import mlp, start
+from dbojax.tasks.representation import is_mlp, mlp, start, without_padding
 from dbojax.tasks.task import Task, at_mean
 
 __all__ = [
@@ -87,11 +88,19 @@ def _standardized(shards: Shards) -> tuple[Shards, float]:
 
 def _linear(shards: Shards, intercept: bool) -> tuple[Tree, Callable, Callable]:
     """Return a linear model's start, its outputs, and its regularized weights."""
-    if shards.num_classes and not intercept:
-        y0 = jnp.zeros((shards.train.inputs.shape[-1], shards.num_classes))
-        return y0, lambda x, y, inputs: inputs @ y, lambda y: y
     _, head, network = _network(shards, None, 0)
-    return head, lambda x, y, inputs: network((), y, inputs), lambda y: y["kernel"]
+    if intercept or not shards.num_classes:
+        return head, network, lambda y: y["kernel"]
+    return (
+        head["kernel"],
+        lambda x, y, inputs, mask=None: _flat(inputs) @ y,
+        lambda y: y,
+    )
+
+
+def _flat(inputs: Any) -> Any:
+    """Return one row for each example, which may be an image."""
+    return inputs if len(inputs.shape) == 2 else inputs.reshape(len(inputs), -1)
 
 
 def _penalized(head: Tree, classes: int, intercept: bool) -> Tree:
@@ -105,7 +114,9 @@ def _task(
     losses, classes = _losses_of(shards), shards.num_classes
 
     def upper(x, y, batch):
-        return masked_mean(losses(logits(x, y, batch.inputs), batch), batch.mask)
+        return masked_mean(
+            losses(logits(x, y, batch.inputs, batch.mask), batch), batch.mask
+        )
 
     batch = Batch(upper=shards.validation, lower=shards.train)
 
@@ -205,7 +216,7 @@ def coefficient_tuning(
         Gao, Gu and Thai (2023), AISTATS, PMLR 206, equation (19).
     """
     shards, variance = _standardized(_distributed(shards, ridge, regression=True))
-    d, c = shards.train.inputs.shape[-1], shards.num_classes
+    d, c = math.prod(shards.train.inputs.shape[2:]), shards.num_classes
     shards = shards._replace(train=_corrupted(shards.train, c, corruption, seed)[0])
     (y0, logits, weights), losses = _linear(shards, intercept), _losses_of(shards)
 
@@ -213,7 +224,7 @@ def coefficient_tuning(
         penalty = (
             ridge / (max(c, 1) * d) * jnp.sum(jnp.exp(x)[:, None] * weights(y) ** 2)
         )
-        each = losses(logits(x, y, batch.inputs), batch)
+        each = losses(logits(x, y, batch.inputs, batch.mask), batch)
         return masked_mean(each, batch.mask) + penalty
 
     return _task(logits, lower, jnp.zeros(d), y0, shards, variance=variance)
@@ -309,7 +320,9 @@ def hyper_cleaning(
     wrong_ids, true_ids = np.flatnonzero(wrong), np.flatnonzero(~wrong)
 
     def lower(x, y, batch):
-        each = jax.nn.sigmoid(x[batch.ids]) * losses(logits(x, y, batch.inputs), batch)
+        each = jax.nn.sigmoid(x[batch.ids]) * losses(
+            logits(x, y, batch.inputs, batch.mask), batch
+        )
         return masked_mean(each, batch.mask) + ridge * jnp.sum(weights(y) ** 2)
 
     def recovery(x):
@@ -366,7 +379,7 @@ def hyper_representation(
     def lower(x, y, batch):
         weights = jax.tree.leaves(_penalized(y, classes, intercept))
         penalty = 0.5 * ridge * sum(jnp.sum(leaf**2) for leaf in weights)
-        each = losses(logits(x, y, batch.inputs), batch)
+        each = losses(logits(x, y, batch.inputs, batch.mask), batch)
         return masked_mean(each, batch.mask) + penalty
 
     return _task(logits, lower, x0, y0, shards, variance=variance)
@@ -416,13 +429,13 @@ def supervised(
         head = {k: v + rng.uniform(-bound, bound, v.shape) for k, v in head.items()}
     losses, classes = _losses_of(shards), shards.num_classes
 
-    def logits(x, y, inputs):
-        return network(y["backbone"], y["head"], inputs)
+    def logits(x, y, inputs, mask=None):
+        return network(y["backbone"], y["head"], inputs, mask)
 
     def lower(x, y, batch):
         weights = y["backbone"], _penalized(y["head"], classes, intercept)
         penalty = 0.5 * ridge * optax.tree.norm(weights, squared=True)
-        each = losses(logits(x, y, batch.inputs), batch)
+        each = losses(logits(x, y, batch.inputs, batch.mask), batch)
         return masked_mean(each, batch.mask) + penalty
 
     y0 = {"backbone": params, "head": head}
@@ -446,14 +459,24 @@ def _centered(shards: Shards) -> Shards:
 def _network(shards: Shards, backbone: Any, seed: int) -> tuple[Tree, Tree, Callable]:
     """Return a backbone's parameters, a head of zeros, and the function of both."""
     shape, c = shards.train.inputs.shape[2:], shards.num_classes or 1
+    if is_flat := backbone is None or is_mlp(backbone):
+        shape = (math.prod(shape),)
     if backbone is None:
         params, apply, width = (), None, shape[-1]
     else:
         params, apply = start(backbone, shape, seed)
-        width = jax.eval_shape(apply, params, jnp.zeros((1, *shape))).shape[-1]
+        found = jax.eval_shape(apply, params, jnp.zeros((1, *shape))).shape
+        _check.that(
+            len(found) <= 2,
+            f"`backbone` must return one row of features for each example, got {found} "
+            f"for {(1, *shape)}. Flatten or pool in it, as `dbo.models.MLP` does.",
+        )
+        width = found[-1]
 
-    def logits(params, head, inputs):
-        features = inputs if apply is None else apply(params, _dense(inputs))
+    def logits(params, head, inputs, mask=None):
+        features = _flat(inputs) if is_flat else inputs
+        if apply is not None:
+            features = without_padding(apply, params, _dense(features), mask)
         return features @ head["kernel"] + head["bias"][None]
 
     return params, {"kernel": jnp.zeros((width, c)), "bias": jnp.zeros(c)}, logits

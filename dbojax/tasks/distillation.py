@@ -57,8 +57,8 @@ def condensation(
     labels = np.tile(np.arange(shards.num_classes), per_class)
     shape = len(labels), *shards.train.inputs.shape[2:]
 
-    def logits(x, y, inputs):
-        return network(y["backbone"], y["head"], inputs)
+    def logits(x, y, inputs, mask=None):
+        return network(y["backbone"], y["head"], inputs, mask)
 
     def lower(x, y, batch):
         del batch

@@ -70,24 +70,24 @@ def loss_tuning(
         keep = rng.random(samples.mask.shape) < kept[np.asarray(samples.labels)]
         return samples._replace(mask=jnp.where(keep, samples.mask, False))
 
-    def logits(y, samples):
-        return network(y["backbone"], y["head"], samples.inputs)
+    def logits(y, inputs, mask=None):
+        return network(y["backbone"], y["head"], inputs, mask)
 
     def upper(x, y, batch):
         del x
         losses = optax.softmax_cross_entropy_with_integer_labels(
-            logits(y, batch), batch.labels
+            logits(y, batch.inputs, batch.mask), batch.labels
         )
         return masked_mean(weights[batch.labels] * losses, batch.mask)
 
     def lower(x, y, batch):
         scale, offset = 2 * jax.nn.sigmoid(x["scale"]), x["offset"]
-        adjusted = scale[None] * logits(y, batch) + offset[None]
+        adjusted = scale[None] * logits(y, batch.inputs, batch.mask) + offset[None]
         return cross_entropy(adjusted, batch) + ridge / 2 * optax.tree.vdot(y, y)
 
     def score(x, y, batch, test):
         validation = jax.vmap(upper, (None, None, 0))(x, y, batch.upper)
-        outputs = in_batches(lambda a: logits(y, test._replace(inputs=a)), test.inputs)
+        outputs = in_batches(functools.partial(logits, y), test.inputs)
         return {
             "validation_loss": validation.mean(),
             "test_loss": cross_entropy(outputs, test),

@@ -13,7 +13,7 @@ from dbojax.base import Batch, Problem, Tree
 from dbojax.data import Samples, episodes, masked_mean
 from dbojax.tasks._batches import BATCH, in_batches
 from dbojax.tasks.classification import accuracy, cross_entropy
-from dbojax.tasks.representation import affine, mlp, start
+from dbojax.tasks.representation import affine, mlp, start, without_padding
 from dbojax.tasks.task import Task, at_mean
 
 __all__ = ["few_shot"]
@@ -86,14 +86,17 @@ def few_shot(
     )
     x0, network = start(mlp() if backbone is None else backbone, tuple(shape), seed)
 
-    def features(x: Tree, inputs: jax.Array) -> jax.Array:
-        raw = network(x, inputs.reshape(-1, *shape))
+    def features(
+        x: Tree, inputs: jax.Array, mask: jax.Array | None = None
+    ) -> jax.Array:
+        mask = None if mask is None else mask.repeat(inputs.shape[1])
+        raw = without_padding(network, x, inputs.reshape(-1, *shape), mask)
         standard = jax.nn.standardize(raw, variance=raw.var(-1, keepdims=True))
         unit = standard / raw.shape[-1] ** 0.5
         return _LENGTH * unit.reshape(*inputs.shape[:2], -1)
 
     def upper(x, y, batch):  # row k of a batch has the examples of its class k
-        logits = affine(_columns(y, batch), features(x, batch.inputs))
+        logits = affine(_columns(y, batch), features(x, batch.inputs, batch.mask))
         logits = jnp.where(batch.mask[None, None] > 0, logits, -1e9)
         own = jnp.diagonal(jax.nn.log_softmax(logits), axis1=0, axis2=2)
         return masked_mean(-own.mean(0), batch.mask)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -10,9 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from dbojax import models
 from dbojax._helpers._check import require
 from dbojax.base import Tree
-from dbojax.federated.labels import Derived
 from dbojax.models import Model, from_flax
 
 __all__ = ["Backbone", "affine", "as_backbone", "dense", "dense_layer", "mlp", "start"]
@@ -38,7 +40,7 @@ def dense(d: int, widths: tuple[int, ...] = (64, 32)) -> Backbone:
     .. math:: a_l = \max\{a_{l-1} W_l + b_l, 0\}
 
     Args:
-        d: number of input features.
+        d: number of input features. Images with d entries are flattened.
         widths: of the layers. The units of layer l are the group ``h<l>``.
 
     Returns:
@@ -62,20 +64,21 @@ def dense(d: int, widths: tuple[int, ...] = (64, 32)) -> Backbone:
         return list(map(dense_layer, keys, [d, *widths], widths))
 
     def features(x, inputs):
+        inputs = _as_rows(inputs, d)
         for layer in x:
             inputs = jax.nn.relu(affine(layer, inputs))
         return inputs
 
     groups = ["_", *(f"h{layer}" for layer in range(len(widths)))]
     labels = [
-        {"kernel": Derived(f"{before} {own}"), "bias": own}
+        {"kernel": f"{before} {own}", "bias": own}
         for before, own in itertools.pairwise(groups)
     ]
     return Backbone(init, features, labels, _head_labels(groups[-1]))
 
 
 def _head_labels(features: str) -> Tree:
-    return {"kernel": Derived(f"{features} _"), "bias": "_"}
+    return {"kernel": f"{features} _", "bias": "_"}
 
 
 def dense_layer(key: jax.Array, d: int, width: int) -> Tree:
@@ -123,7 +126,10 @@ def as_backbone(module: Any, d: int | tuple[int, ...]) -> Backbone:
     labels, features = model.backbone_labels()
     head = _head_labels(features)
     return Backbone(
-        lambda key: _floats(_model(module, d, key).params), model.apply, labels, head
+        lambda key: _floats(_model(module, d, key).params),
+        _features(module, model, d),
+        labels,
+        head,
     )
 
 
@@ -136,7 +142,50 @@ def start(backbone: Any, d: int | tuple[int, ...], seed: int) -> tuple[Tree, Cal
     if isinstance(backbone, Backbone):
         return backbone.init(jax.random.key(seed)), backbone.features
     model = _model(backbone, d, jax.random.key(seed))
-    return _floats(model.params), model.apply
+    return _floats(model.params), _features(backbone, model, d)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Features:
+    """The forward pass of a flax module."""
+
+    model: Model
+    d: int | tuple[int, ...]
+    takes_mask: bool
+
+    def __call__(
+        self, params: Tree, inputs: jax.Array, *more: Tree, key: jax.Array | None = None
+    ) -> jax.Array:
+        return self.model.apply(params, _as_rows(inputs, self.d), *more, key=key)
+
+
+def _features(module: Any, model: Model, d: int | tuple[int, ...]) -> _Features:
+    return _Features(model, d, type(module) is models.ResNet and module.batch_norm)
+
+
+def without_padding(
+    features: Callable, params: Tree, inputs: jax.Array, mask: jax.Array | None
+) -> jax.Array:
+    """Compute features, and keep padding out of the batch statistics of our ResNet."""
+    if isinstance(features, _Features) and features.takes_mask:
+        return features(params, inputs, mask)
+    return features(params, inputs)
+
+
+def is_mlp(backbone: Any) -> bool:
+    """Return whether a backbone is an :func:`mlp`, which reads only the last axis."""
+    if isinstance(backbone, Backbone):
+        return False
+    linen = require("flax.linen", "A backbone")
+    return isinstance(backbone, linen.Sequential) and all(
+        layer is linen.relu or type(layer) is linen.Dense for layer in backbone.layers
+    )
+
+
+def _as_rows(inputs: jax.Array, d: int | tuple[int, ...]) -> jax.Array:
+    """Flatten images of d entries, for a network that was built for d features."""
+    is_image = inputs.ndim > 2 and math.prod(inputs.shape[1:]) == d != inputs.shape[-1]
+    return inputs.reshape(len(inputs), -1) if is_image else inputs
 
 
 def _model(module: Any, d: int | tuple[int, ...], key: jax.Array) -> Model:

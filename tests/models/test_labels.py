@@ -5,7 +5,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from flax import nnx
+import yaml
+from flax import nnx, serialization
 
 import dbojax as dbo
 from dbojax.federated import submodels
@@ -192,3 +193,23 @@ def test_recurrent_layers_are_cut_by_the_entries_of_their_state(kind, cell):
         part, _ = narrowed(model, labels)
         grads = jax.grad(lambda p: model.apply(p, tokens).sum())
         assert jax.eval_shape(grads, part)["embed"]["embedding"].shape == (7, 2)
+
+
+def test_stored_labels_are_plain_strings_whose_order_is_still_known():
+    model = dbo.models.from_flax(dbo.models.MLP((4,), classes=2), jnp.ones((1, 3)))
+    backbones = dbo.tasks.representation
+    problem = dbo.Problem(*[lambda x, y, batch: 0.0] * 2)
+    options = {"capacities": [1, 0.5], "upper_step": 0.1, "lower_step": 0.1}
+    for labels in (
+        dbo.models.split(model.labels(), "head"),
+        backbones.dense(3)[2:],
+        backbones.as_backbone(dbo.models.CNN((2,)), (4, 4, 1))[2:],
+    ):
+        assert (
+            serialization.from_bytes(labels, serialization.to_bytes(labels)) == labels
+        )
+        stored = tuple(yaml.safe_load(yaml.safe_dump(labels)))
+        dbo.federated.rafbo_plus(problem, labels=stored, **options)  # no warning
+    for own in ({"weight": "h0 _"}, {"weight": "_ h0"}), ({"kernel": "_ a"}, "a _"):
+        with pytest.warns(UserWarning, match="wrong for any other order"):
+            dbo.federated.rafbo_plus(problem, labels=own, **options)
