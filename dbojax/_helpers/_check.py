@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import inspect
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from numbers import Number
 from typing import Any
@@ -156,13 +157,29 @@ def takes_mask(channel: Channel, name: str) -> None:
         ) from None
 
 
+def is_sparse(node: Any) -> bool:
+    """Return whether a node of a tree is a BCOO or a BCSR, without importing them."""
+    sparse = sys.modules.get("jax.experimental.sparse")
+    return sparse is not None and isinstance(node, sparse.BCOO | sparse.BCSR)
+
+
+def has_sparse(tree: Tree) -> bool:
+    """Return whether a tree holds one of JAX's sparse matrices."""
+    return any(map(is_sparse, jax.tree.leaves(tree, is_sparse)))
+
+
 def stacked(tree: Tree, name: str, n: int | None = None, axis: int = 0) -> int:
     """Check that all leaves have ``n`` nodes, or the same number; return it."""
     shapes = jax.tree.map(jnp.shape, tree)
     lengths = {jnp.shape(leaf)[axis : axis + 1] for leaf in jax.tree.leaves(tree)}
     wanted = f"`{name}` needs {n or 'equally many'} nodes on axis {axis} of every leaf"
     good = lengths <= {(n,)} if n else len(lengths) == 1 and () not in lengths
-    that(good, f"{wanted}; got shapes {shapes}. Write `dbo.replicate(value, n)`.")
+    advice = "Write `dbo.replicate(value, n)`."
+    if not good and has_sparse(tree):
+        advice += (
+            " The nodes of a sparse matrix need a batch axis, as with `n_batch=1`."
+        )
+    that(good, f"{wanted}; got shapes {shapes}. {advice}")
     return n or lengths.pop()[0]
 
 

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
 import operator
@@ -64,6 +65,11 @@ def floating(tree: Tree, name: str) -> Tree:
     advice = "Convert it with `.astype(jnp.float32)`, and keep integers in the batch."
     if any(map(is_key, jax.tree.leaves(tree))):
         advice = "For a model with dropout, use `dbo.models.from_flax(...).params`."
+    elif others and any(map(jnp.iscomplexobj, jax.tree.leaves(tree))):
+        advice = (
+            "Pass a complex v as the pair `(v.real, v.imag)`, and join the two with "
+            "`jax.lax.complex` in the objectives."
+        )
     _check.that(
         not others,
         f"`{name}` must hold floating-point arrays; got {others}. {advice}",
@@ -297,7 +303,25 @@ def is_abstract(tree: Tree) -> bool:
 
 def first(tree: Tree) -> Tree:
     """Return the first row of each leaf."""
-    return jax.tree.map(lambda leaf: leaf[0], tree)
+    return refitted(jax.tree.map(lambda leaf: leaf[0], tree))
+
+
+def refitted(tree: Tree) -> Tree:
+    """Give JAX's sparse matrices the batch axes that their leaves now have.
+
+    Their shape is static, so ``tree.map``, ``scan`` and ``shard_map`` leave it stale.
+    """
+
+    def refit(node: Any) -> Any:
+        if not _check.is_sparse(node):
+            return node
+        new, own = copy.copy(node), node.n_sparse + node.n_dense
+        new.shape = node.data.shape[: node.n_batch] + node.shape[node.ndim - own :]
+        return new
+
+    if not _check.has_sparse(tree):
+        return tree
+    return jax.tree.map(refit, tree, is_leaf=_check.is_sparse)
 
 
 def as_row(tree: Tree) -> Tree:
@@ -412,8 +436,8 @@ def by_row(f: Callable, *args: Tree) -> Tree:
     This is traced in less time, and a TPU is much faster on (d,) than on (1, d).
     """
     if {len(leaf) for leaf in jax.tree.leaves(args)} != {1}:
-        return jax.vmap(f)(*args)
-    result = f(*jax.tree.map(lambda leaf: leaf[0], args))
+        return jax.vmap(f)(*refitted(args))
+    result = f(*first(args))
     return jax.tree.map(lambda leaf: jnp.asarray(leaf)[None], result)
 
 

@@ -116,6 +116,7 @@ def _gradient_norms(objective: Any, x: Tree, y: Tree, stacked: Tree) -> jax.Arra
     """Return each node's norm in y: 0 if it is empty, NaN if anything is not finite."""
 
     def of_node(samples: Tree) -> jax.Array:
+        samples = _trees.refitted(samples)
         found = jax.value_and_grad(objective, (0, 1))(x, y, unweighted(samples))
         parts = filter(is_padded, jax.tree.leaves(samples, is_padded))
         has_rows = jnp.array([part.mask.any() for part in parts], bool).all()

@@ -38,7 +38,8 @@ def shards(
 
     Args:
         upper: the data of each node for the upper loss: any tree of arrays whose first
-            axis counts the samples, e.g. ``(inputs, targets)``.
+            axis counts the samples, e.g. ``(inputs, targets)``. SciPy's sparse matrices
+            become dense.
         lower: the same for the lower loss.
         by_size: weight nodes by their number of samples, so that all samples count
             equally. By default, all nonempty nodes have the same weight. A weight
@@ -205,7 +206,8 @@ def _check_mean(name: str, loss: Callable[[Shard], jax.Array], data: Shard) -> N
             np.allclose(loss(few), loss(same), rtol=1e-4),
             f"`problem.{name}` depends on padded samples, which fill up the smaller "
             "nodes. Write `batch.mean(losses)`, with one loss per sample, instead of "
-            "`jnp.mean(losses)`.",
+            "`jnp.mean(losses)`. Other statistics over the samples, such as those of "
+            "batch normalization, need `batch.mask != 0` as their mask.",
         )
 
 

@@ -37,6 +37,11 @@ _SORTED = 256
 def _mask(samples: Tree, batch_size: int, axes: int = 2) -> Any:
     """Return the mask of a data set, False for padding; all True if it has none."""
     _check.count(batch_size, "batch_size", "samples")
+    _check.that(
+        not _check.has_sparse(samples),
+        "A sampler cannot draw rows of a BCOO or a BCSR. Pass the full batch, or "
+        "`dbo.data.SparseRows.stack(matrices)` with a SciPy matrix for each node.",
+    )
     got = {np.shape(leaf)[:axes] for leaf in jax.tree.leaves(samples, _is_sparse)}
     good = len(got) == 1 and len(min(got)) == axes
     _check.that(good, f"All leaves must begin with the same {axes} axes, got {got}.")

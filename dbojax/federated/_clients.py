@@ -163,7 +163,8 @@ def at_clients(
                 return work(client, shared, own)
 
         try:
-            return jax.vmap(one)(slots.clients, slots.kept, *slots.read(rows))
+            data, own = _trees.refitted(slots.read(rows))
+            return jax.vmap(one)(slots.clients, slots.kept, data, own)
         except Exception as error:  # of a user's objective; it is raised again
             if round_.local.extracted and slots.kept:
                 units = round_.channel.fleet.levels[number].kept

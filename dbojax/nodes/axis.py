@@ -371,4 +371,5 @@ def common(start: Tree) -> Tree:
 
 def one(tree: Tree) -> Tree:
     """Return the shapes and dtypes of one node's slice of a stacked tree."""
-    return jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape[1:], a.dtype), tree)
+    shapes = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape[1:], a.dtype), tree)
+    return _trees.refitted(shapes)

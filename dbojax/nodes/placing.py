@@ -455,7 +455,10 @@ def unload(tree: Tree) -> dict[int, Tree]:
         for own, length in zip(map(_held_rows, leaves), lengths, strict=True)
     ]
     held = sorted(set(range(n)).intersection(*rows))
-    return {node: structure.unflatten([own[node] for own in rows]) for node in held}
+    return {
+        node: _trees.refitted(structure.unflatten([own[node] for own in rows]))
+        for node in held
+    }
 
 
 def _held_rows(leaf: Any) -> dict[int, np.ndarray]:

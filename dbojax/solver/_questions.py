@@ -160,7 +160,7 @@ def in_turn(function: Callable, own: tuple, message: tuple) -> Tree:
     """
 
     def at_device(own, message):
-        return jax.lax.map(lambda row: function(*row, *message), own)
+        return jax.lax.map(lambda row: function(*_trees.refitted(row), *message), own)
 
     return nodes.on_blocks(at_device)(own, message=message)
 
