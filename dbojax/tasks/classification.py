@@ -114,9 +114,8 @@ def _task(
     losses, classes = _losses_of(shards), shards.num_classes
 
     def upper(x, y, batch):
-        return masked_mean(
-            losses(logits(x, y, batch.inputs, batch.mask), batch), batch.mask
-        )
+        each = losses(logits(x, y, batch.inputs, batch.mask), batch)
+        return masked_mean(each, batch.mask)
 
     batch = Batch(upper=shards.validation, lower=shards.train)
 
@@ -320,9 +319,7 @@ def hyper_cleaning(
     wrong_ids, true_ids = np.flatnonzero(wrong), np.flatnonzero(~wrong)
 
     def lower(x, y, batch):
-        each = jax.nn.sigmoid(x[batch.ids]) * losses(
-            logits(x, y, batch.inputs, batch.mask), batch
-        )
+        each = jax.nn.sigmoid(x[batch.ids]) * losses(logits(x, y, batch.inputs), batch)
         return masked_mean(each, batch.mask) + ridge * jnp.sum(weights(y) ** 2)
 
     def recovery(x):

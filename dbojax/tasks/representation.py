@@ -145,7 +145,7 @@ def start(backbone: Any, d: int | tuple[int, ...], seed: int) -> tuple[Tree, Cal
     return _floats(model.params), _features(backbone, model, d)
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, eq=False)
 class _Features:
     """The forward pass of a flax module."""
 
@@ -184,7 +184,9 @@ def is_mlp(backbone: Any) -> bool:
 
 def _as_rows(inputs: jax.Array, d: int | tuple[int, ...]) -> jax.Array:
     """Flatten images of d entries, for a network that was built for d features."""
-    is_image = inputs.ndim > 2 and math.prod(inputs.shape[1:]) == d != inputs.shape[-1]
+    if np.ndim(d) or np.ndim(inputs) <= 2:
+        return inputs
+    is_image = math.prod(inputs.shape[1:]) == d != inputs.shape[-1]
     return inputs.reshape(len(inputs), -1) if is_image else inputs
 
 
