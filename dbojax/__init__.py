@@ -1,6 +1,6 @@
 """Decentralized bilevel optimization with compressed communication, in JAX."""
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 from typing import TYPE_CHECKING
 

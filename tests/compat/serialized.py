@@ -172,8 +172,8 @@ def arrays(tree):
     return {jax.tree_util.keystr(path): np.array(leaf) for path, leaf in leaves}
 
 
-def record(directory, name, mesh):
-    given = *start(name, mesh), mesh
+def record(directory, step, state, mesh=None, has_nnx=False):
+    given = step, state, mesh
     half, end = solve(*given, LAST, checkpoint=directory / "run")[0], solve(*given)[0]
     (directory / "arrays").write_bytes(pickle.dumps((arrays(half), arrays(end[0]))))
     (directory / "pickle").write_bytes(pickle.dumps(jax.device_get(half)))
@@ -182,7 +182,7 @@ def record(directory, name, mesh):
     dbo.save(directory / "dict", LAST, serialization.to_state_dict(half))
     with ocp.StandardCheckpointer() as saver:
         saver.save(directory / "orbax", half)
-        if name == "cd_adam_plus":
+        if has_nnx:
             saver.save(directory / "orbax_nnx", as_nnx(half))
             dbo.save(directory / "nnx", LAST, as_nnx(half))
 
@@ -191,7 +191,9 @@ def main(path):
     with tempfile.TemporaryDirectory() as top, tarfile.open(path, "w:xz") as archive:
         plain = itertools.product(NAMES, ["one", "mesh"])
         for name, place in [*COMPOSED, *VARIANTS, *plain]:
-            record(Path(top, name, place), name, four() if place == "mesh" else None)
+            mesh = four() if place == "mesh" else None
+            step, state = start(name, mesh)
+            record(Path(top, name, place), step, state, mesh, name == "cd_adam_plus")
         for file in Path(top).rglob("commit_success.txt"):
             file.write_text(file.read_text().replace(top, ""))
         archive.add(top, ".")

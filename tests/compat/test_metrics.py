@@ -35,7 +35,7 @@ HARMLESS = {
 @pytest.mark.parametrize("release", RELEASES)
 def test_stored_metrics_open_and_new_fields_come_from_the_template(release, tmp_path):
     directories = sorted(unpack(release, "metrics", tmp_path).iterdir())
-    assert len(directories) == (4 if release < "v0_4" else 6)
+    assert len(directories) == (4 if release in RELEASES[:3] else 6)
     for directory in directories:
         like = metrics.filled(directory.name, itertools.repeat(-1))
         stored = arrays(pickle.loads((directory / "pickle").read_bytes()))

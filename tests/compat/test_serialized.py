@@ -1,4 +1,4 @@
-"""States of 6792300e (v0_5) to 5698c506 (v0_9) open from all serializers, and resume.
+"""States of 6792300e (v0_5) to 80c7b083 (v0_10) open from all serializers, and resume.
 
 Every file is opened. Of the checkpoints with one layout, only the first is resumed.
 """
@@ -9,7 +9,6 @@ import functools
 import itertools
 import json
 import pickle
-import shutil
 import tarfile
 from pathlib import Path
 from unittest import mock
@@ -17,7 +16,6 @@ from unittest import mock
 import chex
 import equinox as eqx
 import jax
-import numpy as np
 import optax
 import orbax.checkpoint as ocp
 import pytest
@@ -32,6 +30,7 @@ from tests.compat.test_systems import released_rule, without_restarts
 
 pytestmark = pytest.mark.slow
 DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6", "v0_7")
+LATER = "v0_8", "v0_9", "v0_10"
 
 
 def unpack(release, name, directory):
@@ -44,25 +43,9 @@ def unpack(release, name, directory):
 @pytest.fixture(scope="module")
 def top(tmp_path_factory):
     top = tmp_path_factory.mktemp("serialized")
-    for release in *RELEASES, "v0_8", "v0_9":
+    for release in *RELEASES, *LATER:
         unpack(release, "serialized", top / release)
     return top
-
-
-@pytest.fixture
-def resume(tmp_path):
-    """Return a function that finishes a copy of a stored run, and checks its rows."""
-
-    def finish(directory, *given):
-        shutil.rmtree(run := tmp_path / "run", ignore_errors=True)
-        shutil.copytree(directory / "run", run)
-        table = np.genfromtxt(run / "history.csv", delimiter=",", names=True)
-        last, history = serialized.solve(*given, checkpoint=run)
-        # Times show which steps were not repeated.
-        assert history["seconds"][:LAST].tolist() == table["seconds"].tolist()
-        return arrays(last[0]), history
-
-    return finish
 
 
 def layout_of(directory):
@@ -179,7 +162,7 @@ def test_all_files_give_one_state_and_it_resumes(name, place, top, resume):
 def test_later_states_open_unchanged_and_resume(name, place, top, resume):
     _, like, _ = given = start(name, place)
     layouts = set(map(layout_of, top.glob(f"v0_7/{name}/{place}")))  # resumed above
-    for release in "v0_8", "v0_9":
+    for release in LATER:
         directory = top / release / name / place
         half, end = pickle.loads((directory / "arrays").read_bytes())
         _, state = dbo.restore(directory / "run", like)
@@ -202,8 +185,10 @@ def test_a_state_keeps_its_measured_penalty(name, top, resume):
 
 def test_a_state_with_local_steps_on_a_graph_resumes_with_todays_gossip(top, resume):
     step, start = serialized.start(name := "c2dfb_plus+local_steps")
-    _, history = resume(top / "v0_9" / name / "one", jax.jit(step), start)
-    assert history["upper"][-1] < history["upper"][LAST - 1]
+    step = jax.jit(step)
+    for release in "v0_9", "v0_10":
+        _, history = resume(top / release / name / "one", step, start)
+        assert history["upper"][-1] < history["upper"][LAST - 1]
 
 
 def test_a_state_without_a_measured_penalty_measures_it_when_it_resumes(top):

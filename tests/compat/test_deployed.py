@@ -1,0 +1,95 @@
+"""The real clients of 80c7b083 resume, as do the runs whose defaults have changed."""
+
+import pickle
+import shutil
+from pathlib import Path
+
+import chex
+import jax
+import numpy as np
+import pytest
+
+import dbojax as dbo
+from tests.compat import deployed, resumed, serialized
+from tests.compat.serialized import LAST, STEPS, arrays
+from tests.compat.test_serialized import assert_equal, migrated, unchanged
+from tests.compat.test_stored_data import assert_agrees
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def top(tmp_path):
+    shutil.unpack_archive(Path(__file__).parent / "v0_10/deployed.zip", tmp_path)
+    return tmp_path
+
+
+def unpickled(path):
+    return pickle.loads(path.read_bytes())
+
+
+@pytest.mark.parametrize("name", deployed.METHODS)
+def test_clients_keep_their_solutions_and_resume_with_their_buffers(name, top):
+    stored, solutions, last = unpickled(top / "ends")[name]
+    protocol, directory = deployed.protocol(name), top / name
+    assert_equal(deployed.solutions(protocol, directory), solutions)
+    assert_equal(resumed.serve(protocol, directory, 2)[1], stored)
+    reports, found = resumed.serve(protocol, directory, 4)
+    assert [report.counted for report in reports] == [(0, 1)] * 2
+    chex.assert_trees_all_close(found, last, atol=1e-7)
+
+
+def test_a_deep_rescaled_network_opens_unchanged_and_keeps_learning(top, resume):
+    (step, like), directory = deployed.deep(), top / "deep"
+    _, state = dbo.restore(directory / "run", like)
+    assert_equal(arrays(state), unpickled(directory / "arrays")[0])
+    assert_equal(state, *unchanged(directory, like), *migrated(directory, like))
+    _, history = resume(directory, step, like)
+    assert len(history) == STEPS
+    assert history["upper"][-1] < history["upper"][LAST - 1]
+
+
+def test_gradient_tracking_continues_a_personal_state_unchanged(top, resume):
+    directory = top / "own_solver"
+    with pytest.warns(dbo.BiasWarning):
+        step, like = deployed.own_solver(upper_rule=dbo.strategies.gradient_tracking)
+    half, end = unpickled(directory / "arrays")
+    opened = *unchanged(directory, like), *migrated(directory, like)
+    assert_equal(half, *map(arrays, opened))
+    assert_agrees(resume(directory, step, like)[0], end, 1e-6, 1e-7)
+
+
+@pytest.mark.parametrize("has_mesh", [False, True])
+def test_the_default_continues_it_from_the_mean_of_the_nodes(has_mesh, top, resume):
+    directory, mesh = top / "own_solver", serialized.four() if has_mesh else None
+    (step, like), old = deployed.own_solver(mesh), unpickled(directory / "pickle")
+    _, state = dbo.restore(directory / "run", like)
+    assert_equal(state, *migrated(directory, like))
+
+    kept = (each._replace(x=(), strategies=()) for each in (state, old))
+    assert_equal(*kept)
+    assert_equal(state.strategies["x"].channel, like.strategies["x"].channel)
+    assert np.ptp(old.x["bias"], axis=0).max() > 0.01
+    new, before = (arrays((s.x, s.strategies["x"].optimizer)) for s in (state, old))
+    for name, rows in new.items():
+        np.testing.assert_allclose(rows, [before[name].mean(0)] * 4, rtol=1e-12)
+
+    last, history = resume(directory, step, like, mesh)
+    assert all((rows == rows[0]).all() for rows in last.values())
+    assert history["upper"][-1] < history["upper"][LAST - 1]
+    with pytest.raises(ValueError, match=r"dbo\.migrate"):
+        serialized.solve(step, old)
+
+
+def test_each_seed_gets_the_mean_of_its_own_nodes(top):
+    old, (_, like) = unpickled(top / "own_solver/pickle"), deployed.own_solver()
+
+    def seeds(state):
+        return {"runs": jax.tree.map(lambda a: np.stack([a, 2 * a]), state)}
+
+    assert_equal(dbo.migrate(seeds(old), seeds(like)), seeds(dbo.migrate(old, like)))
+
+
+def test_pickled_labels_open_as_plain_strings(top):
+    label = unpickled(top / "labels")["head"]["kernel"]
+    assert (type(label), label) == (str, "Dense_0:4 _")
