@@ -67,14 +67,14 @@ def for_local_steps(
             "`functools.wraps(method.step)`. To get one plain minibatch for all of "
             "them, pass the wrapper itself to `dbo.run`, in place of the method."
         )
+    if isinstance(batches, FromHost):
+        return FromHost(_InnerLoader(batches.batch_at, count, axis))
 
     def draw(key: jax.Array, step: Any) -> InnerBatches:
         if isinstance(batch := batches(key, step), InnerBatches):
             return batch
         return _moved(fresh_rounds(batches, count)(key, step), axis)
 
-    if isinstance(batches, FromHost):
-        return FromHost(_InnerLoader(batches.batch_at, count, axis))
     return draw
 
 
