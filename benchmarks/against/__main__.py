@@ -37,18 +37,19 @@ SEEDS, OTHER_SEEDS = range(5), range(5, 10)
 Result = dict[str, Any] | None
 
 
+def unpacked(commit: str | None, folder: Path) -> Path:
+    """Return a directory with a commit's package, or a copy of the working tree's."""
+    folder.mkdir()
+    if commit:
+        return checkout(commit, folder)
+    shutil.copytree(ROOT / "dbojax", folder / "dbojax")
+    return folder
+
+
 def measured(
-    commit: str | None, programs: Sequence[Program], seeds: Sequence[int], out: Path
+    folder: Path, programs: Sequence[Program], seeds: Sequence[int], out: Path
 ) -> list[Result]:
-    """Return the results of a commit, or of the working tree as it is now."""
-    print(commit or "The working tree", file=sys.stderr)
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        if commit:
-            folder = checkout(commit, folder)
-        else:
-            shutil.copytree(ROOT / "dbojax", folder / "dbojax")
-        results = results_of(folder, programs, seeds, out)
+    results = results_of(folder, programs, seeds, out)
     minutes = sum(result["seconds"] for result in results if result) / 60
     print(f"  Its programs took {minutes:.1f} CPU minutes.", file=sys.stderr)
     return results
@@ -82,14 +83,30 @@ def main(arguments: Sequence[str] | None = None) -> int:
     add("before", help="a commit")
     add("after", nargs="?", help="another commit; by default the working tree")
     add("--system", choices=sorted({p.system for p in PROGRAMS}), help="run only this")
-    add("--other-seeds", action="store_true", help="for the second version")
+    add(
+        "--other-seeds",
+        action="store_true",
+        help="give `after` five other seeds, to see what chance alone lists",
+    )
     add("--all", action="store_true", help="also print the programs that are no worse")
-    add("--out", type=Path, default=ROOT / "results" / "against", help="keeps results")
+    add(
+        "--out",
+        type=Path,
+        default=ROOT / "results" / "against",
+        help="the directory that keeps the results; by default results/against",
+    )
     options = parser.parse_args(arguments)
     programs = [p for p in PROGRAMS if options.system in (None, p.system)]
     seeds = OTHER_SEEDS if options.other_seeds else SEEDS
-    before = measured(options.before, programs, SEEDS, options.out)
-    after = measured(options.after, programs, seeds, options.out)
+    if options.out.is_file():
+        parser.error(f"--out must be a directory, but {options.out} is a file.")
+    with tempfile.TemporaryDirectory() as name:
+        old = unpacked(options.before, Path(name, "before"))
+        new = unpacked(options.after, Path(name, "after"))
+        print(options.before, file=sys.stderr)
+        before = measured(old, programs, SEEDS, options.out)
+        print(options.after or "The working tree", file=sys.stderr)
+        after = measured(new, programs, seeds, options.out)
     rows = [row for own in map(compared, programs, before, after) for row in own]
     listed = [row for row in rows if row["listed because"]]
     if shown := rows if options.all else listed:

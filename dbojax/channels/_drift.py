@@ -21,7 +21,7 @@ from dbojax.channels._codec import DENSE, Link, SummedLink
 from dbojax.channels._links import Server
 
 GAIN = 0.5  # weight of an exchange in the control variates
-GRAPH_GAIN = 0.75  # the same on a graph
+GRAPH_GAIN = 0.75  # the largest such weight on a graph
 # Exact gossip is stable for the eigenvalues of γ (I - W) up to 4 / (2 + `GRAPH_GAIN`).
 # They are at most 4 / 3 if no node gives away more than this share of its value.
 OUTFLOW = 2 / 3
@@ -30,6 +30,7 @@ OUTFLOW = 2 / 3
 # keep only this share of a compressed message, as those of DIANA and LEAD do.
 KEPT = 0.7
 CONTRACTION = 0.75  # a smaller one lowers the consensus step in proportion
+_SLOWEST = 0.1  # gain times contraction; twice as much lets the noise of signs grow
 _IDLE = 10  # steps without a gradient, in which a momentum takes up a weight decay
 
 
@@ -160,14 +161,17 @@ def units(slope: Tree, like: Tree, scales: Tree | None) -> Tree:
     return _times(scales, _joined.spread(optax.tree.cast_like(each, slope), like), -1)
 
 
-def graph_gain(delta: Any, steps: int) -> jax.Array:
-    """Return the gain of x on a graph, given a contraction of at most `CONTRACTION`.
+def graph_gain(delta: Any, steps: int, is_awaited: bool) -> jax.Array:
+    """Return `GAIN` for a graph, given a contraction of at most `CONTRACTION`.
 
     The corrections integrate copies that lag by (1 - delta) / delta rounds or more.
-    Each of the local ``steps`` damps the oscillation that this lag causes. For y and z,
-    the curvature of g damps it, and x waits for them, so they keep `GRAPH_GAIN`.
+    Each of the local ``steps`` damps the oscillation that this lag causes.
+
+    The consensus step falls with delta, too. Both together would stall x if it waits
+    for this variable, so their product then has a lower bound.
     """
-    return jnp.minimum(GRAPH_GAIN, steps * delta / (1 - delta) / 4)
+    least = _SLOWEST / delta if is_awaited else 0
+    return jnp.minimum(GRAPH_GAIN, jnp.maximum(least, steps * delta / (1 - delta) / 4))
 
 
 def on_link(difference: Tree, sizes: tuple[Sizes, Sizes], scales: list[Tree]) -> Tree:

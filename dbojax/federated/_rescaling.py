@@ -31,10 +31,6 @@ class _Leaf(NamedTuple):
     inputs: tuple[str, ...] = ()  # over which its layer sums
     outputs: tuple[str, ...] = ()
 
-    def is_between(self, groups: set[str]) -> bool:
-        """Return whether this kernel both reads and puts out units of the groups."""
-        return not (groups.isdisjoint(self.inputs) or groups.isdisjoint(self.outputs))
-
 
 class Factors(NamedTuple):
     """A number for each leaf of a sub-model; None for a variable without any."""
@@ -96,14 +92,30 @@ def warn_of_vectors(labels: Tree, order: str | bool) -> None:
         )
 
 
+def _tempered(labels: Tree, rescale: Tree, capacities: np.ndarray) -> list[_Leaf]:
+    """Return the kernels between hidden layers, unless they tolerate the full factor.
+
+    That factor preserves the mean of a sum, but multiplies its variance in every layer.
+    """
+    hidden = hidden_groups(labels, rescale)
+    inner = [
+        leaf
+        for leaf in _leaves(labels, rescale)
+        if hidden.intersection(leaf.inputs) and hidden.intersection(leaf.outputs)
+    ]
+    return [] if len(inner) == 1 and capacities.min() >= 1 / 2 else inner
+
+
 def default_rule(
     labels: Tree, rescale: Tree, capacities: Sequence[float] | np.ndarray
 ) -> rules.Rule | None:
     """Return the rule that selects the units, or None if nothing is rescaled."""
-    hidden = hidden_groups(labels, rescale)
-    inner = [leaf for leaf in _leaves(labels, rescale) if leaf.is_between(hidden)]
-    linked = hidden.intersection(group for leaf in inner for group in leaf.groups)
-    return rules.aligned_tiles(linked, np.asarray(capacities)) if hidden else None
+    if not (hidden := hidden_groups(labels, rescale)):
+        return None
+    capacities = np.asarray(capacities)
+    tempered = _tempered(labels, rescale, capacities)
+    linked = hidden.intersection(group for leaf in tempered for group in leaf.groups)
+    return rules.aligned_tiles(linked, capacities)
 
 
 def factors(fleet: Fleet, level: Level, rescale: Tree) -> Factors:
@@ -113,17 +125,17 @@ def factors(fleet: Fleet, level: Level, rescale: Tree) -> Factors:
     cut = hidden_groups(labels, rescale) & level.kept.keys()
     if not cut:
         return Factors()
+    tempered = _tempered(labels, rescale, fleet.capacities)
 
     def share(groups: tuple[str, ...]) -> float:
         return math.prod(level.kept[g] / layout.units[g] for g in groups if g in cut)
 
     def value(leaf: _Leaf) -> float:
-        # The square root preserves the variance of a sum over random weights. The full
-        # factor preserves its mean, but multiplies that variance in every layer.
-        return 1 / share(leaf.inputs) ** (0.5 if leaf.is_between(cut) else 1)
+        # The square root preserves the variance of a sum over random weights.
+        return 1 / share(leaf.inputs) ** (0.5 if leaf in tempered else 1)
 
     def step(leaf: _Leaf) -> float:
-        return share(leaf.outputs if leaf.is_between(cut) else leaf.groups)
+        return share(leaf.outputs if leaf in tempered else leaf.groups)
 
     # A step size that suits most clients is too large for the noise of a tiny one.
     usual = min(_SMALL, float(np.sort(fleet.capacities)[fleet.clients // 2]))

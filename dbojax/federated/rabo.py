@@ -103,7 +103,7 @@ def rafbo(
         compressor: of the clients' messages; by default nothing is compressed. A biased
             one, e.g. ``top_k``, leaves an error in x unless ``error_feedback=True``.
         rule: selects the units of a client; by default ``dbo.federated.staggered()``.
-            With ``rescale``, clients by default take turns on fixed sub-networks.
+            With ``rescale``, the default windows keep the same units together.
         upper_step: local step size of x, or a schedule of the round number; or an
             optax transform, which the server applies to the mean hypergradient.
         lower_step: local step size of y, or a schedule.

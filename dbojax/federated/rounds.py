@@ -372,8 +372,8 @@ def federated(
             take a fine and unbiased quantizer, such as ``per_leaf(int8())``.
         rescale: let the hidden units of a sub-model stand for all units of their
             layers, so that the whole network does not overshoot. The objectives get
-            the output layer divided by the held share of its inputs, and a kernel
-            between hidden layers by the square root of that. The steps shrink to match,
+            each kernel divided by the held share of its inputs, or by the square root
+            of that inside a deep or thin sub-model. The steps shrink to match,
             and tiny clients count less. Leave it off for a model that divides by
             its own width. The value states the order of the kernels' axes: True or
             ``"io"`` for (inputs, outputs) as in flax, ``"oi"`` for (outputs, inputs) as

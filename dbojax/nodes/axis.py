@@ -364,7 +364,10 @@ def common(start: Tree) -> Tree:
             isinstance(leaf, Tracer) or jnp.allclose(leaf, leaf[:1], **same)
             for leaf in jax.tree.leaves(start)
         )
-    advice = "A server averages only directions. Use `dbo.replicate(value, n)`."
+    advice = (
+        "A server averages only directions. Use `dbo.replicate(value, n)` for each "
+        "shared variable, or a rule that sends values, like `gradient_tracking`."
+    )
     _check.that(good, f"All nodes must start at the same x, y and z. {advice}")
     return start
 

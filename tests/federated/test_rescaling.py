@@ -219,6 +219,7 @@ def test_each_sum_over_hidden_units_is_rescaled():
     for module, inner in (
         (Attending(), ("query", "key", "value", "out", "Dense_2")),
         (convolving, ()),
+        (dbo.models.MLP((4, 6), 2), ()),
         (nn.MultiHeadDotProductAttention(2), ()),
     ):
         model = dbo.models.from_flax(module, a)
@@ -271,7 +272,7 @@ def test_layers_of_unequal_widths_have_a_few_sub_networks_that_hold_all_units(
     capacity, count
 ):
     y = [jnp.ones(shape) for shape in ((2, 13), (13, 20), (20, 1))]
-    labels, capacities = (None, ["_ a", "a b", "b _"]), [1, capacity]
+    labels, capacities = (None, ["_ a", "a b", "b _"]), [1, capacity, 0.1]
     rule = _rescaling.default_rule(labels, True, capacities)
     fleet = F.fleet(F.layout((), y, labels), capacities, rule)
     _, masks = jax.vmap(lambda q: F.mask(fleet, q, 1, (), y))(jnp.arange(96))

@@ -193,6 +193,7 @@ def on_graph(nodes, x, y, leaves, signs, W, factor=1, **penalty):
     contraction, kept = min(1 - (1 - factor) ** 2, 0.75), 1 if factor == 1 else 0.7
     gamma *= contraction / 0.75
     gain_x = min(3, signs.shape[2] * contraction / (1 - contraction)) / 4
+    gain_y = gain_x if penalty else np.clip(0.1 / contraction, gain_x, 0.75)
     for t, own in enumerate(signs):
         walks = [s.walk(t, v[i], c[i], common, own[i]) for i, s in enumerate(sites)]
         ends, sums, rows = zip(*walks, strict=True)
@@ -212,7 +213,7 @@ def on_graph(nodes, x, y, leaves, signs, W, factor=1, **penalty):
                 _, sigma, omega = np.add(sums[i][n], sums[j][n]) / 2
                 most = np.maximum(omega, by_leaf(delta / S, sites[0].leaves[n]))
                 v[i][n] = v[i][n] + weight * (heard[j][n] - heard[i][n])
-                gain = 0.75 if n in ("y", "z") else gain_x
+                gain = gain_y if n in ("y", "z") else gain_x
                 c[i][n] += (
                     gain * weight * sigma * (omega > 0) * over(delta, most) / S**2
                 )

@@ -57,7 +57,11 @@ def test_c2dfb_plus(key):
         lambda key, v: optax.tree.scale(0.2, v), lambda sent, like: sent, lambda d: 0.3
     )
     W = dbo.topology.metropolis(star)
-    for compressor, factor, count in (None, 1, K), (shrinking, 0.2, 4):
+    for compressor, factor, count in (
+        (None, 1, K),
+        (shrinking, 0.2, 4),
+        (shrinking, 0.2, 1),
+    ):
         given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": compressor}
         assert_same(*given, local_steps.on_graph, key, K=count, W=W, factor=factor)
 

@@ -229,9 +229,13 @@ class _Method:
         log_norms = link_ends(self.mix, before["probe"]) if "probe" in before else ()
         pulls = nodes.vmap(at_node)(walk.sizes, theirs, weights, ends, log_norms)
         contraction = _drift.CONTRACTION / self.exact_gamma  # for a consensus step of 1
-        gamma_x, gamma_y = memory.gammas
-        gain_x = _drift.graph_gain(gamma_x * contraction, self.walker.length)
-        rates = gamma_x * gain_x, gamma_y * _drift.GRAPH_GAIN
+        count = self.walker.length
+        # x waits for y and z only under our own rule, which has the preconditioner.
+        awaited = False, "probe" in before
+        rates = [
+            gamma * _drift.graph_gain(gamma * contraction, count, is_awaited)
+            for gamma, is_awaited in zip(memory.gammas, awaited, strict=True)
+        ]
         return {
             name: optax.tree.add(
                 c, _trees.scaled(rates[name in ("y", "z")], pulls[name])
