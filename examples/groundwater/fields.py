@@ -1,0 +1,76 @@
+"""Fields of log-permeability: a generated one, or a section of an Eclipse file."""
+
+import codecs
+import math
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from aquifer import SHAPE
+from scipy import ndimage
+
+
+def generated() -> np.ndarray:
+    """Return a buried river bed of gravel between two lenses of clay."""
+    row, column = np.indices(SHAPE)
+    river = np.exp(-(((row - 9.5 - 4.5 * np.sin(column / 4.5)) / 2.5) ** 2))
+    clay = sum(
+        np.exp(-(((row - down) / 3) ** 2) - ((column - across) / 4) ** 2)
+        for down, across in [(5, 8), (14, 22)]
+    )
+    noise = ndimage.gaussian_filter(np.random.default_rng(0).normal(size=SHAPE), 1.5)
+    return 2 * river - 2 * clay + noise
+
+
+def _permeabilities(path: Path, cells: int) -> np.ndarray:
+    raw = path.read_bytes()
+    is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = raw.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
+    text = "\n".join(line.partition("--")[0] for line in text.splitlines())
+    record = re.search(r"^\s*PERMX\s([^/]*)/", text, re.MULTILINE | re.IGNORECASE)
+    if not record:
+        raise ValueError(f"{path} has no keyword PERMX whose values end with a slash.")
+    counts, values = [], []
+    for word in record[1].split():
+        count, _, value = word.rpartition("*")  # 3*0.5 repeats a value
+        try:
+            counts.append(int(count or 1))
+            values.append(float(value.upper().replace("D", "E")))
+        except ValueError:
+            raise ValueError(f"{path}: {word!r} in PERMX is not a number.") from None
+    if sum(counts) != cells:
+        raise ValueError(f"{path} has {sum(counts)} values, but `--grid` has {cells}.")
+    return np.repeat(values, counts)
+
+
+def _index(text: str) -> int | slice:
+    if ":" not in text:
+        return int(text)
+    return slice(*(int(end) if end.strip() else None for end in text.split(":")))
+
+
+def read(path: Path, grid: Sequence[int], section: str) -> np.ndarray:
+    """Read a plane of PERMX, and resample it to `SHAPE` with its long side across.
+
+    Args:
+        path: a text file in the GRDECL format.
+        grid: the numbers of cells NX, NY and NZ.
+        section: a NumPy index along these axes, such as ``":,:,0"`` for the top layer.
+    """
+    cube = _permeabilities(path, math.prod(grid)).reshape(grid, order="F")
+    wanted = f"`--section` must select a plane, as ':,:,0' does, got {section!r}"
+    try:
+        plane = cube[tuple(map(_index, section.split(",")))].squeeze()
+    except (IndexError, TypeError, ValueError) as error:
+        raise ValueError(f"{wanted}: {error}.") from None
+    if plane.ndim != 2 or not plane.size:
+        raise ValueError(f"{wanted}, which has the shape {plane.shape}.")
+    if not (np.isfinite(plane) & (plane > 0)).all():
+        raise ValueError(
+            f"{path}: PERMX must be positive and finite. Choose a `--section` without "
+            "inactive cells."
+        )
+    plane = plane.T if plane.shape[0] > plane.shape[1] else plane
+    factors = np.divide(SHAPE, plane.shape)
+    return ndimage.zoom(np.log(plane), factors, order=1, mode="nearest")
