@@ -43,7 +43,7 @@ def table(rows, left=1):
 def spread(values: list[float]) -> str:
     """Mean and standard deviation, as a cell of a table."""
     deviation = f" ± {np.std(values, ddof=1):.1f}" if len(values) > 1 else ""
-    return f"{np.mean(values):.1f}{deviation}"
+    return f"{np.mean(values):z.1f}{deviation}"
 
 
 def quartiles(values, digits=3):

@@ -26,7 +26,7 @@ FIELDS = {
     "Norne": ("PERM_0704.prop", (46, 112, 22), "6:26,10:90:2,1"),
     "SPE10": ("PERM_SPE10MODEL1.INC", (100, 1, 20), ":40,0,:"),
 }
-PENALTIES = 1e2, 1e3, 1e4, 1e5
+PENALTIES = 1e2, 1e3, 1e4, 1e5, 1e6
 
 
 def _differences() -> sparse.csr_array:
@@ -120,7 +120,7 @@ def compare(field: np.ndarray) -> list[dict[str, str]]:
         row("C²DFB+", [x for x, _ in ours], ours[0][1]),
         row("C²DFB+, dense, first seed", [dense], sent),
         row("bilevel, pooled", [pooled(field, seed, np.inf) for seed in SEEDS]),
-        row(f"one-level penalty of {best:g}, pooled", one_level),
+        row(f"one-level penalty of {best:,.0f}, pooled", one_level),
         row("kriging", [kriging(survey) for survey in surveys]),
         row("x frozen at the best constant", [uniform(survey) for survey in surveys]),
         row("the true field", [survey.truth for survey in surveys]),

@@ -93,15 +93,18 @@ def compare(town: Town) -> list[dict[str, str]]:
 
     def row(name: str, found: list, sent: float = 0) -> dict[str, str]:
         losses = [traffic.under(x).time + weight * np.log1p(x).sum() for x in found]
+        shares = [traffic.removed(x) for x in found]
         return {
             "method": name,
-            "delay removed, %": report.spread([traffic.removed(x) for x in found]),
+            "delay removed, %": report.spread(shares),
+            "by seed": ", ".join(f"{share:z.1f}" for share in shares),
             "tolls": ", ".join(str(np.count_nonzero(x)) for x in found),
             "6 F, thousand minutes": report.spread([loss / 1e3 for loss in losses]),
             "MB": f"{sent / 1e6:.1f}" if sent else "",
         }
 
     ours = [fit(town, STEPS, seed) for seed in SEEDS]
+    short = [fit(town, STEPS // 3, seed) for seed in SEEDS]
     dense, sent = fit(town, STEPS, SEEDS[0], compressor=None)
     count = max(np.count_nonzero(x) for x, _ in ours)
     simple = traffic.marginal_cost_tolls(count)
@@ -109,6 +112,7 @@ def compare(town: Town) -> list[dict[str, str]]:
     return [
         row("EF-SOBA+", [x for x, _ in ours], ours[0][1]),
         row("EF-SOBA+, dense, first seed", [dense], sent),
+        row("EF-SOBA+, a third of the steps", [x for x, _ in short], short[0][1]),
         row("bilevel, pooled", [pooled(town)]),
         row("bilevel, pooled and refitted", [refitted(town, travel_time, count)]),
         row("convex fit, pooled and refitted", [refitted(town, gap, count)]),

@@ -12,7 +12,7 @@ from matplotlib.collections import LineCollection
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.figure import Figure
 
-STEPS = 1500
+STEPS = 4500
 GRAY, BLUE, RED, PURPLE = "#d9d9d9", "#1565a8", "#c42b1c", "#4a1486"
 
 

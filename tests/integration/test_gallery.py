@@ -166,7 +166,7 @@ def test_a_short_run_maps_the_aquifer(command, capsys):
 
 
 @pytest.mark.slow
-def test_a_short_run_finds_better_tolls_than_the_simple_rule(command, capsys):
+def test_a_short_run_of_tolls_beats_the_simple_rule(command, capsys):
     command("tolls", "--steps", "500")
     removed = scores(capsys)
     assert removed["EF-SOBA+"] > removed["marginal costs, tuned"] > 0
