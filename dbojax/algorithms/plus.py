@@ -86,8 +86,8 @@ def ef_soba_plus(
     you set ``jax_default_matmul_precision`` or a product's own ``precision``.
 
     Args:
-        problem: objectives of one worker. Without ``lower_step``, the lower one must be
-            strongly convex in y.
+        problem: objectives of one worker. Without ``lower_step``, the workers' mean of
+            the lower one must be strongly convex in y; a worker's own may be singular.
         steps: number of steps of the run. x does not move after them.
         compressor: for all messages, or None; any that :func:`~dbojax.channels.ef14`
             takes. By default they have three

@@ -14,9 +14,11 @@ _NETWORK = (
     "If y is a network, pass its optimizer as `lower_step`; otherwise add a ridge to g."
 )
 _SLOWER = (
-    "Lower the step size (`upper_step` or `reach`), or raise `lower_step` if y lags "
-    "behind x; with a penalty, pass `tie=0.05`. The earlier value may also be too low, "
-    "if y had not converged then."
+    "If y lags behind x, whiten y, take three to ten times the `steps`, or raise a "
+    "`lower_step` that you passed; with a penalty, pass `tie=0.05`. More steps also "
+    "help if the nodes still disagree. Otherwise lower `upper_step` or `reach`. The "
+    "earlier value may be too low if y had not converged then; `dbo.true_scores` "
+    "measures the true loss."
 )
 _MESSAGES = {
     "overrun": "x did not move in the last {:.0f} steps, beyond the method's `steps`. "

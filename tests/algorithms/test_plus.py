@@ -127,6 +127,7 @@ def test_a_rise_of_the_loss_is_reported_and_x_goes_on(form):
 
     assert not said(200)
     assert "above its value at the start" in said(205)
+    assert "whiten y, take three to ten times the `steps`" in said(205)
     assert "still waiting for y and z" in said(2)
 
 
