@@ -1,4 +1,4 @@
-"""Generate pages from the notebooks and the commands; copy the benchmark results."""
+"""Generate pages from the notebooks, examples and commands; copy the results."""
 
 import base64
 import contextlib
@@ -53,8 +53,17 @@ def commands() -> str:
     return "".join(sections)
 
 
+def gallery(directory: Path) -> None:
+    """Copy the examples' page; its figures and scripts stay where they are."""
+    text = (ROOT / "examples" / "README.md").read_text("utf-8")
+    text = re.sub(r"\]\((\w[\w/]*\.(?:png|py))\)", r"](../../examples/\1)", text)
+    directory.mkdir(exist_ok=True)
+    (directory / "index.md").write_text(text, "utf-8")
+
+
 def write(docs: Path) -> None:
-    """Write the gallery and the pages behind it; copy the tables."""
+    """Write the pages of the examples and the notebooks; copy the tables."""
+    gallery(docs / "gallery")
     directory = docs / "notebooks"
     directory.mkdir(exist_ok=True)
     index = (ROOT / "notebooks" / "README.md").read_text("utf-8")

@@ -56,6 +56,7 @@ _PAGES = [
     (r"(\.\./)+benchmarks/results/", "/results/"),
     (r"(\.\./)+notebooks/README\.md>", "/notebooks/index.md>"),
     (r"(\.\./)+notebooks/(\w+)\.ipynb", r"/notebooks/\2.md"),
+    (r"(\.\./)+examples/README\.md", "/gallery/index.md"),
     (r"\((\w+)\.ipynb\)", r"(\1.md)"),
     (r"\(\.\./docs/", "(/"),
     (r"\((\.\./)+CHANGELOG\.md\)", "(/changelog.md)"),

@@ -44,8 +44,11 @@ def fit(sites: Sequence[tuple], loss: Callable, **options: Any) -> dbo.Solution:
     return dbo.minimize(problem, x0, y0, data, personal=True, **options)
 
 
-def main() -> None:
-    """Fit 40 sites whose models differ only in the first of five coefficients."""
+def compare() -> tuple[np.ndarray, dict[str, np.ndarray]]:
+    """Fit 40 sites whose models differ only in the first of five coefficients.
+
+    Return the true models, and their estimates without and with the prior.
+    """
     rng = np.random.default_rng(0)
     models = 1 + rng.normal(size=(40, 1)) * np.eye(5)[0]
     inputs = [rng.normal(size=(size, 5)) for size in rng.integers(8, 30, 40)]
@@ -55,7 +58,13 @@ def main() -> None:
     alone = np.array([np.linalg.lstsq(*site)[0] for site in sites])
     own = dbo.unload(fit(sites, optax.l2_loss).y)
     shared = np.array([y[-1] for y in own.values()])
-    for name, found in ("alone", alone), ("with the prior", shared):
+    return models, {"alone": alone, "with the prior": shared}
+
+
+def main() -> None:
+    """Print the errors of both estimates."""
+    models, estimates = compare()
+    for name, found in estimates.items():
         print(
             f"Squared error of the models, {name}: {np.mean((found - models) ** 2):.3f}"
         )

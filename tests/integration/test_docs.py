@@ -278,7 +278,9 @@ def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
     assert all(name in table for name in ("tracking", "DFB+", "D-SOBA", "Ours"))
 
 
-@pytest.mark.parametrize("name", ["README", "CONTRIBUTING", "benchmarks/README"])
+@pytest.mark.parametrize(
+    "name", ["README", "CONTRIBUTING", "benchmarks/README", "examples/README"]
+)
 def test_links_lead_somewhere(name):
     page = (DOCS.parent / name).with_suffix(".md")
     for link in re.findall(r"\]\((?!https:)(.*?)\)", page.read_text("utf-8")):
