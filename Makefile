@@ -49,6 +49,8 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.network.controls results/link
 	$(RUN) benchmarks.performance.network.race results/link
 	$(RUN) benchmarks.sites --save
+	$(RUN) benchmarks.gallery.groundwater --save
+	$(RUN) benchmarks.gallery.tolls --save
 	$(RUN) benchmarks.suite --sets digits fashion letter clinc satellite diamonds --save
 	$(RUN) benchmarks.below_one_bit --save
 	$(RUN) benchmarks.deployment --save

@@ -154,6 +154,7 @@ GATE = (
         "integration/test_fine_tuning.py",
         "five_unequal_sites_with_the_labels_minus_one_and_one",
     ),
+    *_in("integration/test_gallery.py", "a_short_run_of_tolls_beats_the_simple_rule"),
     "tests/bench/test_report.py",
     "tests/bench/test_store.py",
     *_in(
