@@ -46,6 +46,15 @@ def optimizer(value: Any) -> optax.GradientTransformation:
     return value
 
 
+def is_blockwise(value: Any, name: str = "compressor") -> bool:
+    """Return whether a compressor is the word that selects the recommended messages."""
+    if not isinstance(value, str):
+        return False
+    message = f"`{name}` must be 'blockwise', None or a Compressor, got {value!r}."
+    that(value == "blockwise", message)
+    return True
+
+
 def count(value: Any, name: str, of: str = "nodes") -> None:
     """Check that a value is a positive integer."""
     integer = isinstance(value, int | np.integer) and not isinstance(value, bool)

@@ -81,6 +81,7 @@ class Declared(Traits):
     chunking: Any = None  # the `Chunking` of a compressor
     links: Any = None  # the two of a server, for a spanning tree
     codecs: Any = None  # the same two, also inside our wrappers; they replace a probe
+    strategy: Callable | None = None  # () -> that of an optax transform which sends
     # A strategy keeps all nodes equal, so one row stands for all. A step does so for
     # its `replicas`, and draws participants.
     common: bool = False

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+import optax
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _trees
@@ -23,6 +24,8 @@ class Sides(NamedTuple):
     init: Callable[[Tree], tuple[State, State]]  # v -> (common state, a worker's)
     send: Callable[[Tree, State], tuple[Tree, State]]  # of a direction, at a worker
     move: Callable[..., tuple[Tree, State]]  # (mean, common state, v) -> (v, state)
+    # An optax transform of the mean, whose result the server sends in its place.
+    at_server: optax.GradientTransformation | None = None
 
 
 def with_traits(init: Callable, update: Callable, **traits: Any) -> Strategy:

@@ -10,6 +10,7 @@ import optax
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _printing
 from dbojax._helpers._staging import staged, stages
+from dbojax._helpers._traits import declared
 from dbojax._helpers._trees import repeat_numbers
 from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import (
@@ -21,6 +22,7 @@ from dbojax._strategies.parts import (
     with_traits,
 )
 from dbojax.base import Channel, Strategy, Tree
+from dbojax.channels._codec import DENSE, Link
 from dbojax.nodes.axis import once
 
 
@@ -35,6 +37,8 @@ def allreduce(
     Args:
         channel: a channel with a server, e.g. ``dbo.channels.server()``.
         optimizer: local step along the mean direction.
+            :func:`dbojax.optim.cd_adam_plus` compresses both directions itself, and
+            needs ``dbo.channels.server()``.
         known: directions, ``(n, ...)``, that the channel state holds at the start;
             by default zero. ``Traffic`` does not count their bytes.
 
@@ -53,8 +57,17 @@ def allreduce(
         >>> bool(jnp.allclose(moved, -dbo.node_mean(d)[None]))
         True
     """
+    own_strategy = declared(getattr(optimizer, "update", None)).strategy
     optimizer = checked_parts(channel, optimizer)
     _check.server(channel, "allreduce")
+    if own_strategy:
+        _check.that(
+            declared(channel.exchange).links == (Link(DENSE), Link(DENSE)),
+            "`cd_adam_plus` compresses its own messages, so `channel` must be "
+            "`dbo.channels.server()`. Pass the compressors to `cd_adam_plus`.",
+        )
+        _check.that(known is None, "`known` cannot be used with `cd_adam_plus`.")
+        return own_strategy()
 
     def init(v):
         memory = channel.init(

@@ -124,6 +124,11 @@ class LocalRounds:
             "`c2dfb_plus(local_steps=...)`.",
         )
         _check.that(shared is None, "`local_steps` cannot be used with `shared`.")
+        _check.that(
+            not any(own.at_server for own in sides.values()),
+            "`local_steps` cannot be used with `cd_adam_plus`, whose optimizer runs at "
+            "the server. Pass a plain optimizer, and compress with `ef14`.",
+        )
         self.variables = {
             name: _Variable(
                 own,

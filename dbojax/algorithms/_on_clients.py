@@ -113,6 +113,7 @@ def server_step_of(
         rehearse=send,
         solution=oracle.solution,
         personal=own_variables if personal else None,
+        at_server={n: side.at_server for n, side in sides.items() if side.at_server},
     )
 
 

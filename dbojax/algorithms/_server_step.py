@@ -45,6 +45,8 @@ class ServerStep(NamedTuple):
     personal: Callable[[State], Variables] | None = None
     # (the step's key, replica) -> replica, if `move` needs that key
     opened: Callable[[jax.Array, State], State] | None = None
+    # By variable, optax transforms of the means, whose results the server sends.
+    at_server: Mapping[str, Any] | None = None
 
 
 class OneLevel(NamedTuple):

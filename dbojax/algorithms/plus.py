@@ -345,10 +345,7 @@ def _compressors(
     if not isinstance(given, str):
         check(given, "compressor")
         return given, given
-    _check.that(
-        given == "blockwise",
-        f"`compressor` must be 'blockwise', None or a Compressor, got {given!r}.",
-    )
+    _check.is_blockwise(given)  # refuses any other word
     # Adam would turn the noise of a rotation into full steps of unused entries.
     plain = compressors.blockwise(rotate=False)
     return plain, compressors.blockwise() if rule.rotates else plain

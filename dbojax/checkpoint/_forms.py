@@ -91,6 +91,7 @@ class Forms:
         adam = self.states("exchange/key", "exchange/skipped", "exchange/channel/down")
         return (
             *(f"{path}optimizer/" for path in adam),
+            *(f"{path}at_server/" for path in self.states("at_server", "channel/down")),
             *(path + field for path in channels for field in ("server/", "down/")),
         )
 

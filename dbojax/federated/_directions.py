@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -11,12 +11,12 @@ import optax
 from dbojax import channels, nodes
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import for_clients
-from dbojax.algorithms._server_step import OneLevel, ServerStep
+from dbojax.algorithms._server_step import OneLevel, ServerStep, Signals
 from dbojax.algorithms._step_sizes import as_optimizer
-from dbojax.base import Tree, Variables
+from dbojax.base import State, Tree, Variables
 from dbojax.channels._links import Ends, ServerState
 from dbojax.optim._protocol import Exchange, ends_of, of_sides
-from dbojax.optim._sides import chain, sides_of
+from dbojax.optim._sides import chain, server_params, sides_of
 from dbojax.optim.communicate import communicate
 
 
@@ -54,6 +54,13 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
     def drawn(key):
         return nodes.participation(step.keys(key)["participants"], n, count).mask
 
+    def exact(replica: State, channel: ServerState) -> Signals:
+        variables = like(replica)
+        return {
+            name: server_params(variables[name], _of(channel, name))
+            for name in step.at_server or ()
+        }
+
     return Exchange(
         ends,
         init,
@@ -62,6 +69,8 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
         stand_in=stand_in,
         move=lambda means, state, replica: (step.move(replica, means), state),
         model=step.variables,
+        at_server=_by_name(step.at_server, like) if step.at_server else None,
+        exact=exact,
         drawn=drawn if count < n else None,
         needs=step.needs,
         reset=step.reset,
@@ -88,6 +97,28 @@ def with_one_level(step: OneLevel, x: Tree, y: Tree, n: int) -> Exchange:
     return made._replace(key=lambda key, t: key, model=lambda y: Variables(x, y))
 
 
+def _by_name(
+    transforms: Mapping[str, Any], like: Callable[[State], Signals]
+) -> optax.GradientTransformation:
+    """Return a transform of some of the signals, whose ``init`` takes the replica."""
+
+    def init(params: State) -> State:
+        return {name: tx.init(like(params)[name]) for name, tx in transforms.items()}
+
+    def update(updates: Tree, state: State, params: Tree = None) -> tuple[Tree, State]:
+        sent, new = dict(updates), {}
+        for name, tx in transforms.items():
+            sent[name], new[name] = tx.update(updates[name], state[name], params[name])
+        return sent, new
+
+    return optax.GradientTransformation(init, update)
+
+
+def _of(state: ServerState, name: str) -> ServerState:
+    """Return the state of one of several channels that share their packets."""
+    return ServerState(*(field[name] for field in state))
+
+
 def _joined(parts: Mapping[str, Ends]) -> Ends:
     """Return the ends of several channels that share their packets, on dictionaries."""
 
@@ -97,9 +128,6 @@ def _joined(parts: Mapping[str, Ends]) -> Ends:
         return tuple(
             dict(zip(parts, r, strict=True)) for r in zip(*results, strict=True)
         )
-
-    def of(state: ServerState, name: str) -> ServerState:
-        return ServerState(*(field[name] for field in state))
 
     def together(states: Mapping[str, ServerState]) -> ServerState:
         return ServerState(*each(lambda _, name: states[name]))
@@ -115,12 +143,12 @@ def _joined(parts: Mapping[str, Ends]) -> Ends:
         # A client counts in all channels or in none.
         present &= jax.lax.map(lambda row: _trees.finite(decode(row, like)), rows)
         means, _, new = each(
-            lambda e, c: e.aggregate(rows[c], present, like[c], of(state, c))
+            lambda e, c: e.aggregate(rows[c], present, like[c], _of(state, c))
         )
         return means, present, together(new)
 
     def broadcast(keys, v, state):
-        payloads, new = each(lambda e, c: e.broadcast(keys[c], v[c], of(state, c)))
+        payloads, new = each(lambda e, c: e.broadcast(keys[c], v[c], _of(state, c)))
         return payloads, together(new)
 
     def download(payloads, like, state):

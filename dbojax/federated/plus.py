@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Unpack
+from typing import Unpack, cast
 
 import jax
 import numpy as np
 
+from dbojax import compressors
 from dbojax._helpers import _check, _printing, _warnings
 from dbojax.algorithms.settings import Step, StepSize
 from dbojax.base import Algorithm, Compressor, Problem, Tree
 from dbojax.federated._rescaling import hidden_groups
 from dbojax.federated.labels import WHOLE, Derived, parse
 from dbojax.federated.rabo import rafbo
-from dbojax.federated.settings import RafboPlus
+from dbojax.federated.settings import Rabo, RafboPlus
 from dbojax.hypergradients._bounds import Bounds
 
 __all__ = ["rafbo_plus"]
@@ -61,7 +62,9 @@ def rafbo_plus(
         bounds: ``(low, high)`` of x, as in :func:`~dbojax.federated.rounds.federated`.
         settings: further arguments of :func:`rafbo`. ``rescale``, ``linear_step`` and
             ``error_feedback`` replace the defaults. ``participants={1.0: k}`` leaves
-            out all but k clients of full capacity.
+            out all but k clients of full capacity. ``compressor="blockwise"``
+            compresses both ways: ``blockwise()`` to the server, and
+            ``per_leaf(int8())`` back, unless you pass a ``downlink``.
 
     Returns:
         An algorithm with the messages of :func:`rafbo`.
@@ -90,6 +93,9 @@ def rafbo_plus(
     if labels is not None:
         is_pair = isinstance(labels, tuple | list) and len(labels) == 2
         _check.that(is_pair, "`labels` must be a pair: those of x, and those of y.")
+    if _check.is_blockwise(settings.get("compressor")):
+        settings["compressor"] = compressors.blockwise()
+        settings.setdefault("downlink", compressors.per_leaf(compressors.int8()))
     given = settings.get("compressor")
     if isinstance(given, Compressor) and given.omega is None and given.delta:
         settings.setdefault("error_feedback", True)
@@ -112,7 +118,7 @@ def rafbo_plus(
         upper_step=upper_step,
         lower_step=lower_step,
         bounds=bounds,
-        **settings,
+        **cast(Rabo, settings),
     )
 
 

@@ -1,7 +1,7 @@
 """Types of the arguments that federated methods accept as ``**settings``."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Required, TypedDict
+from typing import Literal, Required, TypedDict
 
 import jax
 
@@ -84,11 +84,10 @@ class Rafbo(_Options, total=False):
     personal: bool
 
 
-class RafboPlus(_Options, total=False):
-    """Arguments that `rafbo_plus` passes on to `rafbo`."""
+class _Clients(_Options, total=False):
+    """Arguments that both `rafbo_plus` and `rabo` pass on to `rafbo`."""
 
     participants: int | Mapping[float, int] | None
-    compressor: Compressor | None
     rule: Rule | None
     oracle: Directions | None
     estimator: str
@@ -97,7 +96,14 @@ class RafboPlus(_Options, total=False):
     normalise: bool
 
 
-class Rabo(RafboPlus, total=False):
+class RafboPlus(_Clients, total=False):
+    """Arguments that `rafbo_plus` passes on to `rafbo`."""
+
+    compressor: Compressor | Literal["blockwise"] | None
+
+
+class Rabo(_Clients, total=False):
     """Arguments that `rabo` passes on to `rafbo`."""
 
+    compressor: Compressor | None
     channel: FederatedChannel | None

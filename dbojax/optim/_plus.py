@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from typing import Any, NamedTuple, Unpack
+from typing import Any, Literal, NamedTuple, Unpack
 
 import jax
 import jax.numpy as jnp
@@ -12,12 +12,16 @@ import optax
 from dbojax import _joined, nodes
 from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax._helpers._memory import is_large, settled
-from dbojax.base import Compressor, State, Traffic, Tree
+from dbojax._helpers._staging import Stages, staged, stages
+from dbojax._helpers._traits import declare
+from dbojax._strategies import parts
+from dbojax.base import Compressor, State, Strategy, Traffic, Tree
 from dbojax.channels._codec import Link, Received, ServerState
 from dbojax.channels._links import Server
 from dbojax.channels._serving import check_compressors, has_rows
 from dbojax.compressors import blockwise, identity
 from dbojax.compressors._balanced import balanced
+from dbojax.nodes import axis
 from dbojax.nodes.routes import spans_processes
 from dbojax.optim import _in_chunks
 from dbojax.optim._guards import guarded
@@ -33,8 +37,8 @@ _RATE = 0.1  # of the control variates; a larger one fills them with sampling no
 @_printing.as_call
 def cd_adam_plus(
     optimizer: optax.GradientTransformation,
-    compressor: Compressor | None = _OMITTED,
-    downlink: Compressor | None = _OMITTED,
+    compressor: Compressor | Literal["blockwise"] | None = _OMITTED,
+    downlink: Compressor | Literal["blockwise"] | None = _OMITTED,
     *,
     chunks: bool = False,
     **place: Unpack[Place],
@@ -69,11 +73,16 @@ def cd_adam_plus(
     the gradient by its norm. With others, such as LAMB, ``init`` warns that each device
     receives the messages of all others.
 
+    In a bilevel method with a server, pass it as ``upper_step``, or as the optimizer of
+    :func:`dbojax.strategies.allreduce`. The method then supplies the workers and the
+    random keys, so ``place`` is not read. Chain other transforms inside ``optimizer``.
+
     Args:
         optimizer: an optax transform with its learning rate, e.g. ``optax.adamw(...)``.
             It also gets the further keywords of ``update``. Its state, e.g. for
             ``schedule_free_eval_params``, is ``optax.tree.get(state, "optimizer")``.
-        compressor: C; by default ``dbo.compressors.blockwise(4, 128, unbiased=True)``.
+        compressor: C; by default, or with ``"blockwise"``, it is
+            ``dbo.compressors.blockwise(4, 128, unbiased=True)``.
             ``dbo.compressors.identity()`` sends everything. None is the default with a
             warning, since it means no compression in the other methods.
         downlink: C'; by default ``dbo.compressors.blockwise(2, unbiased=True)``.
@@ -108,7 +117,9 @@ def cd_adam_plus(
         Link(down, residual=True),
     )
     optimizer = optax.with_extra_args_support(optimizer)
-    return _at_server(optimizer, server, chunks, place)
+    tx = _at_server(optimizer, server, chunks, place)
+    declare(tx.update, strategy=functools.partial(_strategy, optimizer, server, chunks))
+    return tx
 
 
 def _compressor(given: Any, name: str, default: Compressor) -> Compressor:
@@ -117,7 +128,7 @@ def _compressor(given: Any, name: str, default: Compressor) -> Compressor:
             f"`cd_adam_plus({name}=None)` compresses with the default. To send "
             "everything, pass `dbo.compressors.identity()`; otherwise omit it."
         )
-    if given is None or given is _OMITTED:
+    if given is None or given is _OMITTED or _check.is_blockwise(given, name):
         return default
     _check.kind(given, Compressor, name, "dbo.compressors.blockwise(unbiased=True)")
     return given
@@ -183,6 +194,57 @@ def _at_server(
         return sides_of(exchange)._replace(at_server=_tolerant(optimizer), after=after)
 
     return with_sides(for_nnx(init, update), sides)
+
+
+class _StrategyState(NamedTuple):
+    channel: ServerState
+    at_server: optax.OptState
+
+
+def _strategy(
+    optimizer: optax.GradientTransformation, server: Server, chunks: bool
+) -> Strategy:
+    """Return CD-Adam+ as the strategy of a stacked variable whose rows are equal."""
+    channel, warn_once = server.channel(), _warnings.once()
+    chunked = server._replace(chunks=chunks or "between processes")
+
+    def init(v: Tree) -> _StrategyState:
+        params, zeros = _joined.split(axis.first(nodes.common(v))), nodes.zeros(v)
+        memory, inner = chunked.init(zeros), optimizer.init(params)
+        if not has_rows(memory.server, memory.workers):
+            return _StrategyState(memory, inner)
+        if split := _in_chunks.split_of(optimizer, params):
+            return _StrategyState(memory, split.with_rows(inner, v))
+        traffic = jax.eval_shape(channel.exchange, jax.random.key(0), v, memory)[2]
+        warn_once(_unsplit(traffic, nodes.count(v)))
+        return _StrategyState(channel.init(zeros), inner)
+
+    @staged
+    def update(
+        key: jax.Array, v: Tree, direction: Tree, state: State, mask: Any = None
+    ) -> Stages[tuple[Tree, _StrategyState, Traffic]]:
+        inner = state.at_server
+
+        def serve(estimate: Tree, own: Tree = None) -> Tree:
+            nonlocal inner
+            arrived = Received(estimate, state.channel, share=None, own=own)
+            steps, inner = _steps(optimizer, inner, axis.first(v), {}, arrived)
+            return steps
+
+        steps, memory, traffic = yield from stages(
+            channel.exchange, key, direction, state.channel, mask=mask, serve=serve
+        )
+        return axis.once(parts.added)(v, steps), _StrategyState(memory, inner), traffic
+
+    sides = parts.Sides(
+        channel,
+        init=lambda v: ((), ()),
+        send=lambda direction, state: (direction, state),
+        move=lambda steps, state, v: (parts.added(v, steps), state),
+        at_server=_tolerant(optimizer),
+    )
+    made = parts.with_traits(init, update, replicas=("v",), common=True, sides=sides)
+    return _joined.marked(made)
 
 
 def _steps(

@@ -54,6 +54,8 @@ class Exchange(NamedTuple):
     move: Callable[..., tuple[Tree, State]]  # (mean, state, parameters) -> both, moved
     model: Callable[[Tree], Tree] = lambda params: params
     at_server: optax.GradientTransformation | None = None  # applied before it sends
+    # (parameters, the channel's state) -> the parameters that `at_server` sees
+    exact: Callable[[Tree, ServerState], Tree] = server_params
     drawn: Callable[[jax.Array], jax.Array] | None = None  # key -> participants, (n,)
     needs: Callable[[Tree], Tree] | None = None  # the parameters that `work` reads
     reset: Callable[[Tree], Tree] | None = None  # of them, when all clients restart
@@ -243,7 +245,7 @@ def of_exchange(method: Exchange, n: int, start: Tree) -> RoundProtocol:
     def aggregate_rows(key, state: _Server, rows: Payload, present: jax.Array):
         ends = method.ends(state.replica.params)
         mean, counted, channel = ends.aggregate(rows, present, like, state.channel)
-        exact = method.at_server and server_params(state.replica.params, channel)
+        exact = method.at_server and method.exact(state.replica.params, channel)
         v, optimizer = at_server.update(mean, state.optimizer, exact)
         broadcast, channel = ends.broadcast(method.key(key, state.round), v, channel)
         replica = updated(opened(key, state).replica, broadcast)

@@ -34,6 +34,11 @@ from dbojax.optim.per_node import per_node as per_node
 
 __all__ = ["Place", "communicate", "frozen", "over_workers", "specs"]
 
+_IN_A_METHOD = (
+    "A bilevel method takes a plain optimizer. With `dbo.strategies.allreduce` it also "
+    "takes `cd_adam_plus`, with any other transforms chained inside it."
+)
+
 
 class _CommunicateState(NamedTuple):
     """State of :func:`communicate`."""
@@ -315,7 +320,10 @@ def _zeros(params, nodes, shared, apart):
     if apart:
         zeros = jax.tree.map(lambda a: a[None], zeros)
     elif shared:
-        _check.that(nodes is not None, "Give the number of workers, e.g. `nodes=8`.")
+        _check.that(
+            nodes is not None,
+            f"Give the number of workers, e.g. `nodes=8`. {_IN_A_METHOD}",
+        )
         zeros = node_axis.replicate(zeros, nodes)
     return node_axis.on_blocks(lambda rows: rows)(zeros)
 
@@ -350,7 +358,7 @@ def _check_updates(updates, params, state, shared, apart):
         f"The optimizer needs one update per worker, {(n, *one)}; got {one}. "
         "Write `jax.vmap(jax.grad(loss), (None, 0))(params, batch)`. Average the "
         "gradients of several batches on each worker: `optax.MultiSteps` around "
-        "this optimizer is not supported.",
+        f"this optimizer is not supported. {_IN_A_METHOD}",
     )
 
 
