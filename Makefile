@@ -52,6 +52,8 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.suite --sets digits fashion letter clinc satellite diamonds --save
 	$(RUN) benchmarks.below_one_bit --save
 	$(RUN) benchmarks.deployment --save
+	$(RUN) benchmarks.switch --save
+	$(RUN) benchmarks.gallery.mri --save
 	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.problems --save

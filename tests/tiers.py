@@ -102,6 +102,10 @@ GATE = (
     "tests/algorithms/test_contract.py",
     "tests/algorithms/test_signatures.py",
     *_in(
+        "distributed/test_deployed.py",
+        "each_site_ends_with_the_solution_of_the_simulation[CD-Adam+ for x alone]",
+    ),
+    *_in(
         "algorithms/test_devices.py",
         "devices_make_no_difference",
         "a_step_on_eight_devices_sends_what_the_meter_counts",
