@@ -130,11 +130,8 @@ def train(
     **options: Any,
 ) -> tuple[list, dbo.History]:
     """Learn the shared network; `options` replace arguments of the method."""
-    compressor = dbo.compressors.blockwise(unbiased=True)
-    defaults = {
-        "channel": dbo.channels.ef14(compressor, compressor, chunks=True),
-        "participants": PRESENT,
-    }
+    compressor = None if "channel" in options else "blockwise"
+    defaults = {"compressor": compressor, "participants": PRESENT}
     method = dbo.algorithms.personal(
         PROBLEM, upper_step=adam(rate, steps), **defaults | options
     )

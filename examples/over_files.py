@@ -30,9 +30,7 @@ def load(site, t, directory):
 problem = dbo.Problem(
     upper, lambda x, y, b: upper(x, y, b) + jnp.sum((y - x) ** 2) / 20
 )
-method = dbo.algorithms.personal(
-    problem, channel=dbo.channels.server(), upper_step=optax.adam(0.1)
-)
+method = dbo.algorithms.personal(problem, upper_step=optax.adam(0.1))
 protocol = dbo.federated.protocol(method, jnp.zeros(4), jnp.zeros(4), clients=3)
 
 

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from typing import Any, Literal
 
-from dbojax import _joined, nodes, oracles, strategies
+from dbojax import _joined, channels, nodes, oracles, strategies
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._traits import declare, declared
 from dbojax._pairings import rules as pairings
+from dbojax._strategies.parts import has_replicas
 from dbojax.algorithms.compose import Phase, as_optimizer, compose, local_update
 from dbojax.algorithms.settings import Step
 from dbojax.algorithms.single_loop import Rule
 from dbojax.base import (
     Algorithm,
     Channel,
+    Compressor,
     Hypergradient,
     Problem,
     State,
@@ -25,19 +28,21 @@ from dbojax.base import (
 from dbojax.channels.server import Compressing, ErrorFeedback
 from dbojax.hypergradients._bounds import Bounds, check_pair, clip
 from dbojax.hypergradients._solved import solved
+from dbojax.optim._plus import cd_adam_plus
 
 
 @_printing.as_call
 def personal(
     problem: Problem,
     *,
-    channel: Channel,
+    channel: Channel | None = None,
     upper_step: Step,
     hyper: Hypergradient | None = None,
     upper_rule: Rule | None = None,
     lower_step: Step | None = None,
     bounds: Bounds | None = None,
     participants: int | None = None,
+    compressor: Compressor | Literal["blockwise"] | None = None,
 ) -> Algorithm:
     r"""Optimize a shared x for nodes that each fit their own y, e.g. a head.
 
@@ -54,19 +59,25 @@ def personal(
 
     Args:
         problem: objectives of one node.
-        channel: sends x, with a server or over a graph.
-        upper_step: step size of x, a schedule, or an optax transform.
+        channel: sends x, with a server or over a graph; by default with a server.
+        upper_step: step size of x, a schedule, or an optax transform. With a server,
+            that may be :func:`dbojax.optim.cd_adam_plus`.
         hyper: replaces the solver, e.g. if y is a network: any estimator of
             ``dbo.hypergradients`` that has an inner solver.
         upper_rule: function that makes the strategy of x from a channel and an optax
             transform. By default it is ``gradient_tracking``; with a server it is
-            ``allreduce``, unless you pass ``hyper`` with neither compression nor
-            ``participants``.
+            ``allreduce``, unless you pass ``hyper`` and a ``channel``, with neither
+            compression nor ``participants``.
         lower_step: ignored. Other methods accept it.
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The start is clipped to them.
         participants: number of nodes in each step, drawn at random; it needs a server.
             The others keep their y, and the losses are those of the participants.
+        compressor: instead of ``channel``. ``"blockwise"`` compresses both ways, by
+            :func:`dbojax.optim.cd_adam_plus` around ``upper_step``. Its noise reaches
+            all entries, so keep frozen parameters out of x. A ``Compressor`` applies
+            only to the messages to the server, with :func:`~dbojax.channels.ef14` if it
+            is a biased contraction.
 
     Returns:
         An algorithm whose ``y`` has a row for each node. That belongs to the x and the
@@ -77,7 +88,7 @@ def personal(
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2)
-        >>> method = personal(p, channel=dbo.channels.server(), upper_step=0.2)
+        >>> method = personal(p, upper_step=0.2)
         >>> state = method.init(jnp.zeros(2), jnp.zeros(2))
         >>> state, _ = dbo.run(method, jax.random.key(0), state, jnp.array([1.0, 5.0]),
         ...                    60)
@@ -87,6 +98,22 @@ def personal(
     del lower_step
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     check_pair(bounds)
+    _check.that(
+        channel is None or compressor is None,
+        "`channel` replaces `compressor`. Pass one or the other.",
+    )
+    optimizer = as_optimizer(upper_step)
+    _check.that(
+        compressor is None or not declared(optimizer.update).strategy,
+        "`cd_adam_plus` compresses its own messages. Omit `compressor`.",
+    )
+    both_ways = _check.is_blockwise(compressor)
+    if both_ways:
+        optimizer = cd_adam_plus(optimizer)
+    if channel is None or declared(optimizer.update).strategy:
+        upper_rule = upper_rule or strategies.allreduce
+    if channel is None:
+        channel = channels.server() if both_ways else _uplink(compressor)
     is_served = getattr(channel, "kind", None) == "server"
     _check.that(
         is_served or participants is None,
@@ -97,9 +124,10 @@ def personal(
             hyper is None or participants is not None or _compresses(channel)
         )
         upper_rule = strategies.allreduce if averages else strategies.gradient_tracking
-    x, project = (
-        upper_rule(channel, as_optimizer(upper_step)),
-        functools.partial(clip, bounds),
+    x, project = upper_rule(channel, optimizer), functools.partial(clip, bounds)
+    _check.that(
+        not both_ways or has_replicas(x),
+        "This `compressor` needs `dbo.strategies.allreduce`. Omit `upper_rule`.",
     )
     if bounds is not None:
         x = strategies.projected(x, project)
@@ -111,6 +139,15 @@ def personal(
     method = compose(problem, oracle, phase, participants=participants)
     method = solving(method, level, problem)
     return method if bounds is None else _from_projected_start(method, project)
+
+
+def _uplink(compressor: Any) -> Channel:
+    """Return a server channel, with error feedback for a biased contraction."""
+    if compressor is not None:
+        _check.kind(compressor, Compressor, "compressor", "dbo.compressors.blockwise()")
+        if compressor.delta and compressor.omega is None:
+            return channels.ef14(compressor)
+    return channels.server(compressor)
 
 
 def _compresses(channel: Channel) -> bool:

@@ -7,7 +7,7 @@ guessed directions.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -298,7 +298,7 @@ def fg2u_plus(
     depth: int = 4,
     inner: Inner | None = None,
     channel: Channel | None = None,
-    compressor: Compressor | None = None,
+    compressor: Compressor | Literal["blockwise"] | None = None,
     bounds: Bounds | None = None,
     chunk: int = 16,
 ) -> Algorithm:
@@ -327,8 +327,8 @@ def fg2u_plus(
             steps support forward and reverse mode.
         channel: sends the estimates through a server, and may compress them; by default
             ``dbo.channels.server()``. On a graph, use :func:`personal`.
-        compressor: instead of ``channel``, compresses the nodes' messages to the
-            server. A biased contraction gets :func:`~dbojax.channels.ef14`.
+        compressor: instead of ``channel``. ``"blockwise"`` compresses both ways, and a
+            ``Compressor`` only the messages to the server, as in :func:`personal`.
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The start is clipped to them.
         chunk: largest number of directions at a time, which does not change the
@@ -353,30 +353,20 @@ def fg2u_plus(
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
     solver = _solver("fg2u_plus", problem, inner, lower_step, inner_steps)
-    message = "`channel` replaces `compressor`. Pass one or the other."
-    _check.that(channel is None or compressor is None, message)
-    channel = _uplink(compressor) if channel is None else channel
-    _check.kind(channel, Channel, "channel", "dbo.channels.server()")
-    _check.server(channel, "fg2u_plus")
+    if channel is not None:
+        _check.kind(channel, Channel, "channel", "dbo.channels.server()")
+        _check.server(channel, "fg2u_plus")
     check_pair(bounds)
 
     return personal(
         problem,
         channel=channel,
+        compressor=compressor,
         upper_step=upper_step,
         hyper=subspace(problem, solver, windows, depth, chunk),
         upper_rule=strategies.allreduce,
         bounds=bounds,
     )
-
-
-def _uplink(compressor: Compressor | None) -> Channel:
-    """Return a server channel, with error feedback for a biased contraction."""
-    if compressor is not None:
-        _check.kind(compressor, Compressor, "compressor", "dbo.compressors.blockwise()")
-        if compressor.delta and compressor.omega is None:
-            return channels.ef14(compressor)
-    return channels.server(compressor)
 
 
 def _solver(

@@ -76,6 +76,18 @@ METHODS = {
         bounds=(-0.5, 0.5),
         participants=2,
     ),
+    "the switch": lambda: A.personal(
+        PROBLEM,
+        compressor="blockwise",
+        upper_step=optax.adamw(0.1, weight_decay=0.5),
+        bounds=(-0.5, 0.5),
+    ),
+    "CD-Adam+ for x alone": lambda: A.soba(
+        PROBLEM,
+        upper_step=dbo.optim.cd_adam_plus(optax.adam(0.1), C.int8(), C.int8()),
+        lower_step=0.2,
+        channel=dbo.channels.server(),
+    ),
 }
 ONE_LEVEL = "cd_adam_plus", "dense Adam"
 WITHOUT_MASK = *ONE_LEVEL, "fg2u", "a black box", "bounds and participants"

@@ -73,7 +73,7 @@ FORMS = {
         extracted=False,
         **SIZES,
     ),
-    "personal": functools.partial(A.personal, channel=C.server(), upper_step=0.1),
+    "personal": functools.partial(A.personal, upper_step=0.1),
 }
 _ALL = {"data": [*DATA], "bounds": [(None, HIGH)], "upper_step": [optax.adam(DECAY)]}
 _RULE = _ALL | {"steps": [600], "compressor": [None, OWN], "reach": [2.0]}
@@ -103,7 +103,7 @@ OPTIONS = {
     "c2dfb_plus": _RULE | {"graph": [dbo.topology.star(4)], "inner_steps": [4]},
     "fg2u_plus": _ALL
     | {
-        "compressor": [OWN],
+        "compressor": [OWN, "blockwise"],
         "lower_step": [0.2],
         "inner_steps": [16],
         "windows": [2],
@@ -118,6 +118,7 @@ OPTIONS = {
             C.ef14(OWN, OWN),
             C.exact(dbo.mixing.mixer(dbo.topology.metropolis(RING))),
         ],
+        "compressor": [OWN, "blockwise"],
         "participants": [2],
         "hyper": [dbo.hypergradients.cg(PROBLEM, inner=INNER)],
         "upper_rule": [dbo.strategies.gradient_tracking_atc],
@@ -125,7 +126,7 @@ OPTIONS = {
     },
     "rafbo_plus": _ALL
     | {
-        "compressor": [OWN],
+        "compressor": [OWN, "blockwise"],
         "capacities": [[1, 1, 1, 0.7]],
         "labels": [None],
         "lower_step": [lambda count: 0.15],
