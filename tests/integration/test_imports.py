@@ -42,7 +42,7 @@ LAYERS = (
     *("data", "topology"),
     *("mixing", "compressors", "channels", "_strategies", "strategies"),
     *("_derivatives", "oracles"),
-    *("hypergradients", "algorithms", "optim", "federated", "recipes", "checkpoint"),
+    *("hypergradients", "optim", "algorithms", "federated", "recipes", "checkpoint"),
     *("plots", "runner", "models", "tasks", "solver", "distributed", "testing"),
     *("bench", "_citing", "_legacy"),
 )
