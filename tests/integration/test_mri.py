@@ -1,6 +1,7 @@
 """The MRI example: its reader, its simple rule, and a short run."""
 
 import importlib
+import os
 import re
 import subprocess
 import sys
@@ -68,7 +69,10 @@ def test_total_variation_shrinks_an_edge_by_its_weight(module):
 @pytest.mark.slow
 def test_a_short_run_improves_on_its_start(tmp_path):
     command = sys.executable, EXAMPLE / "run.py", "--steps", "100"
-    printed = subprocess.check_output(command, cwd=tmp_path, text=True)
+    # The tests' flags turn off the compiler's optimizations, which this run needs.
+    env = {k: v for k, v in os.environ.items() if not k.startswith(("XLA_", "JAX_"))}
+    env["PYTHONPATH"] = str(ROOT)
+    printed = subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
     start, zero_filling, _, learned = map(float, re.findall(r"(\S+) dB", printed))
     assert zero_filling < start < learned
     assert (tmp_path / "mri.png").is_file()
