@@ -1,4 +1,4 @@
-"""The MRI example: its reader, its simple rule, and a short run."""
+"""The MRI example: its reader, its simple rule, and its run."""
 
 import importlib
 import os
@@ -67,8 +67,8 @@ def test_total_variation_shrinks_an_edge_by_its_weight(module):
 
 
 @pytest.mark.slow
-def test_a_short_run_improves_on_its_start(tmp_path):
-    command = sys.executable, EXAMPLE / "run.py", "--steps", "100"
+def test_the_default_run_improves_on_its_start(tmp_path):
+    command = sys.executable, EXAMPLE / "run.py"
     # The tests' flags turn off the compiler's optimizations, which this run needs.
     env = {k: v for k, v in os.environ.items() if not k.startswith(("XLA_", "JAX_"))}
     env["PYTHONPATH"] = str(ROOT)
