@@ -6,6 +6,8 @@ import functools
 from collections.abc import Callable
 from typing import Any, Literal
 
+import optax
+
 from dbojax import _joined, channels, nodes, oracles, strategies
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
@@ -109,7 +111,7 @@ def personal(
     )
     both_ways = _check.is_blockwise(compressor)
     if both_ways:
-        optimizer = cd_adam_plus(optimizer)
+        optimizer = cd_adam_plus(_within(bounds, optimizer))
     if channel is None or declared(optimizer.update).strategy:
         upper_rule = upper_rule or strategies.allreduce
     if channel is None:
@@ -139,6 +141,21 @@ def personal(
     method = compose(problem, oracle, phase, participants=participants)
     method = solving(method, level, problem)
     return method if bounds is None else _from_projected_start(method, project)
+
+
+def _within(
+    bounds: Bounds | None, optimizer: optax.GradientTransformation
+) -> optax.GradientTransformation:
+    """Shorten the steps before they are sent, so their noise vanishes at a bound."""
+
+    def shortened(steps: Tree, x: Tree) -> Tree:
+        moved = optax.tree.add(_trees.widened(x), steps)
+        excess = optax.tree.sub(moved, clip(bounds, moved))
+        return optax.tree.cast_like(optax.tree.sub(steps, excess), steps)
+
+    if bounds is None:
+        return optimizer
+    return optax.chain(optimizer, optax.stateless(shortened))
 
 
 def _uplink(compressor: Any) -> Channel:

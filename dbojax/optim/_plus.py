@@ -73,9 +73,12 @@ def cd_adam_plus(
     the gradient by its norm. With others, such as LAMB, ``init`` warns that each device
     receives the messages of all others.
 
-    In a bilevel method with a server, pass it as ``upper_step``, or as the optimizer of
+    It can also be the ``upper_step`` of :func:`~dbojax.algorithms.personal` and
+    :func:`~dbojax.algorithms.fg2u_plus`, or the optimizer of
     :func:`dbojax.strategies.allreduce`. The method then supplies the workers and the
     random keys, so ``place`` is not read. Chain other transforms inside ``optimizer``.
+    With ``bounds``, pass ``compressor="blockwise"`` to the method instead, or let the
+    learning rate decay, since the noise of clipped steps does not vanish.
 
     Args:
         optimizer: an optax transform with its learning rate, e.g. ``optax.adamw(...)``.

@@ -35,8 +35,9 @@ from dbojax.optim.per_node import per_node as per_node
 __all__ = ["Place", "communicate", "frozen", "over_workers", "specs"]
 
 _IN_A_METHOD = (
-    "A bilevel method takes a plain optimizer. With `dbo.strategies.allreduce` it also "
-    "takes `cd_adam_plus`, with any other transforms chained inside it."
+    "In a bilevel method, pass a plain optimizer instead. With "
+    "`dbo.strategies.allreduce`, as in `personal` and `fg2u_plus`, it may also be "
+    "`cd_adam_plus`, with any other transforms chained inside it."
 )
 
 

@@ -90,6 +90,15 @@ def test_a_composed_method_with_several_leaves_has_no_error_floor():
 
 
 @pytest.mark.usefixtures("failing_checks")  # the probes meet the refusal first
+def test_the_switch_has_no_error_floor_at_active_bounds():
+    targets, start = np.random.default_rng(1).normal(size=(4, 256)), np.zeros((4, 256))
+    method = A.personal(
+        PROBLEM, upper_step=0.2, bounds=(-0.2, 0.2), compressor="blockwise"
+    )
+    state, _ = dbo.run(method, KEY, method.init(start, start), targets, 400)
+    np.testing.assert_allclose(state.x[0], targets.mean(0).clip(-0.2, 0.2), atol=1e-5)
+
+
 def test_refusals_say_what_to_pass():
     tx = cd_adam_plus(optax.adam(0.1))
     with pytest.raises(ValueError, match="compresses its own messages"):

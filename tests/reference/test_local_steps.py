@@ -57,13 +57,11 @@ def test_c2dfb_plus(key):
         lambda key, v: optax.tree.scale(0.2, v), lambda sent, like: sent, lambda d: 0.3
     )
     W = dbo.topology.metropolis(star)
-    for compressor, factor, count in (
-        (None, 1, K),
-        (shrinking, 0.2, 4),
-        (shrinking, 0.2, 1),
-    ):
+    for compressor, factor, count in (None, 1, K), (shrinking, 0.2, 4):
         given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": compressor}
         assert_same(*given, local_steps.on_graph, key, K=count, W=W, factor=factor)
+    # With one local step, y and z have a larger gain than x.
+    assert_same(*given, local_steps.on_graph, key, 3 * STEPS, K=1, W=W, factor=0.2)
 
 
 @pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])
