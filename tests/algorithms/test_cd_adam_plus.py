@@ -99,6 +99,14 @@ def test_the_switch_has_no_error_floor_at_active_bounds():
     np.testing.assert_allclose(state.x[0], targets.mean(0).clip(-0.2, 0.2), atol=1e-5)
 
 
+def test_another_strategy_points_to_allreduce(failing_checks, caplog):
+    with pytest.raises(ValueError, match=r"With `dbo\.strategies\.allreduce`") as error:
+        S.gradient_tracking(SERVER, cd_adam_plus(optax.adam(0.1))).init(ZEROS)
+    # The probe of the optimizer comes first, and may meet only the same refusal.
+    met = {str(r.exc_info[1]) for r in caplog.records if r.name == "dbojax.checks"}
+    assert met <= {str(error.value)}
+
+
 def test_refusals_say_what_to_pass():
     tx = cd_adam_plus(optax.adam(0.1))
     with pytest.raises(ValueError, match="compresses its own messages"):
@@ -107,8 +115,6 @@ def test_refusals_say_what_to_pass():
         S.allreduce(SERVER, tx, known=ZEROS)
     with pytest.raises(ValueError, match="chained inside it"):
         S.allreduce(SERVER, optax.chain(optax.clip(1), tx)).init(ZEROS)
-    with pytest.raises(ValueError, match=r"With `dbo\.strategies\.allreduce`"):
-        S.gradient_tracking(SERVER, tx).init(ZEROS)
     own = S.allreduce(SERVER, tx)
     with pytest.raises(ValueError, match="runs at the server"):
         A.compose(
