@@ -28,6 +28,7 @@ HARMLESS = {
     "Remote": "sha256",
     "Result": "optimality",
     "RoundProtocol": "carried draws listeners ending norms rehearse",
+    "Sides": "at_server",
     "Table": "files notes",
 }
 
