@@ -6,9 +6,10 @@ import jax
 import optax
 
 import dbojax as dbo
+from dbojax import mixing, nodes, strategies
+from dbojax.algorithms import Phase, compose
 from dbojax.base import Tree
 from dbojax.bench import METHODS, Method, Setting
-from dbojax.recipes._one_level import _minimizing, _published
 
 choco_sgd = METHODS["choco_sgd"]
 beer = METHODS["beer"]
@@ -26,7 +27,8 @@ OnServer = partial(OnGraph, network="server")
 
 def minimizing(s: Setting, y: dbo.Strategy) -> dbo.Algorithm:
     """Return the method that minimizes g with a strategy."""
-    return _minimizing(s.problem, y)
+    phase = Phase(x=strategies.fixed(), y=y, z=strategies.fixed())
+    return compose(s.problem, dbo.oracles.soba(s.problem), phase)
 
 
 def sgd(s: Setting) -> optax.GradientTransformation:
@@ -41,4 +43,6 @@ def compressor(s: Setting) -> dbo.Compressor:
 
 def published(s: Setting, key: jax.Array, v: Tree) -> tuple:
     """Send each node's compressed v to its neighbors; return it and its traffic."""
-    return _published(key, v, s.mix, compressor(s))
+    message = nodes.vmap(compressor(s).compress)(nodes.keys(key, v), v)
+    read = partial(compressor(s).decompress, like=nodes.one(v))
+    return mixing.publish(s.mix, message, read), s.mix.traffic(message)

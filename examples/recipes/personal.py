@@ -4,7 +4,6 @@ import optax
 
 import dbojax as dbo
 from dbojax.bench import METHODS, Setting
-from dbojax.recipes._personal import _moves
 
 lopa = METHODS["lopa"]
 interact = METHODS["interact"]
@@ -16,5 +15,9 @@ def moves(
     s: Setting, decay: optax.Schedule = lambda t: 1.0
 ) -> tuple[dbo.Strategy, dbo.Strategy]:
     """Return gradient tracking for x, and descent without messages for y."""
-    of_x, of_y = map(optax.sgd, s.step_sizes.values())
-    return _moves(s.channel, of_x, of_y, decay)
+    of_x, of_y = (
+        optax.chain(optax.sgd(size), optax.scale_by_schedule(decay))
+        for size in s.step_sizes.values()
+    )
+    x = dbo.strategies.gradient_tracking(s.channel, of_x)
+    return x, dbo.strategies.diffusion_cta(dbo.channels.local(), of_y)

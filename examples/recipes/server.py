@@ -4,7 +4,6 @@ import optax
 
 import dbojax as dbo
 from dbojax.bench import METHODS, Setting
-from dbojax.recipes._server import _moves
 
 amigo = METHODS["amigo"]
 stocbio = METHODS["stocbio"]
@@ -15,5 +14,5 @@ memfbo = METHODS["memfbo"]
 
 def moves(s: Setting) -> list[dbo.Strategy]:
     """Return the strategies of x and of y. A compressor gets error feedback."""
-    of_x, of_y = map(optax.sgd, s.step_sizes.values())
-    return _moves(s.compressor, of_x, of_y)[:2]
+    link = dbo.channels.ef21(s.compressor) if s.compressor else dbo.channels.server()
+    return [dbo.strategies.allreduce(link, optax.sgd(a)) for a in s.step_sizes.values()]
