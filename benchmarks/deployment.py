@@ -1,8 +1,9 @@
 """Measure the bytes that cross between real clients, and between processes.
 
-    python -m benchmarks.deployment [clients] [processes] [compiled] [--save]
+    python -m benchmarks.deployment [PART ...] [--save]
 
-All parts take five CPU minutes. `processes` needs a network namespace, and so Linux.
+All parts take about 40 CPU minutes. `processes` needs a network namespace, and so Linux.
+`views` downloads MNIST and Fashion-MNIST. `departures` and `server` need a git clone.
 """
 
 import argparse
@@ -20,19 +21,14 @@ from jax.experimental.multihost_utils import sync_global_devices
 
 import dbojax as dbo
 from benchmarks.common import rows
-from benchmarks.common.clients import counted, packets
+from benchmarks.common.clients import counted, packets, size
 from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.fleets import quality, releases, traffic
 from benchmarks.performance.network import hosts
-from dbojax.distributed import rounds
 
 PAGE = ROOT / "benchmarks" / "results" / "deployment.md"
 CAPACITIES, STEPS = (1, 0.5, 0.5, 0.5, 0.5), 20
 ROWS = {"RAFBO+": "rafbo_plus_both", "RAFBO, dense whole models": "rafbo_full"}
-
-
-def size(packets: list[rounds.Packet]) -> int:
-    """Return the bytes of packets whose headers travel as JSON."""
-    return sum(len(json.dumps(p.header)) + len(p.data) for p in packets)
 
 
 def clients() -> list[dict[str, Any]]:
@@ -133,7 +129,16 @@ def compiled() -> list[dict[str, Any]]:
     ]
 
 
-PARTS = {"clients": clients, "processes": processes, "compiled": compiled}
+PARTS = {
+    "clients": clients,
+    "participation": traffic.participation,
+    "views": quality.views,
+    "least_squares": quality.least_squares,
+    "departures": releases.departures,
+    "server": releases.server,
+    "processes": processes,
+    "compiled": compiled,
+}
 
 
 def main() -> None:
@@ -147,9 +152,11 @@ def main() -> None:
         return
     jax.config.update("jax_num_cpu_devices", 32)
     for part in flags.parts or PARTS:
-        print(*(lines := [*table(PARTS[part]()), "", f"{header()}."]), sep="\n")
+        print(*(lines := [*table(list(PARTS[part]())), "", f"{header()}."]), sep="\n")
         if flags.save:
             insert(PAGE, "Bytes between sites", lines, part)
+        if flags.save and part == "participation":
+            traffic.figure().savefig(ROOT / "docs" / "pictures" / "participation.png")
 
 
 if __name__ == "__main__":

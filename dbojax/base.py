@@ -280,7 +280,13 @@ class Strategy(NamedTuple):
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Participation:
-    """The workers that participate in a round (partial participation)."""
+    """The workers that participate in a round (partial participation).
+
+    An absent worker's control variate stays in the server's mean, as sampling needs.
+    So a worker that is absent for good keeps biasing ``ef21``, ``diana``, CD-Adam,
+    CD-Adam+, EF-SOBA, EF-SOBA+ and corrected local steps. To simulate departures, take
+    the channel ``ef14`` or ``server``. A server of real clients retires such a variate.
+    """
 
     # (n,), True for participants. None: all workers whose messages are finite.
     mask: jax.Array | None
@@ -520,3 +526,6 @@ class RoundProtocol(NamedTuple):
     # their states current. Their answer is None.
     listeners: Callable[[jax.Array], list[int]] | None = None
     ending: Ending | None = None  # by default, the solution is the model
+    # Internal: how our protocols replay broadcasts and retire clients. A server ignores
+    # it if a function from `init_server` to `shapes` was replaced.
+    absences: Any = None

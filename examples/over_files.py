@@ -41,12 +41,15 @@ def put(file, packet):
     draft.replace(file)
 
 
-def get(file):
-    """Wait for a packet."""
-    while not file.exists():
+def get(file, is_wanted):
+    """Wait for a packet with a wanted tag. A reply has the tag of its request."""
+    while True:
+        if file.exists():
+            header, data = file.read_bytes().split(b"\n", 1)
+            packet = rounds.Packet(json.loads(header), data)
+            if is_wanted(packet.header.get("tag")):
+                return packet
         time.sleep(0.05)
-    header, data = file.read_bytes().split(b"\n", 1)
-    return rounds.Packet(json.loads(header), data)
 
 
 def serve(mail, home):
@@ -55,10 +58,10 @@ def serve(mail, home):
     def exchange(packets):
         for site, packet in packets.items():
             put(mail / f"to-{site}", packet)
-        replies = {site: get(mail / f"from-{site}") for site in packets}
-        for site in packets:
-            (mail / f"from-{site}").unlink()
-        return replies
+        tag = packet.header["tag"]
+        return {
+            site: get(mail / f"from-{site}", lambda t: t == tag) for site in packets
+        }
 
     server = rounds.Server(protocol, home)
     while server.round < ROUNDS:
@@ -69,13 +72,14 @@ def serve(mail, home):
 
 def work(mail, home, site):
     """Answer until the solution has arrived."""
-    is_last = False
+    is_last, answered = False, set()
     while not is_last:
-        request = get(mail / f"to-{site}")
+        request = get(mail / f"to-{site}", lambda tag: tag not in answered)
         answer = rounds.reply(protocol, load, site, home, request)
-        (mail / f"to-{site}").unlink()
+        answered.add(request.header["tag"])
         put(mail / f"from-{site}", answer)
         is_last = request.header.get("solution")
+    (mail / f"to-{site}").unlink()  # a later run must not end at once
     _, y = rounds.solution(protocol, home, site)
     print(f"The model of site {site} is {np.round(y, 1)}.")
 

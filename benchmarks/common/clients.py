@@ -1,13 +1,33 @@
 """The packets between a server and real clients, each with its own stored state."""
 
+import json
 import tempfile
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import jax
 
 import dbojax as dbo
-from dbojax.distributed import rounds
+from dbojax.distributed import _tagged, rounds
+
+
+def size(packets: list[rounds.Packet]) -> int:
+    """Return the bytes of packets whose headers travel as JSON."""
+    return sum(len(json.dumps(p.header)) + len(p.data) for p in packets)
+
+
+def in_memory() -> Any:
+    """Return a context in which clients use no disk, which takes most of their time."""
+    kept = {}
+
+    def add(place: Any, before: Any, after: Any, needed: Any) -> None:
+        kept[place] = dict([before, after])
+
+    def find(place: Any, like: Any, tags: list[int]) -> _tagged.Tagged:
+        return _tagged.Tagged(tags[0], kept[place][tags[0]])
+
+    return mock.patch.multiple(_tagged, add=add, find=find)
 
 
 def counted(method: dbo.Algorithm, start: tuple, batch: Any) -> int:

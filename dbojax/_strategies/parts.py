@@ -26,6 +26,7 @@ class Sides(NamedTuple):
     move: Callable[..., tuple[Tree, State]]  # (mean, common state, v) -> (v, state)
     # An optax transform of the mean, whose result the server sends in its place.
     at_server: optax.GradientTransformation | None = None
+    project: Callable[[Tree], Tree] = lambda v: v  # the projection within `move`
 
 
 def with_traits(init: Callable, update: Callable, **traits: Any) -> Strategy:

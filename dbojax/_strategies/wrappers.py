@@ -133,11 +133,11 @@ def projected(strategy: Strategy, project: Callable[[Tree], Tree]) -> Strategy:
         v, state = inner.move(*args)
         return project(v), state
 
-    if sides := sides_of(strategy):
-        sides = sides._replace(move=functools.partial(move, sides))
     each = once if is_common(strategy) else nodes.vmap
     earlier = projection_of(strategy)
     both = (lambda v: project(earlier(v))) if earlier else project
+    if sides := sides_of(strategy):
+        sides = sides._replace(move=functools.partial(move, sides), project=both)
     traits = traits_of(strategy) | {"sides": sides, "projection": both}
     made = with_traits(strategy.init, update, **traits)
     return _joined.marked(made, strategy)

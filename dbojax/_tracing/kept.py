@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import functools
 import pickle
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, TypeVar
@@ -62,6 +63,10 @@ def jit(name: str, function: Callable) -> Callable:
             return None  # JAX cannot export callbacks, and needs `flatbuffers`
         return (program, results) if len(program) <= room else None
 
+    @functools.lru_cache(4)  # a client that replays calls one program many times
+    def imported(program: bytes) -> Callable:
+        return jax.jit(jax.export.deserialize(bytearray(program)).call)
+
     @_thread_pool.own_program()
     def call(*args: Any) -> Any:
         if (store := _STORE.get()) is None:
@@ -78,6 +83,6 @@ def jit(name: str, function: Callable) -> Callable:
         if (found := value(own, lambda: exported(args, room))) is None:
             return jitted(*args)
         program, results = found
-        return results.unflatten(jax.export.deserialize(program).call(*leaves))
+        return results.unflatten(imported(bytes(program))(*leaves))
 
     return call

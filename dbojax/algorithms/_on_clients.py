@@ -24,6 +24,7 @@ from dbojax.base import (
     Variables,
 )
 from dbojax.data.datasets import for_personal
+from dbojax.optim._sides import View
 from dbojax.oracles import Estimated
 from dbojax.oracles._scheduled import check_unscheduled
 
@@ -88,11 +89,12 @@ def server_step_of(
         if personal and (estimated := Estimated.within(memory)):
             along["x"] = _nan_if_discarded(along["x"], estimated)
         moved = {name: optax.tree.sub(own[name], along[name]) for name in personal}
-        return send(along, (memory, own | moved))
+        signals, senders = each("send", along, own)
+        return signals, (memory, own | moved | senders)
 
-    def send(directions, state):
-        signals, own = each("send", directions, state[1])
-        return signals, (state[0], state[1] | own)
+    def projected(seen: Variables, fixed: Tree) -> Variables:
+        inside = {name: s.project(getattr(seen, name)) for name, s in sides.items()}
+        return seen._replace(**inside)
 
     def move(replica, means):
         moved, common = each("move", means, replica.strategies, replica._asdict())
@@ -110,10 +112,11 @@ def server_step_of(
         variables,
         like=lambda replica: {name: getattr(replica, name) for name in sides},
         needs=variables,
-        rehearse=send,
+        rehearse=lambda along: each("send", along, each("init", along)[1])[0],
         solution=oracle.solution,
         personal=own_variables if personal else None,
         at_server={n: side.at_server for n, side in sides.items() if side.at_server},
+        view=View(variables, projected),
     )
 
 

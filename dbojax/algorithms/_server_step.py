@@ -9,6 +9,7 @@ import jax
 
 from dbojax._helpers._traits import declare
 from dbojax.base import Algorithm, Channel, State, Tree, Variables
+from dbojax.optim._sides import View
 
 Signals = Mapping[str, Tree]  # by the name of their channel
 
@@ -35,9 +36,9 @@ class ServerStep(NamedTuple):
     like: Callable[[State], Signals] | None = None
     # Replica -> the part that `work` reads and takes in its place, if there is one.
     needs: Callable[[State], Tree] | None = None
-    # (directions, a worker's state) -> (signals, its state), as in `work`. It is only
-    # traced, to compare the options of the server and of a client.
-    rehearse: Callable[[Signals, State], tuple[Signals, State]] | None = None
+    # Directions -> signals, as in `work`. It is only traced, to compare the options of
+    # the server and of a client.
+    rehearse: Callable[[Signals], Signals] = lambda directions: directions
     # Replica -> the one after all workers restart, if it depends on their states.
     reset: Callable[[State], State] | None = None
     solution: str = "y"  # the variable that estimates y*(x)
@@ -47,6 +48,10 @@ class ServerStep(NamedTuple):
     opened: Callable[[jax.Array, State], State] | None = None
     # By variable, optax transforms of the means, whose results the server sends.
     at_server: Mapping[str, Any] | None = None
+    view: View | None = None  # None: `work` needs the exact replica
+    # Replica -> by signal, the mean of control variates that the workers keep outside
+    # the channels. Each adds up a worker's signals minus this mean, times one factor.
+    control: Callable[[State], Signals] = lambda replica: {}
 
 
 class OneLevel(NamedTuple):

@@ -54,6 +54,9 @@ class Ends(NamedTuple):
     # (payload, like, state) -> (the mean as all workers decode it, state)
     download: Callable[..., tuple[Tree, State]]
     decode: Callable[[Payload, Tree], Tree]  # (a worker's payload, like) -> its content
+    # `aggregate` for answers that are decoded already: (their sum, each entry's number
+    # of senders, their number, that of all workers, state) -> (their mean, state)
+    estimate: Callable[..., tuple[Tree, ServerState]]
 
 
 class _Uploads(NamedTuple):
@@ -148,7 +151,14 @@ def _ends(up: Link, down: Link, per_sender: bool) -> Ends:
     def decode(payload, like):
         return up.compressor.decompress(payload, _trees.wide_shapes(like))
 
-    return Ends(init, upload, aggregate, broadcast, download, decode)
+    def estimate(total: Tree, senders: Tree, count: Any, n: Any, state: ServerState):
+        mean, share = _trees.scaled(1 / n, total), count / n
+        if per_sender:
+            mean, share = _codec.per_sender(total, senders, 1), 1.0
+        mean, server = _codec.decode(up, mean, state.server, share)
+        return mean, state._replace(server=server)
+
+    return Ends(init, upload, aggregate, broadcast, download, decode, estimate)
 
 
 @_printing.as_call

@@ -18,6 +18,7 @@ from dbojax.checkpoint import _forms, hosts, plan, trees
 from dbojax.checkpoint.manifest import (
     PYTHON,
     Entry,
+    Leaf,
     Manifest,
     Part,
     Rows,
@@ -43,6 +44,7 @@ def load(
     workers: Workers | None = None,
     damage: Callable[[plan.Save], str | None] = lambda save: None,
     advice: str = "Use another directory to start from scratch.",
+    template: Callable[[Sequence[Leaf]], Tree] | None = None,
 ) -> tuple[int, Tree] | None:
     """Return the step and the tree of the best usable save; None if there is no save.
 
@@ -53,6 +55,7 @@ def load(
         workers: allows other numbers of workers, and saves that lack some.
         damage: says why a save cannot be used, with the same answer in all processes.
         advice: ends the error that is raised if no save is usable.
+        template: replaces ``like``, given a save's leaves, if their shapes vary.
     """
     if not any(hosts.gather(bool(entries))):
         return None
@@ -66,6 +69,7 @@ def load(
             faults[save.step].append(fault)
             copies = [copy for copy in copies if copy not in save.copies]
             continue
+        like = template(save.leaves) if template else like
         job = _job(where, save, like, workers)
         transfers = plan.transfers(save, job.wanted)
         blocks, failed = _read(parts, transfers, entries, faults)

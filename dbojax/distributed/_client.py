@@ -12,8 +12,9 @@ import jax.numpy as jnp
 import numpy as np
 from etils import epath
 
-from dbojax._helpers import _check, _warnings
-from dbojax.base import Ending, RoundProtocol, State, Tree
+from dbojax._helpers import _check, _trees, _warnings
+from dbojax._tracing.fingerprint import digest
+from dbojax.base import Ending, Payload, RoundProtocol, State, Tree
 from dbojax.checkpoint import listing, paths, restore, save
 from dbojax.distributed import _guards, _identity, _tagged
 from dbojax.distributed._means import Objectives
@@ -21,6 +22,7 @@ from dbojax.distributed._packets import (
     FIRST_TAG,
     Load,
     Packet,
+    from_bytes,
     layout,
     packed,
     unpacked,
@@ -29,7 +31,13 @@ from dbojax.distributed._tagged import INITIAL
 from dbojax.federated._client_side import without_feedback
 
 # A request omits these entries of its header.
-USUAL = {"max_norm": math.inf, "generator": "threefry2x32", "restart": False}
+USUAL = {
+    "max_norm": math.inf,
+    "generator": "threefry2x32",
+    "restart": False,
+    "fresh": False,
+}
+OTHER_START = "it has another start, and gets the server's when the round is repeated"
 _PREFIX, _SOLUTION, _OUTDATED = "dbojax-client-", "solution", "outdated"
 
 
@@ -43,6 +51,7 @@ def reply(
 ) -> Packet:
     """Compute a client's reply, after saving its new state.
 
+    A request that arrives again, or after a later one, changes nothing on the disk.
     Do not send the text of an error to the server, since it may quote the data.
 
     Args:
@@ -74,9 +83,12 @@ def reply(
     is_brief = not _identity.has_details(header)
     has_changed = is_brief and header["digest"] != own["digest"]
     own = _identity.brief(own["digest"]) if is_brief and not has_changed else own
-    own = own | {"tag": header.get("tag", INITIAL)}
+    tag = header["tag"]
+    own = own | {"tag": tag, "client": header["client"]}
     name = f"{_PREFIX}{int(header['job']):016x}-{client}"
     place = paths.resolve(directory if checkpoint is None else checkpoint) / name
+    if tag < (latest := _tagged.latest(place)):
+        return Packet(own | {"fault": "it has had a later request", "latest": latest})
     earlier = [int(tag) for tag in header["earlier"].split()]
     before = _counted(place, protocol.init_client(), header, earlier)
     ending = ending_of(protocol)
@@ -86,24 +98,55 @@ def reply(
         (place / _SOLUTION / _OUTDATED).touch()
     if before is None:
         return Packet(own | {"lost": True})
-    after, packet = before, Packet(own)
+    if "start" in header and header["start"] != start_of(before.state):
+        return Packet(own | {"fault": OTHER_START})
+    after, packet = before._replace(tag=tag), Packet(own)
     if not header.get("receipt"):
-        t, current = int(header["round"]), bool(header["current"])
-        like = protocol.shapes(client, current)[0]
+        like = _message_like(protocol, header)
         if has_changed and header["layout"] != layout(like):
             return Packet(own | {"fault": "it expects a message of other shapes"})
-        message = unpacked(request, like)
+        old, message = before.state, unpacked(request, like)
+        if header["fresh"]:
+            old = protocol.absences.renewed(old)
+        if "missed" in header:
+            old, message = _replayed(protocol, old, message), None
         words = jnp.asarray(np.frombuffer(bytes.fromhex(header["key"]), "<u4"))
         key = jax.random.wrap_key_data(words, impl=header["generator"])
+        t = int(header["round"])
         batch = load(client, t, os.path.expanduser(directory))
-        answer, state = protocol.answer(key, t, client, before.state, message, batch)
-        if fault := _guards.fault(protocol, before.state, state, header["max_norm"]):
-            packet = Packet(own | {"fault": fault})
+        answer, state = protocol.answer(key, t, client, old, message, batch)
+        if fault := _guards.fault(protocol, old, state, header["max_norm"]):
+            after, packet = before, Packet(own | {"fault": fault})
         else:
-            after, packet = _tagged.Tagged(header["tag"], state), packed(own, answer)
-    if jax.tree.leaves(before.state):
+            after, packet = _tagged.Tagged(tag, state), packed(own, answer)
+    if tag == latest and (first := _tagged.find(place, before.state, [tag])):
+        # The server may count either reply, so both must fit the saved state.
+        if digest(first.state) != digest(after.state):
+            return Packet(own | {"fault": "a repeated request gave another answer"})
+    elif jax.tree.leaves(before.state):
         _tagged.add(place, before, after, earlier)
     return packet
+
+
+def start_of(state: State) -> str:
+    """Return a digest of the shared part of a client's first state."""
+    return digest(state.replica)[:16]
+
+
+def _message_like(protocol: RoundProtocol, header: Mapping[str, Any]) -> Payload:
+    if "missed" not in header:
+        return protocol.shapes(header["client"], bool(header["current"]))[0]
+    size = header["missed"] * _trees.nbytes(protocol.absences.logged_like)
+    return jax.ShapeDtypeStruct((size,), np.uint8)
+
+
+def _replayed(protocol: RoundProtocol, state: State, missed: np.ndarray) -> State:
+    """Apply the broadcasts of these bytes to a client's replica."""
+    like, replica = protocol.absences.logged_like, state.replica
+    for entry in missed.reshape(-1, _trees.nbytes(like) or 1):
+        broadcast, seed = from_bytes(entry.tobytes(), like)
+        replica = protocol.absences.updated(replica, broadcast, seed)
+    return state._replace(replica=replica)
 
 
 def _counted(

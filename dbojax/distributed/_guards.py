@@ -33,7 +33,9 @@ def stays_usable(before: Tree, after: Tree) -> bool:
     A larger entry is still finite, but overflows in the next round.
     """
     for old, new in zip(*map(jax.tree.leaves, (before, after)), strict=True):
-        if not _trees.is_key(new) and jnp.issubdtype(jnp.result_type(new), jnp.inexact):
+        if new is old or _trees.is_key(new):
+            continue
+        if jnp.issubdtype(jnp.result_type(new), jnp.inexact):
             old, new = np.asarray(old), np.asarray(new)
             with np.errstate(all="ignore"):
                 square = np.square(new, dtype=jnp.promote_types(new.dtype, np.float32))

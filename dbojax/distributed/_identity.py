@@ -56,7 +56,8 @@ def has_details(header: Mapping[str, Any]) -> bool:
 def _traced(protocol: RoundProtocol) -> dict[str, str]:
     answer = protocol.shapes(0, True)[1]
     dtypes = ", ".join(sorted({str(a.dtype) for a in jax.tree.leaves(answer)}))
-    own = version() | {"method": "a round protocol"}
+    has_views = protocol.absences and protocol.absences.has_views
+    own = version() | {"method": "views" if has_views else "a round protocol"}
     own["answers"] = f"{_trees.nbytes(answer)} bytes ({dtypes})"
     if protocol.draws:
         own["draws"] = fingerprint.digest(protocol.draws())[:16]

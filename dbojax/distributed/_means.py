@@ -71,7 +71,8 @@ class Objectives:
         message, start = unpacked(request, like)
         batch = _trees.arrays(load(), "batch", "")
         compute = functools.partial(self._programs[header["question"]], batch)
-        answer, own = compute(*message), self._identity | {"tag": header["tag"]}
+        answer = compute(*message)
+        own = self._identity | {"tag": header["tag"], "client": header["client"]}
         if start and not _finite(answer):
             if not _finite(compute(*start, *map(np.ones_like, message[2:]))):
                 fault = "its answer is not finite, even at x0 and y0; check its data"
@@ -164,7 +165,7 @@ class _Clients(Nodes):
         replies = self.exchange(requests)
         for client in requests:
             try:
-                packet = reply_to(tag, replies.get(client))
+                packet = reply_to(tag, client, replies.get(client))
                 _identity.check(self.identity, packet.header)
                 fault = packet.header.get("fault")
                 _check.that(fault is None, str(fault))

@@ -71,6 +71,11 @@ def next_number(place: epath.Path) -> int:
     return 1 + max((entry.step for entry in listing.entries(place)), default=0)
 
 
+def latest(place: epath.Path) -> int:
+    """Return the tag of the latest request whose result a client has saved."""
+    return max((int(pair.max()) for _, pair in saves(place)), default=INITIAL)
+
+
 def find(place: epath.Path, like: State, tags: Sequence[int]) -> Tagged | None:
     """Return the state of the first tag that has an intact one, if any."""
     listed = saves(place)

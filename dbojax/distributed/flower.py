@@ -53,6 +53,8 @@ def server_app(
     keep: int = listing.KEPT,
     patience: int = 3,
     solution: bool = False,
+    participants: int | None = None,
+    gone_after: float | None = 10,
 ) -> Any:
     """Return a ``flwr.serverapp.ServerApp`` that runs a protocol.
 
@@ -63,7 +65,7 @@ def server_app(
 
     Afterward, :func:`~dbojax.distributed.rounds.solution` reads the result. To repeat
     the run in the simulation, pass the clients that were counted as ``mask=`` to the
-    method's step.
+    method's step. The two differ once a client has left.
 
     Args:
         protocol: from ``dbo.federated.protocol`` or ``dbo.optim.protocol``.
@@ -82,8 +84,12 @@ def server_app(
             absent. Then it continues from the last one that it has, if any.
         solution: at the end, send the solution to the connected clients. For one that
             was offline, start the finished run again.
+        participants: number of clients that a round draws at random among the connected
+            ones; by default all take part.
+        gone_after: number of usual waits without an answer after which a client stops
+            counting, as in :class:`~dbojax.distributed.rounds.Server`.
     """
-    check_options(protocol, max_norm, keep, patience)
+    check_options(protocol, max_norm, keep, patience, participants, gone_after)
     _check.count(rounds, "rounds", "rounds")
     _check.count(min_clients, "min_clients", "clients")
     _check.positive(min_clients, "min_clients", protocol.clients)
@@ -105,6 +111,8 @@ def server_app(
                 max_norm=max_norm,
                 keep=keep,
                 patience=patience,
+                participants=participants,
+                gone_after=gone_after,
             )
             _LOG.info("%d of %d rounds are in %s", server.round, rounds, directory)
             serve(server, _Clients(grid, protocol.clients, timeout))
@@ -116,6 +124,10 @@ def server_app(
             connected = clients.wait_for(min_clients)
             report = server.finish(clients.ask(server.requests(connected)))
             _log(report, f" of {rounds}")
+            if report.round == server.round:  # it is repeated with the server's start
+                continue
+            if server.departed:
+                _LOG.warning("Clients %s have left", list(server.departed))
             if offline := sorted(set(range(protocol.clients)) - set(connected)):
                 _LOG.warning("Clients %s are absent: not connected", offline)
             if callback is not None:

@@ -12,27 +12,31 @@ import functools
 import math
 import os
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
 
 from dbojax._helpers import _check, _trees, _warnings
-from dbojax.base import Payload, RoundProtocol, State, Tree
-from dbojax.checkpoint import listing, paths, restore, save
-from dbojax.distributed import _client, _guards, _identity, _tagged
+from dbojax.base import Payload, RoundProtocol, Tree
+from dbojax.checkpoint import listing, paths, save
+from dbojax.distributed import _client, _guards, _identity, _ledger, _tagged
 from dbojax.distributed._client import client_state, reply
+from dbojax.distributed._ledger import UNKNOWN, Ledger, Shares
 from dbojax.distributed._means import Objectives, clients
 from dbojax.distributed._packets import (
+    LAST_TAG,
     Load,
     Packet,
     Report,
     new_tag,
     packed,
     reply_to,
+    to_bytes,
     unpacked,
 )
 from dbojax.distributed._tagged import INITIAL
+from dbojax.optim._round import Round
 
 __all__ = [
     "Load",
@@ -47,20 +51,15 @@ __all__ = [
 ]
 
 
-class _Ledger(NamedTuple):
-    """The server's checkpoint after each round."""
-
-    state: State
-    job: int  # random; names the clients' directories
-    key: jax.Array
-    tags: np.ndarray  # (n,), of each client's state that was counted last
-    current: np.ndarray  # (n,), whether that was in the previous round
-
-
 class Server:
     """The server of a run. It resumes from its checkpoint directory.
 
     Round t has the key of step t in ``dbo.run`` with the same ``key``.
+
+    A client that holds a replica gets the broadcasts that it has missed, or the replica
+    if that is smaller. A new one begins from its own copy of the start. If that differs
+    from the server's, `finish` counts nobody and leaves ``round`` as it is, and from
+    then on new clients get the server's state.
 
     Args:
         protocol: from ``dbo.federated.protocol`` or ``dbo.optim.protocol``.
@@ -72,6 +71,12 @@ class Server:
         keep: number of checkpoints. The clients keep their states for each of them.
         patience: number of rounds for which a client that cannot find its state is
             absent. Then it continues from the last one that it has, if any.
+        participants: number of clients that a round draws at random among the connected
+            ones; by default all take part.
+        gone_after: number of usual waits without an answer after which a client has
+            left; see `departed`. Its control variates then stop counting until it
+            answers again. For that, the server stores those of each client. With None
+            it does not, and they count for ever, as with a simulated ``mask``.
 
     Examples:
         >>> import tempfile
@@ -96,21 +101,27 @@ class Server:
         max_norm: float | None = None,
         keep: int = listing.KEPT,
         patience: int = 3,
+        participants: int | None = None,
+        gone_after: float | None = 10,
     ):
-        check_options(protocol, max_norm, keep, patience)
+        check_options(protocol, max_norm, keep, patience, participants, gone_after)
         self.max_norm, self.keep, self.patience = max_norm, keep, patience
-        given, n = _typed(jax.random.key(0) if key is None else key), protocol.clients
-        tags, current = np.full(n, INITIAL, np.int64), np.zeros(n, bool)
-        start = _Ledger(protocol.init_server(), new_tag(), given, tags, current)
+        self.participants, self.gone_after = participants, gone_after
         self.protocol, self.checkpoint = protocol, paths.resolve(checkpoint)
+        self._own = _unchanged(protocol)
+        given = _typed(jax.random.key(0) if key is None else key)
+        start = _client.start_of(protocol.init_client()) if self._own else ""
+        first = _ledger.begun(protocol.init_server(), given, protocol.clients, start)
         self._saved = _tagged.saves(self.checkpoint)
-        self.round, self._ledger = restore(self.checkpoint, start)
+        self.round, self._ledger = _ledger.restored(self.checkpoint, first)
         _check.that(
             key is None or self._ledger.key == given,
             f"{self.checkpoint} belongs to a run with another `key`. Use another "
             "directory to start from scratch.",
         )
-        self._tag, self._sent = INITIAL, {}
+        self._tag, self._latest = INITIAL, int(self._ledger.tags.max())
+        self._sent: dict[int, int] = {}  # the bytes of this round's requests
+        self._idle: list[int] = []  # the other connected clients
         self._misses = collections.Counter[int]()  # rounds without the client's state
         self._checked: dict[int, str] = {}  # the digest of each client's method
 
@@ -120,17 +131,28 @@ class Server:
 
         With a penalty, ``model.y`` also trains on f, so read :func:`solution`.
         """
-        if not self.round and not self._sent:
+        if not self.round and self._tag == INITIAL:
             message = f"{self.checkpoint} holds no round, so the model is untrained."
             _warnings.warn(message)
         return self.protocol.model(self._ledger.state)
 
+    @property
+    def departed(self) -> tuple[int, ...]:
+        """The clients that have left.
+
+        Such a client has not answered for over ``gone_after`` usual waits, and was
+        offline or has failed in that time. The usual wait is the number of clients that
+        have ever answered, divided by the mean number of answers in a round. If a
+        client's own answers are further apart on average, that is its usual wait.
+        """
+        mask = self._ledger.attendance.departed(self.gone_after)
+        return tuple(np.flatnonzero(mask).tolist())
+
     def requests(self, connected: Iterable[int]) -> dict[int, Packet]:
         """Begin the next round; return a request for each connected participant."""
-        ledger, key = self._ledger, self._key()
-        current = {c: bool(ledger.current[c]) for c in self._numbers(connected)}
-        messages = self.protocol.send(key, ledger.state, current)
-        self._tag = new_tag()
+        ledger, key, connected = self._ledger, self._key(), self._numbers(connected)
+        messages = self._messages(key, connected)
+        self._tag, self._idle = self._new_tag(), list(set(connected) - messages.keys())
         header = {
             "tag": self._tag,
             "key": np.asarray(jax.random.key_data(key), "<u4").tobytes().hex(),
@@ -142,7 +164,13 @@ class Server:
             identity = _identity.of(self.protocol)
             if client in self._checked:
                 identity = _identity.brief(self._checked[client])
-            requests[client] = packed(self._header(client, identity | header), message)
+            own = self._header(client, identity | header)
+            if self._is_logged(client) and ledger.tags[client] == INITIAL:
+                own["start"] = ledger.log.start
+            if self._is_logged(client) and not own["current"]:
+                own["missed"] = int(ledger.log.behind[client])
+                message = ledger.log.missed_by(client)
+            requests[client] = packed(own, message)
         self._sent = {client: len(packet.data) for client, packet in requests.items()}
         return requests
 
@@ -168,15 +196,20 @@ class Server:
                 )
             except ValueError as error:
                 absent[client] = str(error)
+        lost = self._mask(filter(self._gives_up, absent))
+        others = [c for c, reason in absent.items() if reason == _client.OTHER_START]
+        if any(self._is_logged(c) and ledger.tags[c] == INITIAL for c in others):
+            doubted = (ledger.tags == INITIAL) & ~self._mask(answers)
+            ledger = ledger._replace(log=ledger.log.without(doubted))
+            self._ledger = self._restarted(ledger, lost)
+            absent |= dict.fromkeys(answers, "the round is repeated")
+            report, self._sent = Report(self.round, (), absent, self._sent, {}), {}
+            return report
         listened = [client for client in listeners if answers.pop(client, 0) is None]
-        state, current, rejected = self._aggregate(answers)
-        counted = tuple(np.flatnonzero(current).tolist())
-        current[listened] = bool(counted)  # else there is no new broadcast
-        tags = np.where(current, self._tag, ledger.tags)
-        if self.protocol.reset and any(map(self._gives_up, absent)):
-            state, tags[:], current[:] = self.protocol.reset(state), INITIAL, False
-            self._misses.clear()
-        self._ledger = ledger._replace(state=state, tags=tags, current=current)
+        ledger, rejected = self._aggregate(answers)
+        if counted := tuple(np.flatnonzero(ledger.current).tolist()):
+            ledger = self._recorded(ledger, listened)
+        self._ledger = self._restarted(ledger, lost)
         up = {client: _trees.nbytes(answers[client]) for client in counted}
         report = Report(self.round, counted, absent | rejected, self._sent, up)
         self.round, self._sent = self.round + 1, {}
@@ -201,13 +234,30 @@ class Server:
                 without compression. It saves that for :func:`solution`.
         """
         connected = self._numbers(connected)
-        header = _identity.of(self.protocol) | {"receipt": True, "solution": solution}
+        header = {"tag": self._new_tag(), "receipt": True, "solution": solution}
+        header = _identity.of(self.protocol) | header
         if solution:
             shared = _client.ending_of(self.protocol).shared(self.model)
             header, data = packed(header, shared)
             return {c: Packet(self._header(c, header), data) for c in connected}
         counted = self._ledger.current & (self._ledger.tags == self._tag)
         return {c: Packet(self._header(c, header)) for c in connected if not counted[c]}
+
+    def _messages(self, key: jax.Array, connected: list[int]) -> dict[int, Payload]:
+        """Return the messages to the participants among the connected clients."""
+
+        def to(clients: list[int]) -> dict[int, Payload]:
+            current = {client: self._is_current(client) for client in clients}
+            return self.protocol.send(key, self._ledger.state, current)
+
+        if (count := self.participants) is None:
+            return to(connected)
+        rng = np.random.default_rng(np.asarray(jax.random.key_data(key)))
+        order = rng.permutation(sorted(set(connected))).tolist()
+        if len(messages := to(order[:count])) < len(order[:count]):
+            messages = to(order)  # the method draws, too
+        drawn = [client for client in order if client in messages][:count]
+        return {client: messages[client] for client in sorted(drawn)}
 
     def _numbers(self, connected: Iterable[int]) -> list[int]:
         given, n = list(connected), self.protocol.clients
@@ -221,12 +271,30 @@ class Server:
             "job": self._ledger.job,
             "round": self.round,
             "client": client,
-            "current": bool(self._ledger.current[client]),
+            "current": self._is_current(client),
             "counted": int(self._ledger.tags[client]),
             "earlier": " ".join(str(tags[client]) for _, tags in self._saved),
             "restart": self._gives_up(client),
+            "fresh": bool(self._ledger.shares.fresh[client]),
         }
         return {k: v for k, v in header.items() if v != _client.USUAL.get(k)}
+
+    def _new_tag(self) -> int:
+        self._latest = new_tag(after=self._latest)
+        return self._latest
+
+    def _mask(self, clients: Iterable[int]) -> np.ndarray:
+        return np.isin(range(self.protocol.clients), list(clients))
+
+    def _is_logged(self, client: int) -> bool:
+        """Return whether a client can continue from the replica or view that it has."""
+        holds_one = self._own is not None and not self._own.needs
+        return holds_one and bool(self._ledger.log.behind[client] != UNKNOWN)
+
+    def _is_current(self, client: int) -> bool:
+        if self._own and self._own.has_views:
+            return self._is_logged(client)
+        return bool(self._ledger.current[client])
 
     def _gives_up(self, client: int) -> bool:
         return self._misses[client] >= self.patience
@@ -236,7 +304,7 @@ class Server:
     ) -> Payload:
         """Return the payload of a reply, or raise a ValueError with the reason."""
         checked = self._checked.pop(client, None)  # after a failure, send the details
-        packet, ledger = reply_to(self._tag, packet), self._ledger
+        packet, ledger = reply_to(self._tag, client, packet), self._ledger
         header = packet.header
         _identity.check(_identity.of(self.protocol), header)
         digest = str(header.get("digest"))[:16]
@@ -248,6 +316,8 @@ class Server:
             left = self.patience - self._misses[client]
             then = f"restarts after {left} more rounds" if left > 0 else "restarts"
             raise ValueError(f"it has lost its state or cannot reach it, and {then}")
+        if type(latest := header.get("latest")) is int:  # our clock was set back
+            self._latest = max(self._latest, min(latest, LAST_TAG))
         del self._misses[client]
         _check.that("fault" not in header, str(header.get("fault")))
         like = self.protocol.shapes(client, bool(ledger.current[client]))[1]
@@ -255,8 +325,8 @@ class Server:
 
     def _aggregate(
         self, answers: Mapping[int, Payload]
-    ) -> tuple[State, np.ndarray, dict[int, str]]:
-        """Return the new state, who is counted, and why other answers are not."""
+    ) -> tuple[Ledger, dict[int, str]]:
+        """Return the ledger with the counted answers, and why others do not count."""
         protocol, key, before = self.protocol, self._key(), self._ledger.state
 
         @functools.cache
@@ -272,10 +342,11 @@ class Server:
         }
         while True:
             used = {c: answer for c, answer in answers.items() if c not in rejected}
-            state, counted = protocol.aggregate(key, before, used)
+            ledger = self._with_answers(key, used)
+            counted = ledger.current
             rejected |= {c: "the answer is not finite" for c in used if not counted[c]}
-            if _guards.stays_usable(before, state):
-                return state, np.array(counted), rejected
+            if _guards.stays_usable(before, ledger.state):
+                return ledger, rejected
             if not np.any(counted):
                 raise FloatingPointError(
                     f"Without any answer, round {self.round} makes the server's state "
@@ -284,17 +355,92 @@ class Server:
             largest = max(np.flatnonzero(counted).tolist(), key=lambda c: norms()[c])
             rejected[largest] = f"the answer would make the model {_guards.TOO_LARGE}"
 
+    def _with_answers(self, key: jax.Array, answers: Mapping[int, Payload]) -> Ledger:
+        ledger, shares = self._ledger, self._ledger.shares
+        if not (self._own and self.protocol.reset and shares.are_known):
+            state, counted = self.protocol.aggregate(key, ledger.state, answers)
+            shares = shares.forgotten()
+        else:
+            members = ~self._mask(self.departed) | self._mask(answers)
+            regrouped, shift = shares.regrouped(members)
+            state, counted, changes = self._own.among(
+                key, ledger.state, answers, int(members.sum()), shift
+            )
+            if changes:
+                shares = regrouped.added(changes)
+                shares = shares if self.gone_after else shares.forgotten()
+        return ledger._replace(state=state, current=np.array(counted), shares=shares)
+
+    def _recorded(self, ledger: Ledger, listened: list[int]) -> Ledger:
+        """Note who has taken part in a round with answers, and log its broadcast."""
+        counted, shares, log = ledger.current, ledger.shares, ledger.log.without(True)
+        if self._own and not self._own.needs:
+            entry = to_bytes(self._own.logged(self._key(), ledger.state))
+            log = ledger.log.after(counted, entry, _trees.nbytes(ledger.state.replica))
+        current = counted | self._mask(listened)
+        return ledger._replace(
+            tags=np.where(current, self._tag, ledger.tags),
+            current=current,
+            attendance=ledger.attendance.after(
+                counted, self._mask(self._idle + listened)
+            ),
+            log=log,
+            shares=shares._replace(fresh=shares.fresh & ~counted),
+        )
+
+    def _restarted(self, ledger: Ledger, lost: np.ndarray) -> Ledger:
+        """Restart the clients that have lost their states.
+
+        If a variate has to leave the mean and is not known, all clients restart.
+        """
+        ledger, shares = ledger._replace(log=ledger.log.without(lost)), ledger.shares
+        if self.protocol.reset is None:
+            return ledger
+        if shares.are_known:
+            return ledger._replace(shares=shares._replace(fresh=shares.fresh | lost))
+        departed = ledger.attendance.departed(self.gone_after if self._own else None)
+        if not (lost & ~shares.fresh | departed | ~shares.members).any():
+            return ledger
+        everybody = np.ones_like(lost)
+        ledger = ledger._replace(
+            state=self.protocol.reset(ledger.state),
+            current=~everybody,
+            log=ledger.log.without(everybody),
+        )
+        if self._own:
+            return ledger._replace(shares=Shares(everybody, everybody, {}, True))
+        self._misses.clear()
+        return ledger._replace(
+            tags=np.full_like(ledger.tags, INITIAL),
+            shares=shares._replace(members=everybody),
+        )
+
     def _key(self) -> jax.Array:
-        return jax.random.fold_in(jax.random.split(self._ledger.key)[0], self.round)
+        return _key_of(self._ledger.key, self.round)
+
+
+@jax.jit
+def _key_of(key: jax.Array, t: int) -> jax.Array:
+    return jax.random.fold_in(jax.random.split(key)[0], t)
 
 
 def check_options(
-    protocol: RoundProtocol, max_norm: float | None, keep: int, patience: int
+    protocol: RoundProtocol,
+    max_norm: float | None,
+    keep: int,
+    patience: int,
+    participants: int | None,
+    gone_after: float | None,
 ) -> None:
     """Check the arguments of :class:`Server`."""
     _check.kind(protocol, RoundProtocol, "protocol", "dbo.optim.protocol(...)")
     _check.count(keep, "keep", "checkpoints")
     _check.count(patience, "patience", "rounds")
+    if participants is not None:
+        _check.count(participants, "participants", "clients")
+        _check.positive(participants, "participants", protocol.clients)
+    if gone_after is not None:
+        _check.positive(gone_after, "gone_after")
     if max_norm is not None:
         _check.positive(max_norm, "max_norm")
         _check.that(protocol.norms, "`max_norm` needs a protocol with `norms`.")
@@ -328,6 +474,12 @@ def solution(
     message = f"{checkpoint} holds no saved round. At a site, pass its `client`."
     _check.that(server.round, message)
     return _client.ending_of(protocol).shared(server.model)
+
+
+def _unchanged(protocol: RoundProtocol) -> Round | None:
+    """Return the round behind a protocol, unless a user has replaced its functions."""
+    own, end = protocol.absences, RoundProtocol._fields.index("model")
+    return own if own and own.protocol()[:end] == protocol[:end] else None
 
 
 def _typed(key: jax.Array) -> jax.Array:

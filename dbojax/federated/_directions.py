@@ -15,7 +15,8 @@ from dbojax.algorithms._server_step import OneLevel, ServerStep, Signals
 from dbojax.algorithms._step_sizes import as_optimizer
 from dbojax.base import State, Tree, Variables
 from dbojax.channels._links import Ends, ServerState
-from dbojax.optim._protocol import Exchange, ends_of, of_sides
+from dbojax.optim._protocol import ends_of, of_sides
+from dbojax.optim._round import Exchange
 from dbojax.optim._sides import chain, server_params, sides_of
 from dbojax.optim.communicate import communicate
 
@@ -45,10 +46,7 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
         return optax.tree.cast_like(dict(signals), like(replica)), own, uplink
 
     def stand_in(key, client, replica, own, uplink, batch):
-        signals = like(replica)
-        if step.rehearse:
-            signals, own = step.rehearse(signals, own)
-        return signals, own, uplink
+        return step.rehearse(like(replica)), own, uplink
 
     @jax.jit
     def drawn(key):
@@ -76,6 +74,8 @@ def exchange_of(step: ServerStep, n: int) -> Exchange:
         reset=step.reset,
         personal=step.personal,
         opened=step.opened,
+        view=step.view,
+        control=step.control,
     )
 
 
@@ -157,4 +157,10 @@ def _joined(parts: Mapping[str, Ends]) -> Ends:
     def decode(payloads, like):
         return {c: e.decode(payloads[c], like[c]) for c, e in parts.items()}
 
-    return Ends(init, upload, aggregate, broadcast, download, decode)
+    def estimate(total: Tree, senders: Tree, count: Any, n: Any, state: ServerState):
+        means, new = each(
+            lambda e, c: e.estimate(total[c], senders[c], count, n, _of(state, c))
+        )
+        return means, together(new)
+
+    return Ends(init, upload, aggregate, broadcast, download, decode, estimate)

@@ -15,12 +15,18 @@ from dbojax.federated._directions import exchange_of, with_one_level
 from dbojax.federated._messages import Message, Messages, require_values
 from dbojax.federated.rounds import one_row
 from dbojax.optim._protocol import of_exchange
+from dbojax.optim._views import REFUSAL
 
 _Server, _Message = _server_side._Server, Message  # pickles look for them here
 
 
 def protocol(
-    method: Algorithm, x: Tree, y: Tree, *, clients: int | None = None
+    method: Algorithm,
+    x: Tree,
+    y: Tree,
+    *,
+    clients: int | None = None,
+    views: bool = False,
 ) -> RoundProtocol:
     """Return the round of a method, for clients on separate hosts.
 
@@ -30,8 +36,8 @@ def protocol(
     In the methods of ``dbo.algorithms``, a round is a step. The server sends the shared
     variables, and the client answers with its compressed directions. With a compressed
     downlink, and in ``fg2u``, each client instead updates a replica of the server's
-    state, also in rounds in which it is not drawn. A client that is new or has missed a
-    round then gets the replica without compression.
+    state. :class:`~dbojax.distributed.rounds.Server` says how it catches up after an
+    absence.
 
     Args:
         method: :func:`rabo`, :func:`rafbo`, :func:`rafbo_plus`, :func:`simfbo`,
@@ -42,8 +48,12 @@ def protocol(
         x: initial upper variable, without a node axis.
         y: initial lower variable, likewise. A client with a sub-model needs only the
             shapes of the shared variables, e.g. from ``jax.eval_shape``, and then never
-            builds the whole model.
+            builds the whole model. A personal y may have its own shapes at each client.
         clients: number of clients, which the methods of ``dbo.algorithms`` need.
+        views: for low participation. Each client works on its own approximate view of
+            the shared variables, and downloads their change at two bits per entry,
+            however long it was away. This replaces the method's downlink, and the
+            server stores each view. Leaves of up to 64 entries travel exactly.
 
     Returns:
         A protocol whose ``model`` returns ``Variables(x, y, z)``. If y and z are
@@ -52,7 +62,8 @@ def protocol(
 
     Raises:
         ValueError: if the method needs full-width messages: with ``keep=True``, or with
-            a channel as its uplink. If ``init`` or ``step`` was wrapped or replaced.
+            a channel as its uplink. If ``init`` or ``step`` was wrapped or replaced. If
+            ``views`` meets sub-models, ``fg2u`` or ``local_steps``.
 
     Examples:
         >>> f = lambda x, y, b: jnp.sum((y - b) ** 2) + jnp.sum(x**2)
@@ -74,9 +85,9 @@ def protocol(
         _check.count(clients, "clients", "clients")
         require_values((x, y), "A method of `dbo.algorithms`", "`x` and `y`")
         if isinstance(step, OneLevel):
-            made = of_exchange(with_one_level(step, x, y, clients), clients, y)
+            made = of_exchange(with_one_level(step, x, y, clients), clients, y, views)
             return _with_ending(made, lambda: Variables(x, y), "y", None)
-        made = of_exchange(exchange_of(step, clients), clients, (x, y))
+        made = of_exchange(exchange_of(step, clients), clients, (x, y), views)
         own = step.personal
         return _with_ending(
             made,
@@ -87,6 +98,7 @@ def protocol(
     rows = jax.jit(one_row)  # one program, not one for each shape
     x, y = (rows.eval_shape(v) if _trees.is_abstract(v) else rows(v) for v in (x, y))
     stages = _checked(for_clients("`method`", *functions).stages, x, y)
+    _check.that(not views, REFUSAL)
     n = stages.channel.fleet.clients
     _check.that(clients in (None, n), f"`clients` is {clients}, but `method` has {n}.")
     return _with_submodels(stages, x, y)

@@ -30,6 +30,15 @@ class Sides(NamedTuple):
     at_server: optax.GradientTransformation | None = None
 
 
+class View(NamedTuple):
+    """What a real client reads of the shared parameters, if it may be inexact."""
+
+    read: Callable[[Tree], Tree] = lambda params: params  # the part that changes
+    # (that part, the fixed one) -> parameters on which a client can work
+    written: Callable[[Tree, Tree], Tree] = lambda changing, fixed: changing
+    fixed: Callable[[Tree], Tree] = lambda params: ()
+
+
 def server_params(params: Tree, channel: State) -> Tree:
     """Return the parameters plus the updates that the downlink has yet to deliver."""
     unsent = _joined.like(params, channel.down)

@@ -27,8 +27,8 @@ HARMLESS = {
     "Part": "row_labels",
     "Remote": "sha256",
     "Result": "optimality",
-    "RoundProtocol": "carried draws listeners ending norms rehearse",
-    "Sides": "at_server",
+    "RoundProtocol": "absences carried draws listeners ending norms rehearse",
+    "Sides": "at_server project",
     "Table": "files notes",
 }
 

@@ -166,7 +166,12 @@ def server_step(
 
     given = channels_at(None), participants, init, server.keys_of, work, move
     return ServerStep(
-        *given, lambda replica: replica.variables, channels_at, like, reset=_reset
+        *given,
+        lambda replica: replica.variables,
+        channels_at,
+        like,
+        reset=_reset,
+        control=lambda replica: replica.rule.control,
     )
 
 

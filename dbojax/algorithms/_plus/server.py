@@ -159,6 +159,7 @@ def server_step(
         lambda replica: replica.variables,
         channels_at,
         functools.partial(_zero_signals, update),
+        view=update.view(),
     )
 
 

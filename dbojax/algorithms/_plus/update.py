@@ -17,6 +17,7 @@ from dbojax.algorithms._plus.rule import Rule, Site
 from dbojax.algorithms._plus.upper import Upper
 from dbojax.algorithms._server_step import Signals
 from dbojax.base import Calls, Tree, Variables
+from dbojax.optim._sides import View
 
 
 class _RuleState(NamedTuple):
@@ -92,6 +93,31 @@ class Update(NamedTuple):
         found = self.rule.measure(key, Site(point, f, d[1:], *kept, step), batch)
         numbers = Numbers(found.curvatures, found.values, bend)
         return self.named(_trees.widened(d), found.probe), numbers, found.power
+
+    def view(self) -> View:
+        """Return what `trial`, `measure` and the units of the messages read."""
+
+        def read(replica: Replica) -> Replica:
+            adam, lower = replica.rule.upper, replica.rule.lower
+            # Fourth roots are so much alike that small ones survive the compression.
+            roots = jax.tree.map(lambda a: jnp.sqrt(jnp.sqrt(a)), adam.square)
+            state = replica.rule._replace(
+                upper=Upper(adam.mean, roots, origin=()),
+                lower=[own._replace(heading=()) for own in lower]
+                if self.rule.accelerated
+                else [],
+            )
+            return replica._replace(rule=state)
+
+        def written(seen: Replica, origin: Tree) -> Replica:
+            point, step, state = seen
+            first: Any = upper.transform(self.plan).init(origin)
+            square = jax.tree.map(lambda a: a**4, state.upper.square)
+            adam = first._replace(mean=state.upper.mean, square=square)
+            point = point._replace(x=self.plan.projected(point.x))
+            return Replica(point, step, state._replace(upper=adam))
+
+        return View(read, written, fixed=lambda replica: replica.rule.upper.origin)
 
     def moves(
         self, replica: Replica, signals: Signals, numbers: Numbers, most: Any = None
