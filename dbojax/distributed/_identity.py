@@ -20,6 +20,7 @@ from dbojax._helpers import _check, _trees, _warnings
 from dbojax._tracing import cache, fingerprint, kept
 from dbojax.base import RoundProtocol
 from dbojax.checkpoint.manifest import checksum
+from dbojax.distributed._packets import layout
 
 _RTOL = 1e-5  # of constants
 _NEED = "the server and the client need the same"
@@ -61,6 +62,9 @@ def _traced(protocol: RoundProtocol) -> dict[str, str]:
     own["answers"] = f"{_trees.nbytes(answer)} bytes ({dtypes})"
     if protocol.draws:
         own["draws"] = fingerprint.digest(protocol.draws())[:16]
+    if protocol.ending and protocol.ending.completed and not protocol.absences:
+        # The rehearsal of a sub-model includes the steps of its personal variables.
+        own["personal"] = layout(jax.eval_shape(protocol.init_client))
     if protocol.rehearse is None:
         return own
     program, read = None, []
@@ -98,6 +102,13 @@ def _difference(server: Mapping[str, Any], client: Mapping[str, Any]) -> str:
         pairs = [(a, b) for a, b in zip(ours, theirs, strict=False) if a != b]
         only = [a for a, _ in pairs], [b for _, b in pairs]
         if not pairs:
+            return ""
+    elif server.get("personal") != client.get("personal"):
+        # Other sizes change the operations, and the lengths of loops.
+        only = [
+            [a for a in side if a % 1 and not (ours[a] and theirs[a])] for side in only
+        ]
+        if not all(only):
             return ""
     elif server.get("releases") != client.get("releases"):
         # A release adds, repeats or drops constants. Another option replaces one.

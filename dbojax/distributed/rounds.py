@@ -429,8 +429,8 @@ def check_options(
     max_norm: float | None,
     keep: int,
     patience: int,
-    participants: int | None,
-    gone_after: float | None,
+    participants: int | None = None,
+    gone_after: float | None = None,
 ) -> None:
     """Check the arguments of :class:`Server`."""
     _check.kind(protocol, RoundProtocol, "protocol", "dbo.optim.protocol(...)")

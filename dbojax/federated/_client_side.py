@@ -16,6 +16,7 @@ from dbojax.base import Compressor, Payload, Problem, State, Tree
 from dbojax.federated import _stages
 from dbojax.federated._clients import Client, Round, as_client
 from dbojax.federated._messages import Message, Messages, require_values
+from dbojax.federated.labels import parse
 from dbojax.federated.submodels import Kept
 
 
@@ -83,10 +84,16 @@ def functions(common: Messages) -> dict[str, Any]:
 
     @jax.jit
     def draws() -> list[Kept]:
-        """Return the masks of one client of each level in the first rounds."""
+        """Return the masks of one client of each level in the first rounds.
+
+        Those of a personal y alone are left out, since its size is the client's own.
+        """
+        of_x = {axis.group for axis in parse(" ".join(jax.tree.leaves(fleet.layout.x)))}
+        shared = of_x if stages.personal else fleet.layout.units
 
         def masks(t):
-            return [fleet.kept(v, t, jnp.int32(v.members[0]), {}) for v in fleet.levels]
+            each = [fleet.kept(v, t, jnp.int32(v.members[0]), {}) for v in fleet.levels]
+            return [{g: own[g] for g in own if g in shared} for own in each]
 
         if common.sends_masks:
             return []

@@ -34,7 +34,7 @@ def test_a_rebuilt_protocol_answers_alike_without_tracing(tmp_path):
         with kept.keeping(store):
             packet = rounds.reply(protocol(), load, 0, tmp_path, request)
         assert ours.finish({0: packet}).counted == (0,)
-    assert traced == [(2, 4), (2, 4), (3, 4)]  # the first message is the whole model
+    assert traced == [(2, 4), (3, 4)]
     for _ in range(5):
         plain.finish(
             {0: rounds.reply(lasting, load, 0, tmp_path, plain.requests([0])[0])}

@@ -11,7 +11,9 @@ import optax
 import pytest
 
 import dbojax as dbo
+from benchmarks.common.clients import in_memory
 from dbojax._helpers._traits import declared
+from dbojax._helpers._trees import nbytes
 from dbojax.distributed import rounds
 from dbojax.nodes import _participants
 
@@ -84,18 +86,10 @@ METHODS = {
 
 
 @pytest.fixture(autouse=True)
-def _states_in_memory(monkeypatch):
+def _states_in_memory():
     """Other tests have the disk, which would take most of the time."""
-    kept = {}
-
-    def add(place, before, after, needed):
-        kept[place] = dict([before, after])
-
-    def find(place, like, tags):
-        return rounds._tagged.Tagged(tags[0], kept[place][tags[0]])
-
-    monkeypatch.setattr(rounds._tagged, "add", add)
-    monkeypatch.setattr(rounds._tagged, "find", find)
+    with in_memory():
+        yield
 
 
 @pytest.mark.slow
@@ -121,7 +115,8 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
 
     state = method.init(*dbo.replicate((X, Y), 3))
     traffic = jax.eval_shape(method.step, KEY, state, np.zeros((3, 8)))[1].traffic
-    some, current, exact = declared(method.step).server_step.participants, (), 0
+    some, last = declared(method.step).server_step.participants, np.zeros(3, int)
+    whole = nbytes(protocol.shapes(0, False)[0])
     errors, moves = [], []
     for t in range(ROUNDS):
         late = rng.integers(3) if t % 4 == 2 else None
@@ -138,10 +133,13 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
         up, down = (
             [len(p.data) for p in side.values()] for side in (replies, requests)
         )
-        if len(current) == 3 or "replicas" not in name:
+        assert up == [traffic.message] * (some or 3)
+        if "replicas" in name:
+            missed = {c: (t - last[c]) * traffic.down for c in requests}
+            assert down == [min(size, whole) for size in missed.values()]
+        else:
             assert traffic == (max(up), sum(up) + sum(down), 2, max(down))
-            exact += 1
-        current = requests.keys() - {late}
+        last[list(report.counted)] = t
         expected = jax.tree.map(lambda a: a[0], (state.x, state.y, state.z))
         errors.append(distance(tuple(server.model), expected))
         moves.append(distance(server.model.x, X))
@@ -149,9 +147,8 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
             server.save()
             server = rounds.Server(protocol, tmp_path)
     error = np.max(errors)
-    print(f"{name} differs by {error:.1g}; {exact} rounds have the bytes of Traffic")
+    print(f"{name} differs by {error:.1g}")
     assert error < 1e-11
-    assert exact >= 37
     assert max(moves) > 0.1
     if "local steps" in name:  # restarted clients have control variates of zero
         before = server._ledger.state

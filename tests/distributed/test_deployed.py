@@ -120,7 +120,7 @@ def test_each_site_ends_with_the_solution_of_the_simulation(name, tmp_path):
     state, step = method.init(*dbo.replicate(START, 3)), jax.jit(method.step)
     first, count = state, 30 if name in ("ef_soba_plus", "a penalty") else 6
     server, traffic, wire = rounds.Server(protocol, tmp_path / "server", KEY), {}, b""
-    seen = []
+    seen, latest = [], np.zeros(3, int)
     for t in range(count):
         late = 1 if t in (2, count - 1) and name not in WITHOUT_MASK else None
         requests = server.requests(SITES)
@@ -129,6 +129,7 @@ def test_each_site_ends_with_the_solution_of_the_simulation(name, tmp_path):
             assert replies_to(requests, protocol, tmp_path) == replies
         report = server.finish({c: r for c, r in replies.items() if c != late})
         assert report.absent.keys() == {late} - {None}
+        latest[list(report.counted)] = t
         mask = dbo.Participation(np.arange(3) != late, 2)
         key = jax.random.fold_in(jax.random.split(KEY)[0], t)
         state, _ = step(
@@ -140,7 +141,11 @@ def test_each_site_ends_with_the_solution_of_the_simulation(name, tmp_path):
         seen += np.float32(state.y).ravel().tolist()
     metrics = jax.eval_shape(step, KEY, state, DATA)[1]
     counted = metrics["traffic"] if isinstance(metrics, dict) else metrics.traffic
-    assert traffic[1][0] == traffic[4][0] == counted.total
+    if name == "bounds and participants":  # a client gets its broadcasts later
+        sent = sum(size for size, _ in traffic.values())
+        assert sent == 2 * count * counted.message + latest.sum() * counted.down
+    else:
+        assert traffic[1][0] == traffic[4][0] == counted.total
     assert len(json.dumps(traffic[4][1])) < 3 * 400 < len(json.dumps(traffic[0][1]))
     moving = int(name in ONE_LEVEL)
     assert abs(state[moving] - first[moving]).max() > 0.03

@@ -10,6 +10,7 @@ import optax
 import pytest
 
 import dbojax as dbo
+from dbojax._helpers._trees import nbytes
 from dbojax.distributed import rounds
 
 C, CH, F, OPT = dbo.compressors, dbo.channels, dbo.federated, dbo.optim
@@ -143,7 +144,8 @@ def test_optimizers_equal_the_simulation(name, tmp_path):
         updates, state = tx.update(gradients(params, batch), state, params, mask=mask)
         return optax.apply_updates(params, updates), state
 
-    state, before = tx.init(params), ()
+    state, last = tx.init(params), np.zeros(3, int)
+    whole = nbytes(protocol.shapes(0, False)[0])
     traffic = optax.tree.get(state, "traffic")
     # The simulation forgets what an absent worker has kept in its parameters.
     for t, present in enumerate([(0, 1, 2)] * 4 if "keep" in name else PRESENT):
@@ -153,8 +155,9 @@ def test_optimizers_equal_the_simulation(name, tmp_path):
         for _ in range(every):
             params, state = step(params, state, stacked(t), mask_of(present))
         assert report.up == dict.fromkeys(present, traffic.message)
-        assert [c for c in range(3) if report.down[c] == traffic.down] == list(before)
-        before = present
+        missed = np.ones(3, int) if "keep" in name else t - last  # a dense downlink
+        assert report.down == dict(enumerate(np.minimum(missed * traffic.down, whole)))
+        last[list(present)] = t
     expected = state.anchor if every > 1 else params
     chex.assert_trees_all_close(server.model, expected, atol=1e-12)
 
@@ -185,7 +188,9 @@ def test_a_lost_error_feedback_state_leaves_no_bias(mean, tmp_path):
 def test_faulty_replies_count_as_absent_and_change_nothing(mean, tmp_path):
     server, undisturbed = (rounds.Server(mean, tmp_path / name) for name in "ab")
     faults = {
-        "other shapes": lambda p: p._replace(data=p.data + bytes(8)),
+        "truncated": lambda p: p._replace(data=p.data[:-1]),
+        "that of client 0": lambda p: good,
+        "extended": lambda p: p._replace(data=p.data + bytes(8)),
         "or dtypes": lambda p: p._replace(header=p.header | {"layout": "other"}),
         "not finite": lambda p: p._replace(data=b"\xff" * len(p.data)),
         "not for this round": lambda p: rounds.Packet({}),
@@ -210,6 +215,8 @@ def test_faulty_replies_count_as_absent_and_change_nothing(mean, tmp_path):
     server.save()
     with pytest.raises(ValueError, match="a run with another `key`"):
         rounds.Server(mean, tmp_path / "a", jax.random.key(1))
+    with pytest.raises(ValueError, match=r"3 clients, not 4\. Reserve numbers"):
+        rounds.Server(mean._replace(clients=4), tmp_path / "a")
 
 
 def test_a_round_that_the_server_did_not_save_is_repeated(mean, tmp_path):

@@ -99,7 +99,7 @@ def note(text):
     print(f"{time.monotonic() - BEGIN:4.0f} s: {text}")
 
 
-def deploy():
+def deploy(clients=3):
     """Start all hosts, and wait until they are connected."""
     shell(
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
@@ -112,10 +112,10 @@ def deploy():
         f'root-certificates = "{HOME}/tls.pem"\n'
     )
     superlink("link")
-    for client in range(3):
+    for client in range(clients):
         shell(f"ssh-keygen -t ecdsa -b 384 -N '' -f key{client}")
         shell(f"flwr supernode register key{client}.pub own")
         supernode(client)
-    for client in range(3):
+    for client in range(clients):
         connected(client)
     note("connected")

@@ -4,6 +4,7 @@ import time
 
 import jax.numpy as jnp
 import numpy as np
+import optax
 from flwr.clientapp import ClientApp
 from waiting import HOME, record, signal, wait
 
@@ -83,6 +84,22 @@ def personal():
     from examples.over_files import load, protocol
 
     server = flower.server_app(protocol, 2, "~/personal", min_clients=3, solution=True)
+    return server, flower.client_app(protocol, load)
+
+
+def sampled():
+    tx = dbo.optim.cd_adam_plus(optax.adam(0.05), nodes=4)
+    protocol = dbo.optim.protocol(tx, lambda w, b: jnp.sum((w - b) ** 2), jnp.zeros(64))
+
+    def load(client, t, directory):
+        return np.load(f"{directory}/targets.npy")
+
+    def callback(model, report):
+        record("sampled", model=model.tolist(), **report._asdict())
+
+    server = flower.server_app(
+        protocol, 4, "~/sampled", min_clients=4, participants=2, callback=callback
+    )
     return server, flower.client_app(protocol, load)
 
 

@@ -75,6 +75,11 @@ for count, failures in ((3, 2), (100, 5)):
 assert [report.round for report in run(Grid(ones, configs[:2]), 3)] == [1, 2]
 assert run(Grid(missing, []), 3) == []
 
+# Nodes with another start get the server's, and no round is lost.
+grid = Grid(ones, configs[:2])
+protocol = dbo.optim.protocol(tx, lambda w, b: jnp.sum((w - b) ** 2), -jnp.ones(4))
+assert [report.counted for report in run(grid, 2, "other")] == [(0, 1)] * 2
+
 # `minimize` ends with a status while a client is not connected, and then resumes.
 problem = dbo.Problem(lambda x, y, b: (y - b[0]) ** 2, lambda x, y, b: (y - x) ** 2)
 protocol = rounds.Objectives(problem, 0.0, 0.0)
