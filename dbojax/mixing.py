@@ -401,11 +401,11 @@ def lossy(mix: Mix, rate: float | jax.Array) -> Mix:
     """
     possible = not isinstance(rate, numbers.Real) or 0 <= rate < 1
     _check.that(possible, f"`lossy` needs a probability 0 <= rate < 1, got {rate}.")
-    ends = np.broadcast_to(mix.neighbours[:, :1], mix.neighbours.shape), mix.neighbours
+    here, there = mix.neighbours[:, :1], mix.neighbours
 
     def delivered(key, step):
         del step
-        keys = pair_keys(key, np.minimum(*ends), np.maximum(*ends))
+        keys = pair_keys(key, np.minimum(here, there), np.maximum(here, there))
         return jax.vmap(jax.vmap(jax.random.uniform))(keys) >= rate
 
     return _with(mix, delivered)

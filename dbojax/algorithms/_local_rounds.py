@@ -18,7 +18,15 @@ from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import Sides, checked, projection_of, sides_of
 from dbojax.algorithms import _tie
 from dbojax.algorithms._phases import run_phase
-from dbojax.base import Channel, InnerBatches, State, Strategy, Traffic, Tree
+from dbojax.base import (
+    Channel,
+    InnerBatches,
+    Participation,
+    State,
+    Strategy,
+    Traffic,
+    Tree,
+)
 from dbojax.channels import _corrections, _drift
 from dbojax.nodes import _participants, axis
 
@@ -148,30 +156,39 @@ class LocalRounds:
         key: jax.Array,
         start: State,
         batch: Tree,
-        mask: dict,
+        mask: Participation | None,
         tie: Any,
     ) -> Stages[tuple[State, Traffic, Tree]]:
         """Return what `run_phase` does, after all local steps and one exchange."""
         key, *keys = jax.random.split(key, 1 + len(self.variables))
         if isinstance(batch, InnerBatches) and phase.times == 1:
             batch = _trees.first(batch.inner)
-        if mask:
+        if mask is not None:
             states = _schedules.caught_up(start.strategies, start.step * phase.times)
             start = start._replace(strategies=states)
-        given = directions, phase, key, start, batch, mask, tie
-        end, _, _ = run_phase(*given, is_measured=False)
-        own = {n: (getattr(end, n), end.strategies[n]) for n in self.variables}
-        idle = {name: v.unforced(*own[name]) for name, v in self.variables.items()}
+        end, _, _ = run_phase(
+            directions, phase, key, start, batch, mask, tie, is_measured=False
+        )
+        idle = {
+            name: v.unforced(getattr(end, name), end.strategies[name])
+            for name, v in self.variables.items()
+        }
         if idle.get("y") is not None:
             idle["y"] = _tie.move(tie, idle["y"], end.y, end.z)
         results = yield from together(
             v.exchange(
-                key, getattr(start, name), *own[name], idle[name], mask.get("mask")
+                key,
+                getattr(start, name),
+                getattr(end, name),
+                end.strategies[name],
+                idle[name],
+                mask,
             )
             for (name, v), key in zip(self.variables.items(), keys, strict=True)
         )
         values, states, sent = (
-            dict(zip(own, part, strict=True)) for part in zip(*results, strict=True)
+            dict(zip(self.variables, part, strict=True))
+            for part in zip(*results, strict=True)
         )
         of_x = end.strategies.get("x")
         return (

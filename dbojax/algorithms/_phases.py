@@ -60,7 +60,7 @@ def run_phase(
     key: jax.Array,
     state: State,
     batch: Tree,
-    mask: dict,
+    mask: Participation | None,
     tie: Any = None,
     is_measured: bool = True,
 ) -> Stages[tuple[State, Traffic, Tree]]:
@@ -108,22 +108,15 @@ def by_node(batch: InnerBatches) -> InnerBatches:
 def _round(directions, phase, key, state, batch, mask, tie):
     """Compute directions at the current point and move all variables of the phase."""
     key_oracle, *key_moves = numbered_keys(key, 1 + len(phase.moves))
-    keys = nodes.keys(key_oracle, state.y)
-
-    def work(memory, keys, x, y, z, batch):
-        keywords = {}
-        if len(state.shared):
-            keywords["shared"] = jnp.broadcast_to(state.shared[0], len(keys))
-        found, memory = directions((keys, x, y, z, memory, batch), keywords)
-        return dict(zip(Variables._fields, found, strict=True)), memory
-
-    given = state.memory, keys, state.x, state.y, state.z, batch
-    along, of_all, memory = _directions(work, phase, mask.get("mask"), *given)
+    along, of_all, memory = _directions(
+        directions, phase, key_oracle, state, batch, mask
+    )
+    masked = {} if mask is None else {"mask": mask}  # not every strategy takes one
     moved = {}
     strategies = dict(state.strategies)
     traffic = Traffic()
     results = yield from together(
-        stages(s.update, key, getattr(state, n), along[n], strategies[n], **mask)
+        stages(s.update, key, getattr(state, n), along[n], strategies[n], **masked)
         for (n, s), key in zip(phase.moves.items(), key_moves, strict=True)
     )
     for name, result in zip(phase.moves, results, strict=True):
@@ -136,13 +129,31 @@ def _round(directions, phase, key, state, batch, mask, tie):
 
 
 def _directions(
-    work: Callable, phase: Any, mask: Participation | None, memory: State, *given: Tree
+    directions: Callable,
+    phase: Any,
+    key: jax.Array,
+    state: State,
+    batch: Tree,
+    mask: Participation | None,
 ) -> tuple[dict[str, Tree], dict[str, Tree], State]:
     """Return the directions for the strategies and for the metrics, and the memory."""
+    keys, point = nodes.keys(key, state.y), (state.x, state.y, state.z)
+
+    def work(memory, keys, point, batch):
+        keywords = {}
+        if len(state.shared):
+            keywords["shared"] = jnp.broadcast_to(state.shared[0], len(keys))
+        found, memory = directions((keys, *point, memory, batch), keywords)
+        return dict(zip(Variables._fields, found, strict=True)), memory
+
     if is_personal(phase):
-        along, memory = _participants.at_present(work, mask, memory, *given)
+        along, memory = _participants.at_present(
+            work, mask, state.memory, keys, point, batch
+        )
         return along, along, memory
-    along, memory, at_all = _participants.with_all(work, mask, memory, *given)
+    along, memory, at_all = _participants.with_all(
+        work, mask, state.memory, keys, point, batch
+    )
     of_all = at_all()  # a user's strategy may move absent nodes
     unknown = {n: of_all[n] for n, own in phase.moves.items() if not is_common(own)}
     return along | unknown, of_all, memory

@@ -22,8 +22,9 @@ def check_oracle(oracle: Oracle, moves: dict[str, Strategy], tie: Any) -> None:
         "one level, use `dbo.oracles.soba`, whose direction of y is the gradient of g.",
     )
     if not is_fixed(moves["x"]):
-        projections = projection_of(y), projection_of(z)
-        pairings.warn(pairings.of_projected_y(oracle, *projections))
+        pairings.warn(
+            pairings.of_projected_y(oracle, projection_of(y), projection_of(z))
+        )
     if tie is not None:
         _check.that(not is_fixed(y), "`tie` moves y, so y cannot be `fixed`.")
         _check.that(

@@ -14,7 +14,7 @@ from jax.core import Tracer
 from dbojax import _joined, channels, nodes
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
-from dbojax._helpers._staging import staged, stages
+from dbojax._helpers._staging import Stages, staged, stages
 from dbojax._helpers._traits import declare, declared
 from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import has_replicas, is_common, is_silent, sides_of
@@ -38,6 +38,7 @@ from dbojax.base import (
     Algorithm,
     Calls,
     InnerBatches,
+    Metrics,
     Oracle,
     Participation,
     Problem,
@@ -211,120 +212,223 @@ def compose(
         >>> metrics.traffic.rounds
         4
     """
-    _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
-    _check.kind(oracle, Oracle, "oracle", "dbo.oracles.soba(problem)")
-    check_phases(phases, participants, shared)
-    moves = {name: own for phase in phases for name, own in phase.moves.items()}
-    common = [name for name, own in moves.items() if is_common(own)]
-    solver = lower_level(oracle).inner
-    oracle, tied = _joined.oracle(oracle), _tie.checked(tie)
-    check_oracle(oracle, moves, tied)
-    phases = moving(phases)
-    local = None if local_steps is None else LocalRounds(phases, shared, local_steps)
-    rounds = [local.phase] if local else phases
-    judged = [phase for phase in phases if not isinstance(phase, Published)]
-    check_sharing = pairings.checker(functools.partial(sharing, oracle, moves))
+    parts = _checked(problem, oracle, phases, participants, shared, tie, local_steps)
 
     def init(x, y):
-        x, y = _trees.start(x, y)
-        z, memory = nodes.vmap(oracle.init)(x, y)
-        starts = {"x": x, "y": y, "z": z}
-        strategies = {
-            name: strategy.init(starts[name])
-            for phase in rounds
-            for name, strategy in phase.moves.items()
-        }
-        if judged:
-            shapes = jax.eval_shape(lambda: starts)
-            check_sharing(shapes, nodes.count(starts), _trees.is_traced(starts))
-        state = BilevelState(x, y, z, memory, strategies, jnp.zeros((), jnp.int32))
-        if shared is not None:
-            delay = nodes.count(y) if shared.delay is None else shared.delay
-            state = state._replace(shared=jnp.zeros(1 + delay))
-        return _trees.copied(state)
+        return _init(parts, x, y)
 
     @staged
     def step(key, state, batch, mask=None):
         _check.key(key)
-        _check.kind(state, BilevelState, "state", "method.init(x, y)")
-        expected = jax.tree.structure(jax.eval_shape(init, state.x, state.y))
-        if expected != jax.tree.structure(state):
-            raise ValueError(
-                "`state` is of another method, or was placed on a mesh after "
-                "`method.init`. Write `method.init(*dbo.place((x, y), mesh))`. For a "
-                "state of an earlier version, `dbo.migrate(state, method.init(x, y))` "
-                "returns today's form."
-            )
-        check_batch(problem, state, batch, max(phase.times for phase in rounds))
-        is_own = unweighted(batch) is not batch and is_silent(moves["y"], state.y)
-        batch, reading = for_personal(batch) if is_own else (batch, lambda f: f)
-        traffic = Traffic()
-        calls = Calls()
-        direction = None
-        *keys, key_mask, key_shared = numbered_keys(key, len(phases) + 2)
-        if mask is not None:
-            _check.kind(mask, Participation, "mask", "dbo.Participation(present, 2)")
-            _check.that(mask.mask is not None, "`mask` must name the participants.")
-            check_phases(phases, mask.count, shared)
-        elif participants is not None:
-            mask = _participants.drawn(key_mask, participants, state[:2])
-        mask = {} if mask is None else {"mask": mask}
-        if shared is not None:
-            state = reading(_agree)(shared, common, key_shared, state, batch)
-        directions = at_step(oracle.directions, state.step)
-        directions = at_all_nodes(reading(directions), () if local else common)
-        if len(phases) > 1 and isinstance(state.step, Tracer):
-            directions = jax.jit(directions, inline=True)  # one trace for all phases
-        for phase, key_phase in zip(rounds, keys, strict=True):
-            given = directions, phase, key_phase, state, batch, mask, tied
-            state, sent, along = yield from stages(
-                local.run if local else run_phase, *given
-            )
-            traffic += sent if local else sent * phase.times
-            for name in phase.moves:
-                calls += oracle.calls[Variables._fields.index(name)] * phase.times
-            direction = direction if along is None else along
-        if shared is not None:
-            traffic |= one_number(traffic, nodes.count(state.y))
-        state = state._replace(step=state.step + 1)
-        given = problem, Variables(*state[:3]), batch, direction, traffic, calls
-        only = mask.get("mask") if any(map(is_personal, rounds)) else None
-        return state, reading(measured)(
-            *given,
-            common=common,
-            solution=oracle.solution,
-            memory=state.memory,
-            only=only,
-            **mask,
+        _check_state(state, init)
+        check_batch(problem, state, batch, max(phase.times for phase in parts.rounds))
+        return (yield from _step(parts, key, state, batch, mask))
+
+    return _for_real_clients(parts, _described(parts, init, step))
+
+
+class _Parts(NamedTuple):
+    """The checked arguments of `compose`."""
+
+    problem: Problem
+    oracle: Oracle  # which also takes flattened variables
+    solver: Callable | None  # the oracle's inner one
+    moves: dict[str, Strategy]  # of x, y and z, as given
+    phases: tuple[Phase, ...]  # without the fixed variables
+    participants: int | None
+    shared: Shared | None
+    tie: Any  # None for 0
+    local: LocalRounds | None
+    warn_of_bias: Callable[[Tree, int, bool], None]
+
+    @property
+    def rounds(self) -> tuple[Phase, ...]:
+        """The phases as they run; local steps replace their strategies."""
+        return (self.local.phase,) if self.local else self.phases
+
+    @property
+    def strategies(self) -> dict[str, Strategy]:
+        """The strategies of `rounds`, by the name of their variable."""
+        return {name: s for phase in self.rounds for name, s in phase.moves.items()}
+
+    @property
+    def common(self) -> list[str]:
+        """The variables of which one row stands for all nodes."""
+        return [name for name, own in self.moves.items() if is_common(own)]
+
+    @property
+    def replicas(self) -> tuple[str, ...]:
+        """The variables that move by `allreduce`, or by a wrapper of it."""
+        return tuple(name for name, own in self.moves.items() if has_replicas(own))
+
+
+def _checked(
+    problem: Problem,
+    oracle: Oracle,
+    phases: tuple[Phase, ...],
+    participants: int | None,
+    shared: Shared | None,
+    tie: float,
+    local_steps: int | None,
+) -> _Parts:
+    """Check that the arguments of `compose` fit together."""
+    _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    _check.kind(oracle, Oracle, "oracle", "dbo.oracles.soba(problem)")
+    check_phases(phases, participants, shared)
+    moves = {name: own for phase in phases for name, own in phase.moves.items()}
+    solver = lower_level(oracle).inner
+    oracle, tied = _joined.oracle(oracle), _tie.checked(tie)
+    check_oracle(oracle, moves, tied)
+    phases = moving(phases)
+    return _Parts(
+        problem=problem,
+        oracle=oracle,
+        solver=solver,
+        moves=moves,
+        phases=phases,
+        participants=participants,
+        shared=shared,
+        tie=tied,
+        local=None if local_steps is None else LocalRounds(phases, shared, local_steps),
+        warn_of_bias=pairings.checker(functools.partial(sharing, oracle, moves)),
+    )
+
+
+def _init(parts: _Parts, x: Tree, y: Tree) -> BilevelState:
+    """Start the oracle and each strategy at the stacked x and y."""
+    x, y = _trees.start(x, y)
+    z, memory = nodes.vmap(parts.oracle.init)(x, y)
+    starts = {"x": x, "y": y, "z": z}
+    strategies = {name: s.init(starts[name]) for name, s in parts.strategies.items()}
+    if not all(isinstance(phase, Published) for phase in parts.phases):
+        shapes = jax.eval_shape(lambda: starts)
+        parts.warn_of_bias(shapes, nodes.count(starts), _trees.is_traced(starts))
+    state = BilevelState(x, y, z, memory, strategies, jnp.zeros((), jnp.int32))
+    if parts.shared is not None:
+        delay = nodes.count(y) if parts.shared.delay is None else parts.shared.delay
+        state = state._replace(shared=jnp.zeros(1 + delay))
+    return _trees.copied(state)
+
+
+def _step(
+    parts: _Parts,
+    key: jax.Array,
+    state: BilevelState,
+    batch: Tree,
+    mask: Participation | None,
+) -> Stages[tuple[BilevelState, Metrics]]:
+    """Choose the participants, run the phases in turn, and measure the result."""
+    oracle, shared, local = parts.oracle, parts.shared, parts.local
+    is_own = unweighted(batch) is not batch and is_silent(parts.moves["y"], state.y)
+    batch, reading = for_personal(batch) if is_own else (batch, lambda f: f)
+    *keys, key_mask, key_shared = numbered_keys(key, len(parts.phases) + 2)
+    mask = _participation(parts, key_mask, state, mask)
+    if shared is not None:
+        state = reading(_agree)(shared, parts.common, key_shared, state, batch)
+
+    directions = at_step(oracle.directions, state.step)
+    directions = at_all_nodes(reading(directions), () if local else parts.common)
+    if len(parts.phases) > 1 and isinstance(state.step, Tracer):
+        directions = jax.jit(directions, inline=True)  # one trace for all phases
+
+    run = local.run if local else run_phase
+    traffic = Traffic()
+    calls = Calls()
+    direction = None
+    for phase, key_phase in zip(parts.rounds, keys, strict=True):
+        state, sent, along = yield from stages(
+            run, directions, phase, key_phase, state, batch, mask, parts.tie
+        )
+        traffic += sent if local else sent * phase.times
+        for name in phase.moves:
+            calls += oracle.calls[Variables._fields.index(name)] * phase.times
+        direction = direction if along is None else along
+    if shared is not None:
+        traffic |= one_number(traffic, nodes.count(state.y))
+
+    state = state._replace(step=state.step + 1)
+    return state, reading(measured)(
+        parts.problem,
+        Variables(state.x, state.y, state.z),
+        batch,
+        direction,
+        traffic,
+        calls,
+        common=parts.common,
+        solution=oracle.solution,
+        memory=state.memory,
+        only=mask if any(map(is_personal, parts.rounds)) else None,
+        mask=mask,
+    )
+
+
+def _described(parts: _Parts, init: Callable, step: Callable) -> Algorithm:
+    """Return the method, with the traits that `run` and `minimize` read."""
+    flattens = parts.shared is None and _joined.accepted(*parts.strategies.values())
+    method = _joined.algorithm(init, step) if flattens else Algorithm(init, step)
+    method = method.with_solution(solution_of(parts.oracle))
+    local_steps = parts.local.phase.times if parts.local else None
+    declare(method.init, method.step, replicas=parts.replicas, local_steps=local_steps)
+    one_row_suffices = set(parts.replicas) == set(parts.common)
+    declare(method.step, common=bool(parts.participants) and one_row_suffices)
+
+    needs_fresh_batches = any(
+        phase.times > 1 and (phase.y or phase.z) and not isinstance(phase, Published)
+        for phase in parts.phases
+    )
+    fixed = [name for name in "xy" if name not in parts.strategies]
+    level = LowerLevel(
+        personal=functools.partial(is_silent, parts.moves["y"]),
+        inner=parts.solver,
+        other=f"does not move {fixed[0]}" if fixed else "",
+        rounds=max(phase.times for phase in parts.phases) if needs_fresh_batches else 1,
+    )
+    return solving(method, level, parts.problem)
+
+
+def _for_real_clients(parts: _Parts, method: Algorithm) -> Algorithm:
+    """Attach the step that real clients run, if it is one exchange with a server."""
+    sides = {name: sides_of(own) for name, own in parts.strategies.items()}
+    personal = []
+    if is_personal(parts.rounds[0]) and parts.tie is None:
+        personal = [name for name in "yz" if declared(parts.moves[name].update).local]
+    has_server = all(sides[name] for name in sides if name not in personal)
+    is_one_round = sum(phase.times for phase in parts.phases) == 1
+    if has_server and is_one_round and parts.shared is None:
+        step = _on_clients.server_step_of(
+            parts.oracle, sides, parts.participants, parts.tie
+        )
+        return with_server_step(method, step)
+    if not all(sides[name] for name in parts.replicas):
+        refusal = functools.partial(_on_clients.refuse, parts.moves)
+        declare(method.init, method.step, stages=refusal)
+    return method
+
+
+def _check_state(state: BilevelState, init: Callable) -> None:
+    """Check that a state has the structure which ``init`` returns."""
+    _check.kind(state, BilevelState, "state", "method.init(x, y)")
+    expected = jax.tree.structure(jax.eval_shape(init, state.x, state.y))
+    if expected != jax.tree.structure(state):
+        raise ValueError(
+            "`state` is of another method, or was placed on a mesh after "
+            "`method.init`. Write `method.init(*dbo.place((x, y), mesh))`. For a "
+            "state of an earlier version, `dbo.migrate(state, method.init(x, y))` "
+            "returns today's form."
         )
 
-    used = [strategy for phase in rounds for strategy in phase.moves.values()]
-    joins = shared is None and _joined.accepted(*used)
-    method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
-    method = method.with_solution(solution_of(oracle))
-    replicas = tuple(name for name, own in moves.items() if has_replicas(own))
-    declare(*method, replicas=replicas, local_steps=local_steps)
-    declare(method.step, common=bool(participants) and set(replicas) == set(common))
-    inner = max((p.times for p in judged if p.y or p.z), default=1)
-    if inner > 1:  # fresh minibatches must last for the longest phase
-        inner = max(phase.times for phase in phases)
-    level = LowerLevel(functools.partial(is_silent, moves["y"]), solver, rounds=inner)
-    sides = {
-        name: sides_of(strategy) for p in rounds for name, strategy in p.moves.items()
-    }
-    if held := [name for name in "xy" if name not in sides]:
-        level = level._replace(other=f"does not move {held[0]}")
-    method = solving(method, level, problem)
-    sent = dict(sides)
-    if is_personal(rounds[0]) and tied is None:
-        sent = {n: s for n, s in sides.items() if not declared(moves[n].update).local}
-        sent["x"] = sides["x"]
-    if sum(p.times for p in phases) > 1 or shared or not all(sent.values()):
-        if not all(sides[name] for name in replicas):
-            declare(*method, stages=functools.partial(_on_clients.refuse, moves))
-        return method
-    on_clients = _on_clients.server_step_of(oracle, sides, participants, tied)
-    return with_server_step(method, on_clients)
+
+def _participation(
+    parts: _Parts, key: jax.Array, state: BilevelState, mask: Participation | None
+) -> Participation | None:
+    """Check the user's mask, or draw one; None stands for all nodes."""
+    if mask is not None:
+        _check.kind(mask, Participation, "mask", "dbo.Participation(present, 2)")
+        _check.that(mask.mask is not None, "`mask` must name the participants.")
+        check_phases(parts.phases, mask.count, parts.shared)
+    elif parts.participants is not None:
+        return _participants.drawn(key, parts.participants, (state.x, state.y))
+    return mask
 
 
 def solution_of(oracle: Oracle) -> Callable[[State], tuple[Tree, Tree]]:

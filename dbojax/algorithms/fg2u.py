@@ -184,8 +184,15 @@ def fg2u(
         x = optax.apply_updates(state.x, updates)
         y = _joined.like(state.y, y)
         norms = nodes.vmap(_trees.norm)(grads)  # all nodes have the same gradient
-        given = problem, Variables(x, y, ()), batch, norms, traffic, hyper.calls
-        metrics = measured(*given, common="x")
+        metrics = measured(
+            problem,
+            Variables(x, y, ()),
+            batch,
+            direction=norms,
+            traffic=traffic,
+            calls=hyper.calls,
+            common="x",
+        )
         return ScalarState(x, y, memory, opt_state), metrics
 
     joins = _joined.accepted(hyper.combine)

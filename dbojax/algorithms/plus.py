@@ -154,19 +154,19 @@ def ef_soba_plus(
     rule = _rule(ours, lower_step, local_steps or 1, penalty, tie)
     if participants is not None:
         _check.count(participants, "participants", "workers")
-    messages = _compressors(compressor, rule, _check.for_feedback)
+    of_x, of_y = _compressors(compressor, rule, _check.for_feedback)
     if chunks:
         _check.that(
             graph is None, "A `graph` has no server to cut. Omit `chunks=True`."
         )
-        check_compressors(*filter(None, messages))
+        check_compressors(*filter(None, (of_x, of_y)))
     tree = None if graph is None else SpanningTree(flooding(graph))
     update = Update(plan, rule)
     if local_steps is None:
-        sides = server.server_step(update, *messages, participants, chunks)
+        sides = server.server_step(update, of_x, of_y, participants, chunks)
         return server.simulated(update, sides, tree)
     local = LocalSteps(plan, rule)
-    sides = local_server.server_step(local, *messages, participants, chunks)
+    sides = local_server.server_step(local, of_x, of_y, participants, chunks)
     metrics = functools.partial(local_server.metrics, local)
     return server.simulated(update, sides, tree, metrics)
 
@@ -266,7 +266,8 @@ def c2dfb_plus(
             "not add up to zero. Write `graph | graph.T`.",
         )
         local = LocalSteps(plan, rule)
-        return local_gossip.on_graph(local, *_compressors(compressor, rule), mix)
+        of_x, of_y = _compressors(compressor, rule)
+        return local_gossip.on_graph(local, of_x, of_y, mix)
     plan = _plan(upper.GRAPH, problem, steps, reach, bounds, upper_step)
     _check.count(inner_steps, "inner_steps", "rounds")
     if isinstance(inner_steps, _Omitted):
@@ -281,8 +282,8 @@ def c2dfb_plus(
     if compressor == "blockwise" and not mix.is_symmetric():
         # Without a rotation, some entries wait so long that directed gossip diverges.
         compressor = compressors.blockwise()
-    messages = _compressors(compressor, rule)
-    return gossip.on_graph(plan, rule, *messages, mix, inner_steps)
+    of_x, of_y = _compressors(compressor, rule)
+    return gossip.on_graph(plan, rule, of_x, of_y, mix, inner_steps)
 
 
 def _plan(
@@ -332,8 +333,9 @@ def _rule(
         _check.positive(penalty, "penalty")
     if tie is None:
         tie = default_tie if penalty is None else 0.0
-    given = _transform(step, rounds), penalty, _tie.checked(tie)
-    return penalized.Penalized(ours.problem, *given)
+    return penalized.Penalized(
+        ours.problem, _transform(step, rounds), weight=penalty, tie=_tie.checked(tie)
+    )
 
 
 def _compressors(

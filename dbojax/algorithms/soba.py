@@ -124,8 +124,9 @@ def ma_soba(
     References:
         Chen, Xiao and Balasubramanian (2023), arXiv:2306.12067.
     """
-    parts = _averaged(average), _joined.transform(as_optimizer(upper_step))
-    upper_step = _joined.marked(optax.chain(*parts))
+    upper_step = _joined.marked(
+        optax.chain(_averaged(average), _joined.transform(as_optimizer(upper_step)))
+    )
     return soba(problem, upper_step=upper_step, **settings)
 
 

@@ -64,7 +64,9 @@ def unforced(tx: Any, state: State, params: Tree) -> Tree | None:
     is None for a transform that does not read the parameters.
     """
     zeros = optax.tree.zeros_like(params)
-    if not rules.reads(lambda v, *given: tx.update(*given, v), params, zeros, state):
+    if not rules.reads(
+        lambda v, g, state: tx.update(g, state, v), params, zeros, state
+    ):
         return None
 
     def restarted(fresh: Any, old: jax.Array) -> jax.Array:

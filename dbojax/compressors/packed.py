@@ -196,8 +196,12 @@ def dct(compressor: Compressor, chunk: int = 64) -> Compressor:
     def padded(law):
         return law and (lambda d: law(d + -d % chunk))
 
-    laws = padded(compressor.delta), padded(compressor.omega)
-    return from_vectors(compress, decompress, *laws)
+    return from_vectors(
+        compress,
+        decompress,
+        delta=padded(compressor.delta),
+        omega=padded(compressor.omega),
+    )
 
 
 def coded_bytes(payload: Payload) -> jax.Array:

@@ -284,7 +284,11 @@ def per_leaf(compressor: Compressor, like: Tree | None = None) -> Compressor:
 
         return law and of_length
 
-    laws = worst(compressor.delta, min, 1.0), worst(compressor.omega, max, 0.0)
-    made = Compressor(compress, decompress, *laws)
+    made = Compressor(
+        compress,
+        decompress,
+        delta=worst(compressor.delta, min, 1.0),
+        omega=worst(compressor.omega, max, 0.0),
+    )
     declare(compress, decompress, contracts=_check.suits_feedback(compressor))
     return _joined.marked(derived(compressor, made, direct))

@@ -188,8 +188,14 @@ def answer(
     for name in method.optimizers:
         payloads[name], buffers[name] = compressed(name)
     own = tuple(merged(n, getattr(result.last, n), old) for n, old in personal.items())
-    losses = result.upper, result.hyperobjective
-    return Answer(payloads, own, *losses, result.quality, unsent and buffers)
+    return Answer(
+        payloads,
+        own,
+        result.upper,
+        result.hyperobjective,
+        result.quality,
+        unsent=unsent and buffers,
+    )
 
 
 def aggregate(

@@ -160,8 +160,9 @@ def _simulate(
         method = method._replace(downlink=without_payload(method.downlink))
 
     def at_client(client, server, own):
-        given = round_._replace(server=server), client.kept, client.number
-        message = _stages.send(method, *given)
+        message = _stages.send(
+            method, round_._replace(server=server), client.kept, client.number
+        )
         return _stages.answer(method, round_, client, message, *own)
 
     def write(levels, new, rows):

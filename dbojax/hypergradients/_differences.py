@@ -147,8 +147,17 @@ def search(
 
     trial = xp.where(has_pair, -2, 0).astype(first.dtype)
     gap, spread = xp.full_like(first, _USABLE), xp.full_like(first, np.inf)
-    flags = np.False_, (~is_usual | doubts) & xp.isfinite(height)
-    state = Search(first, gap, trial, here, here, spread, *flags, np.int32(0))
+    state = Search(
+        step=first,
+        gap=gap,
+        trial=trial,
+        last=here,
+        short=here,
+        spread=spread,
+        is_rough=np.False_,
+        is_active=(~is_usual | doubts) & xp.isfinite(height),
+        runs=np.int32(0),
+    )
     if xp is jnp:
         state = jax.lax.while_loop(lambda s: s.is_active, tried, state)
         return jax.lax.stop_gradient(state)

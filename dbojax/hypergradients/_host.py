@@ -148,11 +148,19 @@ def _derivative(
                 # Features have a common scale, and always take trials.
                 entries, unit = 0 * entries, unit * (abs(entries).max() or 1)
             eps = _trees.eps((moving, here))
-            given = lambda by: quotient(float(by)), y, entries, unit, eps
-            found = _differences.search(*given, room)
+            search = functools.partial(
+                _differences.search,
+                quotient=lambda by: quotient(float(by)),
+                here=y,
+                x=entries,
+                unit=unit,
+                eps=eps,
+                room=room,
+            )
+            found = search()
             change = found.step * quotient(float(found.step))
             if not found.runs and _differences.is_steep(change, y):
-                found = _differences.search(*given, room, doubts=True)
+                found = search(doubts=True)
             by, ok = float(found.step), found.ok
         else:
             by, ok = min(float(step) * length, 2 * room), True

@@ -100,8 +100,11 @@ def solve(
     )
     y, scale = end.y, end.scale
     (value, f_y), (_, g_y) = upper(y), lower(y)
-    system = hessian(y), scale, f_y, jnp.where(accuracy.exact, 1e-4, 1e-2)
-    z = _conjugate(*system) if guess is None else _improved(guess, *system)
+    product, rtol = hessian(y), jnp.where(accuracy.exact, 1e-4, 1e-2)
+    if guess is None:
+        z = _conjugate(product, scale, f_y, rtol)
+    else:
+        z = _improved(guess, product, scale, f_y, rtol)
     broken = (end.phase == _SOLVED) & ~_trees.finite((value, z.solution))
     report = Report(
         value - z.solution @ g_y,

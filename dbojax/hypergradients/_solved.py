@@ -45,8 +45,15 @@ def solved(problem: Problem) -> Hypergradient:
         def g(x: Tree, v: jax.Array, _: Tree) -> jax.Array:
             return problem.lower(x, _trees.unravel(v, start), unweighted(lower))
 
-        given = Problem(f, g), (), _flat(start), old.scale, x, _ACCURACY
-        report, (v, z, scale) = _local.solve(*given, guess=old.z)
+        report, (v, z, scale) = _local.solve(
+            Problem(f, g),
+            batch=(),
+            y=_flat(start),
+            scale=old.scale,
+            x=x,
+            wanted=_ACCURACY,
+            guess=old.z,
+        )
         _, (mixed, _) = _derivatives.products(g, x, v, (), z)
         hypergradient = _trees.difference(jax.grad(f)(x, v, ()), mixed)
         new = _WarmStart(z, scale)

@@ -122,10 +122,12 @@ def forward_gradient(
         if known is not None:
             mean = mean + known.astype(mean.dtype)
         variance = sampling.sample_variance(law, swept)
-        result = _trees.unravel(mean, x), (start, swept.aux), swept.value, cost, state
+        hypergrad, ends = _trees.unravel(mean, x), (start, swept.aux)
         # Zeros from a solver that stops derivatives cannot be trusted.
         ok = rules.moves(lambda x: h(key, x, start, batch)[0], x)
-        return _common.finish(*result, ok, variance=variance)
+        return _common.finish(
+            hypergrad, ends, swept.value, cost, state, ok, variance=variance
+        )
 
     own = solve_calls(inner, directions // chunk, directions)
     if guide is None:

@@ -66,15 +66,14 @@ def implicit(
             _common.check_state(state, init, x, y)
         value, (f_x, f_y) = jax.value_and_grad(problem.upper, (0, 1))(x, y, upper)
 
-        args = problem.lower, x, y, lower
-
         def product(v):  # the compiler moves terms without v out of the loop
-            return _derivatives.products(*args, v)[1][1]
+            return _derivatives.products(problem.lower, x, y, lower, v)[1][1]
 
-        guess, symmetric = state if warm_start else None, rules.commute(*args)
+        guess = state if warm_start else None
+        symmetric = rules.commute(problem.lower, x, y, lower)
         z, *quality, products = solver.solve(product, f_y, guess, symmetric)
         info: dict = dict(zip(("residual", "error", "ok"), quality, strict=True))
-        g_y, (cross, _) = _derivatives.products(*args, z)
+        g_y, (cross, _) = _derivatives.products(problem.lower, x, y, lower, z)
         hypergrad = jax.tree.map(jnp.subtract, f_x, cross)
         if info["residual"] is not None:
             info["distance"] = linear.distance(product, g_y, _trees.norm(y))

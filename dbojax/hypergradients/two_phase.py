@@ -70,8 +70,12 @@ def two_phase(first: Hypergradient, steps: int, second: Hypergradient) -> Hyperg
             return *result, state._replace(second=own), info
 
         infos = [jax.eval_shape(phase, state)[-1] for phase in (early, late)]
-        phases = _with_fields(early, infos[1]), _with_fields(late, infos[0])
-        hypergrad, y, state, info = jax.lax.cond(state.done < steps, *phases, state)
+        hypergrad, y, state, info = jax.lax.cond(
+            state.done < steps,
+            _with_fields(early, infos[1]),
+            _with_fields(late, infos[0]),
+            state,
+        )
         done = jnp.minimum(state.done + 1, steps)  # never overflows
         return hypergrad, y, state._replace(done=done), info
 

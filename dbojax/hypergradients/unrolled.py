@@ -192,8 +192,7 @@ def windowed(problem: Problem, inner: Inner) -> Hypergradient:
         first = _trees.replace(inner.read, state.inner, y)
 
         def h(x):
-            args = inner, key, first, x, batch
-            end = run(*args, before=state.step, wrap=remat_step)
+            end = run(inner, key, first, x, batch, before=state.step, wrap=remat_step)
             return problem.upper(x, inner.read(end), inners.levels(batch)[0]), end
 
         (value, end), hypergrad = jax.value_and_grad(h, has_aux=True)(x)

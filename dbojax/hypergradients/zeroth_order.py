@@ -151,10 +151,11 @@ def zeroth_order(
         def attempt(before: _Attempt | None) -> _Attempt:
             if step is None:
                 free = jnp.where(is_free, flat, 1).astype(here.dtype)
-                limits = _differences.unit_step((x, value)), _trees.eps((x, value, y))
+                unit = _differences.unit_step((x, value))
+                eps = _trees.eps((x, value, y))
                 doubts = before is not None and before.runs > 0
                 found = _differences.search(
-                    quotient, here, free, *limits, room.min() / 2, doubts
+                    quotient, here, free, unit, eps, room.min() / 2, doubts
                 )
                 mu, ok, runs = found.step, found.ok, found.runs
             else:

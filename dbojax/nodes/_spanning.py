@@ -47,8 +47,8 @@ class SpanningTree:
     def __call__(self, content: Any) -> Any:
         """Replace each `Sweep` by the root's message in all rows, and its new state."""
         sweeps, structure = jax.tree.flatten(content)
-        given = [s.state for s in sweeps], [s.zeros for s in sweeps]
-        results = axis.on_blocks(functools.partial(self._at_device, sweeps))(*given)
+        at_devices = axis.on_blocks(functools.partial(self._at_device, sweeps))
+        results = at_devices([s.state for s in sweeps], [s.zeros for s in sweeps])
         return structure.unflatten(zip(*results, strict=True))
 
     def _at_device(self, sweeps: list[Sweep], states: list, sums: list) -> tuple:

@@ -169,8 +169,9 @@ def _exchange(rule, key, mask, held, params):
             present, _ = counted(finite, mask, shared=True)
             message = _corrections.message(memory, change, rule.unforced(params))
             sums, kept = mean_of(message, memory.channel)
-            given = memory._replace(channel=kept), message[0], sums, present
-            gradient, memory = _corrections.received(*given)
+            gradient, memory = _corrections.received(
+                memory._replace(channel=kept), message[0], sums, present
+            )
         else:
             gradient, memory = mean_of(change, memory)
     else:

@@ -63,8 +63,8 @@ def _fast_steps(update, guarded, rows, gradients, state, params):
             return jax.lax.fori_loop(0, len(carry[2]), one, carry)
 
         moderate = node_axis.vmap(_is_moderate)(gradients)
-        start = gradients, state, jnp.ones_like(moderate)
-        carry = _if_overflow(~moderate.all(), careful, *start)
+        finite = jnp.ones_like(moderate)
+        carry = _if_overflow(~moderate.all(), careful, gradients, state, finite)
         return if_likely(moderate.all(), fast, carry)
 
     before = gradients, state

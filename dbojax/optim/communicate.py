@@ -233,8 +233,18 @@ def over_workers(
         rows, present = leave_out(rows, finite, mask, shared)
         return step(rows, state, present, **extra)
 
-    given = start, _joined.marked(of_present, step), like, shared
-    return _stacked(*given, True, nodes, mesh, seed, axis_name, place)
+    return _stacked(
+        start,
+        _joined.marked(of_present, step),
+        like,
+        shared,
+        joins_all=True,
+        nodes=nodes,
+        mesh=mesh,
+        seed=seed,
+        axis_name=axis_name,
+        place=place,
+    )
 
 
 def _stacked(

@@ -303,8 +303,8 @@ def _both_sides(
         ahead, behind = jax.vmap(problem.lower, (None, 0, None))(x, sides, batch)
         return ahead - behind
 
-    shifted = plus(y, delta, z), plus(y, -delta, z)
-    sides = jax.tree.map(lambda *leaves: jnp.stack(leaves), *shifted)
+    ahead, behind = plus(y, delta, z), plus(y, -delta, z)
+    sides = jax.tree.map(lambda a, b: jnp.stack([a, b]), ahead, behind)
     g_x, g_y = _derivatives.gradients(difference, x, sides, batch)
     return g_x, (jax.tree.map(lambda a: a[0], g_y), jax.tree.map(lambda a: -a[1], g_y))
 

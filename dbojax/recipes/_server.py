@@ -44,8 +44,13 @@ def amigo(
     """
     _check.count(inner_steps, "inner_steps", "steps")
     x, y, z = _moves(compressor, upper_step, lower_step, inner_steps, inner_steps)
-    inner = Phase(y=y, times=inner_steps), Phase(z=z, times=inner_steps)
-    return compose(problem, oracles.soba(problem), *inner, Phase(x=x))
+    return compose(
+        problem,
+        oracles.soba(problem),
+        Phase(y=y, times=inner_steps),
+        Phase(z=z, times=inner_steps),
+        Phase(x=x),
+    )
 
 
 @_printing.as_call
@@ -70,8 +75,13 @@ def stocbio(
     _check.count(inner_steps, "inner_steps", "steps")
     _check.count(terms, "terms", "terms")
     x, y, z = _moves(compressor, upper_step, lower_step, inner_steps, terms)
-    inner = Phase(y=y, times=inner_steps), Phase(z=z, times=terms)
-    method = compose(problem, oracles.soba(problem), *inner, Phase(x=x))
+    method = compose(
+        problem,
+        oracles.soba(problem),
+        Phase(y=y, times=inner_steps),
+        Phase(z=z, times=terms),
+        Phase(x=x),
+    )
 
     @wraps(method.step)
     def step(key: jax.Array, state: State, batch: Tree, **mask: Tree) -> tuple:

@@ -81,9 +81,8 @@ class Steps:
         """Compile the loop if it is new; the state stays valid."""
         if compiles := self.chunk is None:
             leaves, structure = jax.tree.flatten(state)
-            given = self.arrays, key, data, np.int32(0), np.int32(0)
             begin = time.perf_counter()
-            self.chunk = self._compiled(structure, leaves, *given)
+            self.chunk = self._compiled(structure, leaves, key, data)
             self.history.compile_seconds += time.perf_counter() - begin
         if self.remote and (compiles or self.changing):
             # New links between CPUs time out after 30 s; compiling may take longer.
@@ -92,15 +91,17 @@ class Steps:
     def take(self, length: int, state: State, key: jax.Array, data: Tree):
         """Return state, metrics, whether all is finite, and the time in seconds."""
         leaves, structure = jax.tree.flatten(state)
-        given = self.arrays, key, data, np.int32(len(self.history)), np.int32(length)
+        first, count = np.int32(len(self.history)), np.int32(length)
         if self.donated:
-            read = given, self.read
+            read = self.arrays, key, data, self.read
             leaves = batching.take_over(self.donated, leaves, read, self.replicated)
             self.donated = []
         # Comparing counts, not entries, lets the steps reuse the state's memory.
         infinities = (faults(leaves) if self.faults is None else self.faults)[:, 1]
         begin = time.perf_counter()
-        results = jax.block_until_ready(self.chunk(leaves, *given))
+        results = jax.block_until_ready(
+            self.chunk(leaves, self.arrays, key, data, first, count)
+        )
         seconds = time.perf_counter() - begin
         leaves, metrics, (before, sizes) = results
         if self.remote:
@@ -132,19 +133,30 @@ class Steps:
         is_equal = all((a == a[:1]).all() for a in map(np.asarray, rows))
         return traits.replicas if is_equal else ()  # a user may have edited the state
 
-    def _compiled(self, structure, leaves, *others):
+    def _compiled(self, structure, leaves, key, data):
         advice = "To debug under `jax.disable_jit()`, call `method.step` in a loop."
         is_off = jax.config.jax_disable_jit  # type: ignore[attr-defined]
         _check.that(not is_off, f"`run` compiles its steps. {advice}")
         capacity = self._capacity(len(leaves))
         program = self.program.calling(self.called) if self.called else self.program
-        settings = program, structure, self.history.measure, capacity
         placement = self.replicated and tuple(leaf.sharding for leaf in leaves)
         replicas = self._replicas(structure.unflatten(leaves))
         chunk = _jitted(self.replicated, placement, replicas)
-        on_host = self.source.on_host
+        first = length = np.int32(0)
         with _thread_pool.own_program():
-            return chunk.lower(*settings, on_host, leaves, *others).compile()
+            return chunk.lower(
+                program,
+                structure,
+                self.history.measure,
+                capacity,
+                self.source.on_host,
+                leaves,
+                self.arrays,
+                key,
+                data,
+                first,
+                length,
+            ).compile()
 
 
 def take_step(step, sampler, t, key: jax.Array, state: State, batch: Tree):
@@ -236,8 +248,10 @@ def _chunk(
             state, row = step(carry[0], first + i)
             if placement and measure > 1:
                 # XLA would otherwise gather the rows of all nodes between the loops.
-                own = jax.tree.leaves(state), list(placement)
-                state = structure.unflatten(jax.lax.with_sharding_constraint(*own))
+                placed = jax.lax.with_sharding_constraint(
+                    jax.tree.leaves(state), list(placement)
+                )
+                state = structure.unflatten(placed)
             write = jax.lax.dynamic_update_index_in_dim
             return state, jax.tree.map(lambda a, b: write(a, b, i, 0), carry[1], row)
 

@@ -95,10 +95,11 @@ class Suspects:
 
     def _sampled(self) -> list:
         """Return the arrays from which the sampler draws, without the masks."""
-        given: Any = self.source.sampler, self.key.ravel()[0], np.int32(0)
-        draw, arrays = programs.trace(*given)
+        sampler: Any = self.source.sampler
+        key, step = self.key.ravel()[0], np.int32(0)
+        draw, arrays = programs.trace(sampler, key, step)
         used = rules.read_leaves(
-            lambda read: _broken.without_masks(draw(read, *given[1:])), arrays
+            lambda read: _broken.without_masks(draw(read, key, step)), arrays
         )
         return list(itertools.compress(arrays, used))
 

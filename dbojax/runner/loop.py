@@ -204,8 +204,15 @@ class _Run:
             agreed = {"num_steps": num_steps, "measure": measure, "seeds": seeds}
             agreed["every"] = every if every < num_steps else "one chunk"
             agreed["checkpoint"] = checkpoint is not None and f"{resume=}"
-            given = self.method, step, self.key, self.state, source, steps.changing
-            steps.changing = _agreement.require(*given, **agreed)
+            steps.changing = _agreement.require(
+                self.method,
+                step,
+                self.key,
+                self.state,
+                source,
+                steps.changing,
+                **agreed,
+            )
         return steps
 
     def restore(self, directory: Any) -> None:
@@ -245,8 +252,14 @@ class _Run:
             if self.options.stop_on_nonfinite and (not finite or is_stuck(rows)):
                 has_nodes = self.suspects.start or steps.growth.sizes
                 is_known = has_nodes and not isinstance(steps.step, SweepStep)
-                given = self.as_tree(state), rows, history, steps.growth, directory
-                raise diverged(*given, self.suspects if is_known else None)
+                raise diverged(
+                    self.as_tree(state),
+                    rows,
+                    history,
+                    steps.growth,
+                    directory,
+                    suspects=self.suspects if is_known else None,
+                )
             is_read = self.callbacks or directory is not None
             tree = self.as_tree(state) if is_read else None
             self._call_back(tree, set(rows))

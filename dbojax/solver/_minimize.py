@@ -270,8 +270,9 @@ def minimize(
         message = message if found in message else f"{message} {found}"
     if has_failed:
         _warnings.warn(f"`minimize` ended with {status!r}. {message}")
-    costs = run.traffic, check.traffic
-    return Solution(run.x, y, loss, status, message, run.history, *costs, run)
+    return Solution(
+        run.x, y, loss, status, message, run.history, run.traffic, check.traffic, run
+    )
 
 
 def _broken_nodes(nodes: Nodes, has_failed: bool) -> str:

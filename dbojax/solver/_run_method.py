@@ -52,9 +52,12 @@ def run_method(
         if done < steps:
             watchers = [Watcher(record.keep)] + [runner.progress()] * progress
             whole = Algorithm(lambda x, y: state, step)  # it draws its own minibatches
-            given = whole, key, state, lambda key, t: done + t, steps - done
             runner.run(
-                *given,
+                whole,
+                key,
+                state,
+                batches=lambda key, t: done + t,
+                num_steps=steps - done,
                 every=every,
                 callbacks=watchers,
                 checkpoint=checkpoint,

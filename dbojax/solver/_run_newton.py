@@ -86,8 +86,19 @@ def run_newton(
     end = end or (End.STOPPED if stopped else ended)
     loss = server.point.value if len(history) else server.lower.seen
     x, y, _ = _point(nodes, state)
-    known = server.lower, (server.first, state.first_error), problem
-    return Run(x, y, loss, history, Traffic(*state.traffic), end, state, advice, *known)
+    return Run(
+        x,
+        y,
+        loss,
+        history,
+        Traffic(*state.traffic),
+        end,
+        state,
+        advice,
+        lower=server.lower,
+        first=(server.first, state.first_error),
+        problem=problem,
+    )
 
 
 class _Driver:

@@ -109,8 +109,12 @@ class Truth:
         slack = 4 * self.settings.lower.eps * abs(x)  # the mean may round off a bound
         is_free = ~blocked(x, gradient, low + slack, high - slack)
         error = norm(y - end.y) / (max(norm(y), norm(end.y)) or 1.0)
-        scores = float(end.value), norm(gradient * is_free), error
-        return Measurement(*scores, y=self.nodes.tree(end.y))
+        return Measurement(
+            loss=float(end.value),
+            norm=norm(gradient * is_free),
+            lower_error=error,
+            y=self.nodes.tree(end.y),
+        )
 
     def _ask(self, question: Question) -> Any:
         return self.nodes.ask(question)[0]
@@ -118,8 +122,8 @@ class Truth:
     def _fault(self, end: _newton.Solve) -> str:
         if end.phase == _lower.NOT_FINITE:
             (problem, x, _), y = self.nodes.node, self.nodes.tree(end.y)
-            point = _trees.unravel(end.x, x), _mean(y) if self.personal else y
-            cause = Examiner(problem, *point).not_finite(self.nodes.data)
+            x, y = _trees.unravel(end.x, x), _mean(y) if self.personal else y
+            cause = Examiner(problem, x, y).not_finite(self.nodes.data)
             return f"an objective or a derivative is not finite. {cause}".strip()
         if end.phase != _lower.SOLVED:
             return _messages.FAILURES[end.phase].format(end.evidence)
@@ -209,8 +213,14 @@ def true_scores(
             like = _mean((x, y))
             if not _trees.finite(like):
                 like, kind = jax.tree.map(np.ones_like, like), f"{kind}, not finite"
-            given = problem, like[0], like[1], data, level.personal(y)
-            truths[kind] = truths.get(kind) or Truth(*given, inner=level.inner)
+            truths[kind] = truths.get(kind) or Truth(
+                problem,
+                x=like[0],
+                y=like[1],
+                data=data,
+                personal=level.personal(y),
+                inner=level.inner,
+            )
         return truths[kind]
 
     def evaluate(state: State) -> dict[str, float]:

@@ -109,8 +109,8 @@ def _paths(
 
     n = len(data.shift)
     start = method.init(jnp.zeros((n, _problem.X)), jnp.zeros((n, _problem.Y)))
-    given = jax.random.key(seed), start, _problem.batch_of(data), steps
-    _, history = run(step, *given, stop_on_nonfinite=False)
+    key, batch = jax.random.key(seed), _problem.batch_of(data)
+    _, history = run(step, key, start, batch, steps, stop_on_nonfinite=False)
     return {name: history[name] for name in "yzx"}
 
 

@@ -147,10 +147,19 @@ class Automatic(Rule):
 
     def measure(self, key: jax.Array, site: Site, batch: Tree) -> Measured:
         (x, y, z), c = site.point, self.constants
-        vectors = site.log_norms, site.power, [own.velocity for own in site.states]
+        velocities = [own.velocity for own in site.states]
         weight = jnp.minimum(0.6, c.equilibration * 10 / jnp.sqrt(site.age + 1))
         curvatures, probe, power = measurements.curvatures(
-            self.problem, key, x, y, batch, *vectors, weight, site.step
+            self.problem,
+            key,
+            x,
+            y,
+            batch,
+            site.log_norms,
+            site.power,
+            velocities,
+            weight,
+            site.step,
         )
         values = measurements.values(self.problem, x, y, z, site.directions, batch)
         return Measured(curvatures, values, probe, power)

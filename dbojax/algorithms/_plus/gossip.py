@@ -291,16 +291,28 @@ class _Method:
         plan, (x, y, _), adam = self.plan, node.point, node.strategies["x"].optimizer
         f, bend = upper.bend(self.rule.problem, plan, monitor, adam, x, y, batch)
         lower, age = [node.strategies[n] for n in "yz"], monitor.age
-        kept = [own.tracker for own in lower], [own.optimizer for own in lower]
         old = monitor.curvatures
-        known = self.rule.calibrated(old, key, node.point, batch, old.y == 0)
-        site = Site(node.point, f, *kept, node.log_norms, node.power, *known, age, age)
+        known, smoothness = self.rule.calibrated(
+            old, key, node.point, batch, old.y == 0
+        )
+        site = Site(
+            point=node.point,
+            f=f,
+            directions=[own.tracker for own in lower],
+            states=[own.optimizer for own in lower],
+            log_norms=node.log_norms,
+            power=node.power,
+            known=known,
+            smoothness=smoothness,
+            age=age,
+            step=age,
+        )
         found = self.rule.measure(key, site, batch)
         change = optax.tree.sub(found.probe, node.dual)
         log_norms = measurements.equilibrated(node.log_norms, change)
-        sizes = adam.units(plan, x), adam.slopes(plan.constants)
-        sent = Numbers(found.curvatures, found.values, bend).packed(age)
-        return _Numbers(*sent, *sizes), log_norms, found.power
+        units, slopes = adam.units(plan, x), adam.slopes(plan.constants)
+        curvatures, values = Numbers(found.curvatures, found.values, bend).packed(age)
+        return _Numbers(curvatures, values, units, slopes), log_norms, found.power
 
     def agree(
         self, memory: _RuleState, own: _Numbers, like: Tree
@@ -316,8 +328,14 @@ class _Method:
         then = jnp.maximum(memory.monitor.age - (len(queue) - 1), 0)
         numbers = Numbers.unpacked(sent, values, then)
         effect = upper.unit_effect(like, units, slopes)
-        given = memory.monitor, numbers, effect, numbers.bend > 0
-        monitor = upper.observe(self.plan, self.rule, *given)
+        monitor = upper.observe(
+            self.plan,
+            self.rule,
+            memory.monitor,
+            numbers,
+            effect,
+            is_tried=numbers.bend > 0,
+        )
         return memory._replace(monitor=monitor, numbers=queue), numbers.bend
 
     def lower_rounds(
@@ -336,8 +354,10 @@ class _Method:
         # The common L is a step old, and may have grown tenfold since.
         largest = jnp.maximum(monitor.curvatures.largest, largest)
         curvatures = Curvatures(largest, *_each(state, monitor.curvatures[1:]))
-        given = curvatures, memory.log_norms, monitor.warm_up(c), self._speed(memory)
-        y, z = (_given(move, **extra) for extra in self.rule.arguments(*given))
+        extras = self.rule.arguments(
+            curvatures, memory.log_norms, monitor.warm_up(c), self._speed(memory)
+        )
+        y, z = (_given(move, **extra) for extra in extras)
         return Phase(y=y, z=z, times=self.inner_steps)
 
     def metrics(
@@ -347,31 +367,33 @@ class _Method:
         of_x, of_y, of_z = self.rule.oracle.calls
         calls = of_x + (of_y + of_z) * self.inner_steps
         calls += self.rule.calls(beside_oracle=False)
-        direction = state.strategies["x"].direction
-        given = (
+        metrics = measured(
             self.rule.problem,
-            Variables(*state[:3]),
+            Variables(state.x, state.y, state.z),
             batch,
-            direction,
+            state.strategies["x"].direction,
             traffic,
             calls,
+            common=(),
+            solution=self.rule.oracle.solution,
         )
-        metrics = measured(*given, common=(), solution=self.rule.oracle.solution)
         ends = sketch(state.strategies["x"].optimizer.origin), sketch(state.x)
         origin, x = nodes.node_mean(pooled(ends))
         size = max(1, _trees.size(nodes.one(state.x)))
         # `progress` takes means over the entries, of which a sketch has fewer.
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
         spread = metrics.consensus.x / math.sqrt(len(self.mix.neighbours) * size)
-        at = state.memory.monitor, origin, x, spread, state.step, bend
-        return metrics._replace(progress=upper.progress(self.plan, *at))
+        progress = upper.progress(
+            self.plan, state.memory.monitor, origin, x, spread, state.step, bend
+        )
+        return metrics._replace(progress=progress)
 
     def _rounds_on(self, batch: Tree) -> Callable:
         """Return ``(phase, key, state) -> (state, traffic, direction of x)``."""
         local = _joined.oracle(self.rule.oracle).directions
         directions = jax.jit(at_all_nodes(local, ()), inline=True)  # traced once
         return functools.partial(
-            run_phase, directions, batch=batch, mask={}, tie=self.rule.tie
+            run_phase, directions, batch=batch, mask=None, tie=self.rule.tie
         )
 
     def _for_oracle(self, state: BilevelState, memory: _RuleState) -> BilevelState:

@@ -121,8 +121,8 @@ class LocalSteps(NamedTuple):
 
         def step(carry: _Carry, given: tuple) -> tuple[_Carry, Any]:
             k, key, samples = given
-            own = key, samples if is_fresh else batch, corrections, monitor
-            return self._step(carry, k, *own)
+            samples = samples if is_fresh else batch
+            return self._step(carry, k, key, samples, corrections, monitor)
 
         variables = Variables(*(start[name] for name in "xyz"))
         rule = node.rule._replace(log_norms=start.get("probe", ()))
@@ -131,7 +131,7 @@ class LocalSteps(NamedTuple):
         replica, trial = Replica(variables, done * count, rule), (jnp.zeros(()),) * 2
         given = jnp.arange(count), jax.random.split(key, count), inner
         first = _Carry(replica, node.power, trial, *zeros)
-        last, measured = jax.lax.scan(step, first, given)
+        last, (values, largest, bends) = jax.lax.scan(step, first, given)
 
         directions = _trees.scaled(1 / count, last.directions)
         end, moves = last.replica.variables._asdict(), last.moves._asdict()
@@ -141,12 +141,13 @@ class LocalSteps(NamedTuple):
         along, sizes, rule = {}, {}, last.replica.rule
         unforced = _trees.scaled(count, self._unforced(last.replica))
         for n, scales in scales_of(start).items():
-            own = directions[n], moves[n], scales, unforced.get(n)
-            along[n], sizes[n] = _drift.summary(*own)
+            along[n], sizes[n] = _drift.summary(
+                directions[n], moves[n], scales, unforced.get(n)
+            )
         if self.plan.bounds is not None:
             along["x"] = self._within_bounds(along["x"], variables.x, moves["x"])
         samples = _trees.first(inner) if is_fresh else batch
-        report = self._report(variables, rule, samples, *measured)
+        report = self._report(variables, rule, samples, values, largest, bends)
         walk = Walk(end, along, sizes, report, directions["x"])
         return walk, Node(rule._replace(log_norms=()), last.power)
 
@@ -223,12 +224,12 @@ class LocalSteps(NamedTuple):
             at_solution = self.rule.problem.upper(
                 point[0], point[1], by_level(batch)[0]
             )
-        sizes = rule.upper.units(self.plan, start.x), rule.upper.slopes(c)
+        units, slopes = rule.upper.units(self.plan, start.x), rule.upper.slopes(c)
         report = Report(
             values,
             at_solution,
             rule.monitor.curvatures._replace(largest=largest.mean()),
-            upper.unit_effect(start.x, *sizes),
+            upper.unit_effect(start.x, units, slopes),
             rule.monitor.pace,
             bends.mean() * jnp.maximum(rule.monitor.pace, 1e-12),
         )
@@ -250,8 +251,14 @@ class LocalSteps(NamedTuple):
             lag_y=2 * c.lag_y,
         )
         numbers = Numbers(mean.curvatures, mean.values, jnp.zeros(()))
-        given = self.rule, monitor, numbers, mean.effect, mean.overshoot != 0
-        return upper.observe(self.plan._replace(constants=constants), *given)
+        return upper.observe(
+            self.plan._replace(constants=constants),
+            self.rule,
+            monitor,
+            numbers,
+            mean.effect,
+            is_tried=mean.overshoot != 0,
+        )
 
     def metrics(
         self,
@@ -260,10 +267,16 @@ class LocalSteps(NamedTuple):
         direction: Tree,
         consensus: Variables,
         traffic: Traffic,
-        at: tuple[Tree, Tree, Any, jax.Array],
+        *,
+        origin: Tree,
+        x: Tree,
+        spread: Any,
+        done: jax.Array,
     ) -> Metrics:
-        """Return the metrics; ``at`` has the arguments of `upper.progress` about x."""
-        progress = upper.progress(self.plan, monitor, *at, jnp.zeros(()))
+        """Return the metrics; the keywords are those of `upper.progress`."""
+        progress = upper.progress(
+            self.plan, monitor, origin, x, spread, done, bend=jnp.zeros(())
+        )
         return Metrics(
             mean.values.upper,
             _trees.norm(direction),

@@ -130,8 +130,10 @@ class _Method:
             node,
         )
         links = {name: self.channel(name).init(v) for name, v in start.items()}
-        point, step = (start["x"], start["y"], start["z"]), jnp.zeros((), jnp.int32)
-        return _trees.copied(BilevelState(*point, memory, links, step))
+        step = jnp.zeros((), jnp.int32)
+        return _trees.copied(
+            BilevelState(start["x"], start["y"], start["z"], memory, links, step)
+        )
 
     @_precision.highest_unless_set
     def step(
@@ -154,8 +156,9 @@ class _Method:
         @nodes.on_blocks
         def at_nodes(*stacked: Tree, monitor: Any, done: jax.Array) -> Any:
             def at_node(key, start, node, corrections, batch):
-                given = key, start, node, corrections, monitor, done, batch
-                walk, node = self.walker.walk(*given)
+                walk, node = self.walker.walk(
+                    key, start, node, corrections, monitor, done, batch
+                )
                 return _without_drift(walk, start["z"], corrections), node
 
             return _trees.by_row(at_node, *stacked)
@@ -163,8 +166,15 @@ class _Method:
         memory = state.memory
         start = self.walker.update.named(state[:3], memory.log_norms)
         batch = by_node(batch) if isinstance(batch, InnerBatches) else batch
-        given = nodes.keys(key, state.y), start, memory.nodes, memory.corrections, batch
-        return at_nodes(*given, monitor=memory.monitor, done=state.step)
+        return at_nodes(
+            nodes.keys(key, state.y),
+            start,
+            memory.nodes,
+            memory.corrections,
+            batch,
+            monitor=memory.monitor,
+            done=state.step,
+        )
 
     def exchange(
         self, key: jax.Array, state: BilevelState, walk: Walk
@@ -216,8 +226,11 @@ class _Method:
             theirs, found = unpacked(theirs, own), {}
             scales = [measurements.preconditioner(a) for a in log_norms]
             for name, (here, there) in ends.items():
-                given = (own[name], theirs[name]), scales if name in ("y", "z") else []
-                along = _drift.on_link(_trees.difference(there, here), *given)
+                along = _drift.on_link(
+                    _trees.difference(there, here),
+                    sizes=(own[name], theirs[name]),
+                    scales=scales if name in ("y", "z") else [],
+                )
                 found[name] = _trees.scaled(weight, along)
             return found
 
@@ -265,6 +278,15 @@ class _Method:
         # `progress` takes means over the entries, of which a sketch has fewer.
         origin, x = nodes.node_mean((origin, point[0]))
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
-        at = origin, x, consensus.x / math.sqrt(n * size), state.step
-        given = nodes.node_mean(direction), consensus, traffic
-        return state, self.walker.metrics(monitor, mean, *given, at)
+        spread = consensus.x / math.sqrt(n * size)
+        return state, self.walker.metrics(
+            monitor,
+            mean,
+            nodes.node_mean(direction),
+            consensus,
+            traffic,
+            origin=origin,
+            x=x,
+            spread=spread,
+            done=state.step,
+        )

@@ -135,8 +135,15 @@ def server_step(
     def work(key, worker, replica: Replica, own: _Own, batch: Tree) -> tuple[Any, _Own]:
         common, key = replica.rule, server.key_of(key, worker)
         corrections = optax.tree.sub(own.control, common.control)
-        given = _anchor(replica), own.node, corrections, common.monitor, replica.step
-        walk, node = walker.walk(key, *given, batch)
+        walk, node = walker.walk(
+            key,
+            _anchor(replica),
+            own.node,
+            corrections,
+            common.monitor,
+            replica.step,
+            batch,
+        )
         signals = dict(walk.directions)
         control = _drift.tracked(own.control, signals, common.control, common.speed)
         return signals | _numbers(walk.sizes, walk.report), _Own(node, control)
@@ -164,16 +171,32 @@ def server_step(
         variables = Variables(walker.plan.projected(new["x"]), new["y"], new["z"])
         return Replica(variables, replica.step + 1, common)
 
-    given = channels_at(None), participants, init, server.keys_of, work, move
     return ServerStep(
-        *given, lambda replica: replica.variables, channels_at, like, reset=_reset
+        channels=channels_at(None),
+        participants=participants,
+        init=init,
+        keys=server.keys_of,
+        work=work,
+        move=move,
+        variables=lambda replica: replica.variables,
+        channels_at=channels_at,
+        like=like,
+        reset=_reset,
     )
 
 
 def metrics(walker: LocalSteps, ended: server.Ended) -> Metrics:
     """Return the metrics of a step from its messages, without another exchange."""
     (variables, done, common), mean = ended.replica, _report(ended.means)
-    at = common.origin, variables.x, 0.0, done
     direction, *_ = _drift.of_present(ended.means["x"], ended.means["curvatures"])
-    given = direction, Variables(*[jnp.zeros(())] * 3), ended.traffic
-    return walker.metrics(common.monitor, mean, *given, at)
+    return walker.metrics(
+        common.monitor,
+        mean,
+        direction,
+        consensus=Variables(*[jnp.zeros(())] * 3),
+        traffic=ended.traffic,
+        origin=common.origin,
+        x=variables.x,
+        spread=0.0,
+        done=done,
+    )

@@ -53,8 +53,8 @@ class Numbers(NamedTuple):
     def packed(self, step: jax.Array) -> tuple[Curvatures, Values]:
         """Return the released form, with the bend for the unmeasured curvature."""
         found, bend = self.curvatures, self.bend
-        both = found._replace(z=bend), found._replace(y=bend)
-        return optax.tree.where(step % 2 == 0, *both), self.values
+        if_even, if_odd = found._replace(z=bend), found._replace(y=bend)
+        return optax.tree.where(step % 2 == 0, if_even, if_odd), self.values
 
     @staticmethod
     def unpacked(curvatures: Iterable, values: Iterable, step: jax.Array) -> Numbers:
@@ -160,8 +160,8 @@ def curvatures(
         # Without a share of the probe's result, the power iteration is blind to an
         # eigenvalue that grows later.
         share = _trees.scaled(jnp.copysign(0.5, inner(probe, power)), probe)
-        choices = probe, optax.tree.add(power, share), velocity
-        v = jax.tree.map(functools.partial(jax.lax.select_n, number), *choices)
+        select = functools.partial(jax.lax.select_n, number)
+        v = jax.tree.map(select, probe, optax.tree.add(power, share), velocity)
         image = product(v)
         unit = direction_of(image)
         gain = inner(unit, image) / jnp.maximum(_trees.norm(v), 0.5)

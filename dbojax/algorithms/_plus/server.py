@@ -139,8 +139,10 @@ def server_step(
     @_precision.highest_unless_set
     def work(key, worker, replica: Replica, power: Tree, batch: Tree):
         known = replica.rule.monitor.curvatures
-        given = replica, power, batch, update.trial(replica, batch), known, known.y == 0
-        signals, numbers, power = update.measure(key_of(key, worker), *given)
+        trial, is_due = update.trial(replica, batch), known.y == 0
+        signals, numbers, power = update.measure(
+            key_of(key, worker), replica, power, batch, trial, known, is_due
+        )
         curvatures, values = map(jnp.stack, numbers.packed(replica.step))
         signals = update.rule.thinned(signals, replica.step)
         return {**signals, "curvatures": curvatures, "values": values}, power
@@ -153,12 +155,16 @@ def server_step(
         variables = update.moved(replica.variables, changes)
         return Replica(variables, step + 1, state._replace(log_norms=log_norms))
 
-    given = channels_at(None), participants, init, keys_of, work, move
     return ServerStep(
-        *given,
-        lambda replica: replica.variables,
-        channels_at,
-        functools.partial(_zero_signals, update),
+        channels=channels_at(None),
+        participants=participants,
+        init=init,
+        keys=keys_of,
+        work=work,
+        move=move,
+        variables=lambda replica: replica.variables,
+        channels_at=channels_at,
+        like=functools.partial(_zero_signals, update),
     )
 
 
@@ -176,23 +182,28 @@ class Ended(NamedTuple):
 
 def _metrics(update: Update, ended: Ended) -> Metrics:
     (variables, done, state), (plan, rule) = ended.replica, update
-    given = (
-        ended.point,
-        ended.batch,
-        ended.signals()["x"],
-        ended.traffic,
-        update.calls(),
-    )
     metrics = measured(
         rule.problem,
-        *given,
+        ended.point,
+        ended.batch,
+        direction=ended.signals()["x"],
+        traffic=ended.traffic,
+        calls=update.calls(),
         common="xyz",
         solution=rule.oracle.solution,
         mask=ended.mask,
     )
     bend = _numbers(ended.means, done - 1).bend
-    at = state.monitor, state.upper.origin, variables.x, 0.0, done, bend
-    return metrics._replace(progress=upper.progress(plan, *at))
+    progress = upper.progress(
+        plan,
+        state.monitor,
+        state.upper.origin,
+        variables.x,
+        spread=0.0,
+        done=done,
+        bend=bend,
+    )
+    return metrics._replace(progress=progress)
 
 
 def simulated(
@@ -248,8 +259,10 @@ def simulated(
                 keys["participants"], sides.participants, state.y
             )
         at_workers = functools.partial(work, key=key, replica=replica)
-        stacked = before, state.y, nodes.own(jnp.arange(n), state.y), samples
-        signals, power, of_all = _participants.with_all(at_workers, mask, *stacked)
+        workers = nodes.own(jnp.arange(n), state.y)
+        signals, power, of_all = _participants.with_all(
+            at_workers, mask, before, state.y, workers, samples
+        )
         means, links, traffic = {}, {}, Traffic()
         exchanges = {
             n: stages(
@@ -268,11 +281,11 @@ def simulated(
         if mask is not None and not tree:  # absent workers need the means, too
             total = mask.count * traffic.message + n * traffic.down
             traffic = traffic._replace(total=total)
-        given = settled(replica.variables[:2], (replica, axis.first(means)))
-        variables, done, rule = replica = sides.move(*given)
+        replica, means = settled(replica.variables[:2], (replica, axis.first(means)))
+        variables, done, rule = replica = sides.move(replica, means)
         point = Variables(*axis.repeated(state.y, value=variables))
         state = BilevelState(*point, _Memory(rule, power), links, done)
-        ended = Ended(replica, point, batch, of_all, given[1], traffic, mask)
+        ended = Ended(replica, point, batch, of_all, means, traffic, mask)
         return state, metrics(ended)
 
     method = states.checking(*_joined.algorithm(init, step, large=True), _Memory)

@@ -49,8 +49,8 @@ class Update(NamedTuple):
         zeros = optax.tree.zeros_like(_trees.wide(y))
         of_x: Any = upper.transform(self.plan)
         of_y = self.rule.transform()
-        moves = of_x.init(x), (of_y.init(y), of_y.init(z))
-        state = _RuleState(upper.MonitorState.first(), zeros, *moves, speed)
+        adam, lower = of_x.init(x), (of_y.init(y), of_y.init(z))
+        state = _RuleState(upper.MonitorState.first(), zeros, adam, lower, speed)
         replica = Replica(Variables(x, y, z), jnp.zeros((), jnp.int32), state)
         return replica, self.rule.vectors(zeros)
 
@@ -71,8 +71,10 @@ class Update(NamedTuple):
     def trial(self, replica: Replica, batch: Tree) -> tuple[jax.Array, jax.Array]:
         """Try a step of x; return the two numbers of `upper.bend`."""
         (x, y, _), _, state = replica
-        given = self.floored(state), state.monitor, state.upper, x, y, batch
-        return upper.bend(self.rule.problem, *given)
+        plan = self.floored(state)
+        return upper.bend(
+            self.rule.problem, plan, state.monitor, state.upper, x, y, batch
+        )
 
     def measure(
         self,
@@ -88,8 +90,19 @@ class Update(NamedTuple):
         (point, step, state), (f, bend) = replica, trial
         known, scales = self.rule.calibrated(known, key, point, batch, is_due)
         d, _ = self.rule.oracle.directions(key, *point, self.rule.memory(known), batch)
-        kept = state.lower, state.log_norms, power, known, scales, state.monitor.age
-        found = self.rule.measure(key, Site(point, f, d[1:], *kept, step), batch)
+        site = Site(
+            point=point,
+            f=f,
+            directions=d[1:],
+            states=state.lower,
+            log_norms=state.log_norms,
+            power=power,
+            known=known,
+            smoothness=scales,
+            age=state.monitor.age,
+            step=step,
+        )
+        found = self.rule.measure(key, site, batch)
         numbers = Numbers(found.curvatures, found.values, bend)
         return self.named(_trees.widened(d), found.probe), numbers, found.power
 
@@ -100,17 +113,18 @@ class Update(NamedTuple):
 
         ``most`` limits the step-size multiplier of x.
         """
-        (x, *ws), step, state = replica
+        (x, y, z), step, state = replica
         plan, own = self.plan, self.floored(state)
-        sizes = state.upper.units(plan, x), state.upper.slopes(own.constants)
-        effect = upper.unit_effect(x, *sizes)
-        given = state.monitor, numbers, effect, numbers.bend > 0
-        monitor = upper.observe(plan, self.rule, *given)
+        units, slopes = state.upper.units(plan, x), state.upper.slopes(own.constants)
+        effect = upper.unit_effect(x, units, slopes)
+        monitor = upper.observe(
+            plan, self.rule, state.monitor, numbers, effect, is_tried=numbers.bend > 0
+        )
         if most is not None:
             monitor = monitor._replace(pace=jnp.minimum(monitor.pace, most))
         state = state._replace(monitor=monitor)
-        (of_y, of_z), states = zip(*self._lower(state, ws, signals), strict=True)
-        of_y = _tie.move(self.rule.tie, of_y, *ws)
+        (of_y, of_z), states = zip(*self._lower(state, [y, z], signals), strict=True)
+        of_y = _tie.move(self.rule.tie, of_y, y, z)
         of_x, adam = upper.transform(own).update(
             signals["x"], state.upper, x, monitor=monitor, done=step
         )
@@ -118,8 +132,12 @@ class Update(NamedTuple):
 
     def _lower(self, state: _RuleState, ws: list, signals: Signals) -> Any:
         transform, monitor = self.rule.transform(), state.monitor
-        factors = monitor.warm_up(self.plan.constants), state.speed**0.5
-        extras = self.rule.arguments(monitor.curvatures, state.log_norms, *factors)
+        extras = self.rule.arguments(
+            monitor.curvatures,
+            state.log_norms,
+            warm_up=monitor.warm_up(self.plan.constants),
+            speed=state.speed**0.5,
+        )
         for name, w, own, extra in zip("yz", ws, state.lower, extras, strict=True):
             yield transform.update(signals[name], own, w, **extra)
 
