@@ -7,6 +7,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent))
 
 import public
+import sources
 
 import dbojax
 
@@ -21,6 +22,7 @@ language = "en"
 extensions = [
     "sphinx.ext.autodoc",
     "sphinx.ext.autosummary",
+    "sphinx.ext.linkcode",
     "sphinx.ext.mathjax",
     "sphinx.ext.napoleon",
     "myst_parser",
@@ -44,6 +46,7 @@ autodoc_type_aliases = {
     for (package, name), module in public.types().items()
 }
 autosummary_generate = False
+linkcode_resolve = sources.of_object
 napoleon_numpy_docstring = False
 napoleon_custom_sections = [("Fields", "params_style")]
 

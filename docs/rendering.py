@@ -11,6 +11,7 @@ from urllib.parse import unquote
 
 import pages
 import public
+import sources
 from docutils import nodes
 from sphinx.addnodes import pending_xref as LINK
 from sphinx.errors import SphinxError
@@ -36,6 +37,7 @@ def link_pages(app, docname, source):
 
     So the same links also work where the files themselves are shown, as on GitHub.
     """
+    source[0] = sources.linked(source[0])
     for pattern, page in _PAGES:
         source[0] = re.sub(pattern, page, source[0])
 
@@ -148,6 +150,12 @@ def broken_links(directory):
     return sorted(found)
 
 
+def write_sources(app, error):
+    """Add the files of the package to which the pages link."""
+    if not error and app.builder.name == "html":
+        sources.write(Path(app.outdir))
+
+
 def check(app, error):
     """Fail if a name is missing, a link is broken, or a page needs the network."""
     if error or app.builder.name != "html":
@@ -176,5 +184,6 @@ def setup(app):
     app.connect("autodoc-skip-member", skip_fields)
     app.connect("doctree-read", link_literals)
     app.connect("missing-reference", resolve)
+    app.connect("build-finished", write_sources)
     app.connect("build-finished", check)
     return {"parallel_read_safe": True, "parallel_write_safe": True}

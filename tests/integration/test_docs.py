@@ -56,6 +56,16 @@ def test_the_index_leads_to_every_page(public):
     assert not public.modules().keys() - index
 
 
+@pytest.mark.usefixtures("public")
+def test_the_pages_name_functions_that_their_files_define():
+    sources = importlib.import_module("sources")
+    text = "".join(page.read_text("utf-8") for page in WITH_EQUATIONS)
+    links = sources.LINK.findall(text)
+    assert len(links) == text.count("](../../dbojax/") > 0
+    for name, file in links:
+        assert name in sources.definitions(file), file
+
+
 def test_comments_are_found_behind_and_above(public):
     source = """
 class Part(NamedTuple):

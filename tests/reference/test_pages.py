@@ -1,6 +1,8 @@
-"""The equations and defaults on the methods' pages give the package's first steps."""
+"""The equations, defaults and code on the methods' pages give the package's steps."""
 
 import itertools
+import re
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +19,7 @@ from tests.reference import federated, pages, plus
 pytestmark = pytest.mark.slow
 
 A, H, N = dbo.algorithms, dbo.hypergradients, 4
+PAGES = Path(__file__).parents[2] / "docs" / "explanation"
 SIZES = {"upper_step": 0.05, "lower_step": 0.1}
 X, Y = np.linspace(0.5, 1, 6), np.linspace(-1, 1, 5)
 
@@ -107,3 +110,83 @@ def test_ef_soba_plus():
     theirs = (row[:2] for row in plus.ef_soba_plus(NODES, X, Y, [slice(None)], draws))
     # The weights of its average directions are float32 in every precision.
     assert_same(A.ef_soba_plus(TASK.problem, 30, compressor=None), theirs, 30, 1e-6)
+
+
+def listing(page):
+    """Run the plain JAX of a page, and return its names."""
+    text = (PAGES / f"{page}.md").read_text("utf-8")
+    (code,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    exec(code, names := {})
+    return names
+
+
+def states(step, state, is_random=False):
+    """Yield the states of a listing."""
+    step = jax.jit(step)
+    for key in keys():
+        state = step(key, state, TASK.batch) if is_random else step(state, TASK.batch)
+        yield state
+
+
+def f(x, y, batch):
+    return TASK.problem.upper(x, y, batch.upper)
+
+
+def g(x, y, batch):
+    return TASK.problem.lower(x, y, batch.lower)
+
+
+def test_the_listing_of_c2dfb():
+    graph, options = dbo.topology.star(N), SIZES | {"inner_steps": 2}
+    weights = dbo.topology.metropolis(graph)
+    init, step = listing("c2dfb")["c2dfb"](f, g, weights, k=2, **options)
+    path = states(step, init(pages.copies(X, N), pages.copies(Y, N)))
+    top_k = dbo.compressors.top_k(2)
+    method = A.c2dfb(TASK.problem, graph=graph, compressor=top_k, **options)
+    assert_same(method, ((x[0], y[0]) for x, y, _ in path), atol=1e-12)
+
+
+def test_the_listing_of_ef_soba(key):
+    names, random_k = listing("compressed_soba"), dbo.compressors.random_k(3)
+    sent = np.asarray(jax.jit(names["random_k"])(key, X, 3))
+    np.testing.assert_allclose(np.sort(sent / X), [0, 0, 0, 2, 2, 2])
+
+    def compress(key, v):  # both draw the same entries, however they split their keys
+        return random_k.compress(jax.random.key(jnp.int32(1e4 * v.sum())), v)
+
+    names["random_k"] = lambda key, v, k: random_k.decompress(compress(key, v), v)
+    init, step = names["ef_soba"](f, g, N, k=3, **SIZES)
+    path = states(step, init(X, Y), is_random=True)
+    same = dbo.Compressor(compress, random_k.decompress, omega=random_k.omega)
+    method = A.ef_soba(TASK.problem, compressor=same, **SIZES)
+    assert_same(method, (state[:2] for state in path), atol=1e-12)
+
+
+def test_the_listing_of_rafbo():
+    # A window of one unit is shorter than its stride, and so gets the further shift.
+    options = SIZES | {"capacities": np.array([1, 0.6, 0.6, 0.15]), "local_steps": 2}
+    init, step = listing("rabo")["rafbo"](f, g, **options)
+    method = dbo.federated.rafbo(TASK.problem, **options)
+    assert_same(method, (state[:2] for state in states(step, init(X, Y))), atol=1e-12)
+
+
+def test_the_listing_of_fg2u(key):
+    names = listing("fg2u")
+    signs = np.asarray(names["random_signs"](key, 32, X))
+    assert (signs.shape, set(signs.flat)) == ((32, len(X)), {-1, 1})
+
+    names["random_signs"] = lambda key, count, x: drawn(jax.random.split(key)[0])
+    path = states(names["fg2u"](f, g, **SIZES), (X, pages.copies(Y, N)), is_random=True)
+    assert_same(A.fg2u(TASK.problem, **SIZES), path, atol=1e-12)
+
+
+def test_the_listing_of_cd_adam():
+    init, step = listing("cd_adam")["cd_adam"](N, 0.3)
+    tx = dbo.optim.cd_adam(0.3, dbo.compressors.sign(), nodes=N, axis_name=None)
+    x, ours, theirs = X, tx.init(X), init(X)
+    update, step = jax.jit(tx.update), jax.jit(step)
+    # The gradients shrink, so that the largest second moment is not the latest.
+    for t, noise in enumerate(np.random.default_rng(0).normal(size=(30, N, len(X)))):
+        move, ours = update(0.7**t * noise, ours, x)
+        x, theirs = x + move, step(theirs, 0.7**t * noise)
+        np.testing.assert_allclose(x, theirs[0], rtol=0, atol=1e-12)
