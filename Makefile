@@ -70,7 +70,6 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.problems.true_scores --save
 	$(RUN) benchmarks.black_box --save
 	$(RUN) benchmarks.performance.pretrained --save
-	$(RUN) benchmarks.performance.loops --save
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper --long || exit 1; \
 		{ echo; sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \
 		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done

@@ -72,12 +72,12 @@ CORE = (
     ),
     *_in("compressors/test_blockwise.py", "against_a_loop"),
     *_in(
-        "test_strategies.py",
+        "_strategies/test_strategies.py",
         "updates_are_the_published_lines",
         "all_but_diffusion_reach_the_optimum_of_the_mean",
     ),
     *_in(
-        "test_oracles.py",
+        "oracles/test_oracles.py",
         "directions_are_the_dense_ones",
         "at_their_solutions_they_give_the_hypergradient",
     ),

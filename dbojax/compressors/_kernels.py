@@ -1,8 +1,8 @@
 """Fast inner loops of the compressors.
 
-Tests compare each function with the plain JAX expression that it replaces, and
-``benchmarks/performance/kernels.py`` compares their times. The longer ones are jitted,
-because ``run`` traces a step in each call and would trace them once for each message.
+Tests compare each function with the plain JAX expression that it replaces. The longer
+ones are jitted, because ``run`` traces a step in each call and would trace them once
+for each message.
 """
 
 from __future__ import annotations
