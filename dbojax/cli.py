@@ -30,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print_any_character()
     parser = argparse.ArgumentParser(
         prog="dbojax",
-        description=dbo.__doc__,
+        description=(dbo.__doc__ or "").partition("\n")[0],
         epilog=_SHOWN,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
