@@ -1,4 +1,34 @@
-"""Decentralized bilevel optimization with compressed communication, in JAX."""
+"""Decentralized bilevel optimization with compressed communication, in JAX.
+
+After ``import dbojax as dbo``, most programs need only these names.
+
+Pose a problem
+    ``dbo.Problem``, ``dbo.Batch``, ``dbo.shards``,
+    ``dbo.data.samplers.minibatches``, ``dbo.models.from_flax``
+Run a method
+    ``dbo.minimize``, ``dbo.run``, ``dbo.replicate``, ``dbo.node_mean``,
+    ``dbo.mesh``, ``dbo.start``, ``dbo.true_scores``
+Choose one of our methods
+    ``dbo.algorithms.c2dfb_plus``, ``dbo.algorithms.ef_soba_plus``,
+    ``dbo.federated.rafbo_plus``, ``dbo.algorithms.fg2u_plus``,
+    ``dbo.optim.cd_adam_plus``, ``dbo.algorithms.personal``
+Take a published system
+    ``dbo.algorithms.c2dfb``, ``dbo.algorithms.ef_soba``,
+    ``dbo.federated.rabo``, ``dbo.federated.rafbo``, ``dbo.algorithms.fg2u``,
+    ``dbo.optim.cd_adam``
+Compose a method
+    ``dbo.algorithms.compose``, ``dbo.algorithms.Phase``, ``dbo.oracles.soba``,
+    ``dbo.oracles.penalty``, ``dbo.strategies.allreduce``,
+    ``dbo.strategies.gradient_tracking``, ``dbo.testing.check_method``
+Communicate
+    ``dbo.channels.server``, ``dbo.channels.ef14``, ``dbo.channels.choco``,
+    ``dbo.compressors.blockwise``, ``dbo.compressors.top_k``,
+    ``dbo.topology.ring``, ``dbo.topology.metropolis``, ``dbo.mixing.mixer``
+Compare methods
+    ``dbo.bench.Experiment``, ``dbo.bench.run``
+
+The other names are advanced, or frozen: those keep working, but get no new features.
+"""
 
 __version__ = "0.11.0"
 

@@ -12,6 +12,8 @@ import functools
 import importlib
 import inspect
 import io
+import itertools
+import operator
 import re
 import tokenize
 from pathlib import Path
@@ -20,6 +22,16 @@ from typing import Any, NamedTuple
 ROOT = "dbojax"
 INDEX = Path(__file__).with_name("api.rst")
 CONTRACTS = {"base"}  # its names are documented where they are exported
+TIERS = "Main names", "Advanced names", "Frozen names", "Modules"
+FROZEN = (
+    "_applications",
+    "_legacy",
+    "algorithms.adaptive",
+    "algorithms.step_rule",
+    "federated.baselines",
+    "hypergradients.online",
+    "optim.one_bit",
+)
 
 
 class Name(NamedTuple):
@@ -30,8 +42,13 @@ class Name(NamedTuple):
     value: Any
 
 
+def main_names(text: str) -> list[str]:
+    """Return the paths in a list of the main names, without ``dbo.``."""
+    return re.findall(r"``dbo\.([\w.]+)``", text)
+
+
 def names_of(path: str) -> list[Name]:
-    """Return the public names of a module in alphabetical order, frozen ones last."""
+    """Return the public names of a module by their tier, and then alphabetically."""
     module = importlib.import_module(path)
     found = {
         name: Name(f"{path}.{name}", _kind(value), value)
@@ -39,7 +56,7 @@ def names_of(path: str) -> list[Name]:
         if not name.startswith("_")
         for value in [getattr(module, name)]
     }
-    return sorted(found.values(), key=lambda name: (_is_frozen(name.value), name.path))
+    return sorted(found.values(), key=lambda name: (_tier(name), name.path))
 
 
 def modules() -> dict[str, list[Name]]:
@@ -68,12 +85,14 @@ def homes(found: dict[str, list[Name]]) -> dict[str, str]:
 
 
 def page(module: str, names: list[Name], home: dict[str, str]) -> str:
-    """Return the text of a page: the module, a table of its names, and each in full."""
+    """Return the text of a page: the module, tables of its names, and each in full."""
     lines = [module, "=" * len(module), "", f".. automodule:: {module}", ""]
-    lines += [".. autosummary::", "   :nosignatures:", ""]
-    for name in (n for n in names if n.kind != "data"):
-        shown = home[name.path].removeprefix(f"{module}.")
-        lines += [f"   {shown if shown != home[name.path] else f'~{shown}'}"]
+    for tier, own in itertools.groupby((n for n in names if n.kind != "data"), _tier):
+        lines += ["", f".. rubric:: {TIERS[tier]}", ""]
+        lines += [".. autosummary::", "   :nosignatures:", ""]
+        for name in own:
+            shown = home[name.path].removeprefix(f"{module}.")
+            lines += [f"   {shown if shown != home[name.path] else f'~{shown}'}"]
     for name in (n for n in names if n.kind != "module" and home[n.path] == n.path):
         lines += ["", f".. auto{name.kind}:: {name.path}"]
         if name.kind == "class":
@@ -186,9 +205,20 @@ def _written(tree: ast.Module):
             yield from ast.literal_eval(node.value) if "__all__" in targets else targets
 
 
-def _is_frozen(value):
-    home = getattr(inspect.getmodule(value), "__name__", "")
-    return home.startswith((f"{ROOT}._applications", f"{ROOT}._legacy"))
+@functools.cache
+def _main_objects():
+    package = importlib.import_module(ROOT)
+    return operator.attrgetter(*main_names(package.__doc__))(package)
+
+
+def _tier(name):
+    """Return a name's index in `TIERS`."""
+    if name.kind == "module":
+        return 3
+    home = getattr(inspect.getmodule(name.value), "__name__", "")
+    if home.removeprefix(f"{ROOT}.").startswith(FROZEN):
+        return 2
+    return 0 if any(name.value is main for main in _main_objects()) else 1
 
 
 def _kind(value):
