@@ -51,6 +51,16 @@ def test_every_public_name_is_on_a_page(public, tmp_path):
                 assert f".. auto{kind}:: {path}\n" in page
 
 
+def test_the_main_names_come_first(public):
+    opening = (DOCS / "api.rst").read_text("utf-8").partition("The five systems")[0]
+    assert public.main_names(opening) == public.main_names(dbojax.__doc__)
+    order = [name.path for name in public.names_of("dbojax")]
+    main, advanced, frozen = (
+        order.index(f"dbojax.{n}") for n in ("run", "load", "epochs")
+    )
+    assert main < advanced < frozen
+
+
 def test_the_index_leads_to_every_page(public):
     index = set((DOCS / "api.rst").read_text().split())
     assert not public.modules().keys() - index
@@ -130,7 +140,7 @@ def test_the_program_on_sources_needs_its_upper_level():
     names = run_example(program)
     assert names["accuracy"] > 0.8
     is_wrong = np.arange(40) % 10 < 6
-    assert names["x"][is_wrong].max() < -2 < 0 < names["x"][~is_wrong].min()
+    assert names["x"][is_wrong].max() < -2 < 2 < np.median(names["x"][~is_wrong])
     dense = 2 * sum(a.nbytes for a in jax.tree.leaves(names["state"][:3]))
     assert names["history"]["total_bytes"][0] < dense / 15
 
@@ -148,6 +158,13 @@ def test_the_program_on_sources_needs_its_upper_level():
     said = list(map(int, re.findall(r"(?:prints|gives) about (\d+) %", page)))
     found = [100 * run["accuracy"] for run in (names, frozen, alone)]
     np.testing.assert_allclose(found, said, atol=3)
+
+
+@pytest.mark.slow
+def test_a_given_penalty_keeps_the_weights_of_all_correct_sources():
+    x = run_example(program_on_sources()[1], "=adam", "=adam, penalty=2")["x"]
+    is_wrong = np.arange(40) % 10 < 6
+    assert x[is_wrong].max() < -2 < 0 < x[~is_wrong].min()
 
 
 @pytest.mark.slow
@@ -173,7 +190,7 @@ def measured(page, heading, row):
     return cells(re.search(rf"^\| {re.escape(row)}.*", rest, re.M)[0])
 
 
-def test_the_table_of_the_readme_is_that_of_the_result_pages():
+def test_the_table_of_what_x_gains_is_that_of_the_result_pages():
     def row(page, heading, score, sent, *labels):
         found = [measured(page, heading, label) for label in labels]
         ratio = (
@@ -189,7 +206,7 @@ def test_the_table_of_the_readme_is_that_of_the_result_pages():
         row("networks", "Adapters", 1, 3, *sources),
         row("networks", "A convolutional", 1, 3, *sources),
     ]
-    rows = re.findall(r"^\| .*±.*", README, re.M)
+    rows = re.findall(r"^\| .*±.*", (DOCS / "measured.md").read_text("utf-8"), re.M)
     assert [re.findall(r"[\d.]+ (?:± [\d.]+|×)", row) for row in rows] == wanted
 
 
