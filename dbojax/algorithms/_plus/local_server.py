@@ -182,6 +182,7 @@ def server_step(
         channels_at=channels_at,
         like=like,
         reset=_reset,
+        control=lambda replica: replica.rule.control,
     )
 
 

@@ -165,6 +165,7 @@ def server_step(
         variables=lambda replica: replica.variables,
         channels_at=channels_at,
         like=functools.partial(_zero_signals, update),
+        view=update.view(),
     )
 
 
