@@ -266,12 +266,16 @@ class Server(NamedTuple):
         up = up._replace(compressor=on_shards(up.compressor, v))
         stacked = nodes.keys(key, v), v, state.workers, present
         keys, values, workers, present = _participants.taken(rows, stacked)
-        given = up, keys, values, state._replace(workers=workers), present, per_sender
+        taken = state._replace(workers=workers)
         if alone:
-            mean, share, workers = _simulate_upload(*given)
+            mean, share, workers = _simulate_upload(
+                up, keys, values, taken, present, per_sender
+            )
         else:  # a few numbers ride along with the chunks of other variables
             few = bool(self.chunks) and _trees.size(nodes.one(v)) <= _FEW_NUMBERS
-            mean, share, workers = yield from _upload(*given, few or self.rides)
+            mean, share, workers = yield from _upload(
+                up, keys, values, taken, present, per_sender, few or self.rides
+            )
         if rows is not None:
             part = len(rows) / nodes.count(v)
             share = part * share
@@ -328,20 +332,23 @@ class Server(NamedTuple):
             if mask is not None:
                 present = nodes.own(np.ones(nodes.count(v), bool), v)
                 least = (mask.least - 0.5) / nodes.count(v)
-            given = key, v, state, present, bool(serve), _participants.rows_of(mask)
-            arrived = yield from stages(self.uplink, *given)
+            whole, drawn = bool(serve), _participants.rows_of(mask)
+            arrived = yield from stages(
+                self.uplink, key, v, state, present, whole, drawn
+            )
             answer, like = arrived.estimate, nodes.one(v)
             if serve and arrived.own is None:
                 like = answer = serve(answer)
             elif serve:
                 answer = serve(answer, arrived.own)
-            given = key, answer, arrived, least
-            result, state = yield from stages(self.downlink, *given)
+            result, state = yield from stages(
+                self.downlink, key, answer, arrived, least
+            )
             rows = jax.tree.map(
                 lambda r, a: jnp.broadcast_to(r, a.shape).astype(a.dtype), result, v
             )
-            sizes = _bytes(up, nodes.one(v)), _bytes(down, like)
-            return rows, state, _traffic(down, *sizes, nodes.count(v), mask)
+            sent, back = _bytes(up, nodes.one(v)), _bytes(down, like)
+            return rows, state, _traffic(down, sent, back, nodes.count(v), mask)
 
         links = None if per_sender else (up, down)
         declare(exchange, ends=_ends(up, down, per_sender), links=links, codecs=links)

@@ -215,9 +215,11 @@ def client_app(protocol: RoundProtocol | Objectives, load: Load) -> Any:
     def train(message: Any, context: Any) -> Any:
         config = context.node_config
         request, checkpoint = _packet(message), config.get("checkpoint")
-        given = protocol, load, *identity(config), request, checkpoint
+        client, directory = identity(config)
         with kept.keeping(_traces(context, request)), _rare_collections():
-            packet = _private_reply(*given)
+            packet = _private_reply(
+                protocol, load, client, directory, request, checkpoint
+            )
         if packet.header.get("lost"):
             _LOG.warning(
                 "The state of this client is missing, damaged or out of reach."

@@ -63,15 +63,15 @@ def functions(common: Messages) -> dict[str, Any]:
     def worked(
         round_: Round, client: Client, received: Message, state: State
     ) -> tuple[Payload, State]:
-        given = stages, round_, client, received.submodels
+        sent = received.submodels
         if not stages.error_feedback:
-            return _stages.answer(*given, state)[:2]
-        result = _stages.answer(*given, *state)
+            return _stages.answer(stages, round_, client, sent, state)[:2]
+        result = _stages.answer(stages, round_, client, sent, state.own, state.unsent)
         return result.payloads, state._replace(own=result.own, unsent=result.unsent)
 
     def answer_at(level: int, key, t, client, own, received: Message, data: Tree):
-        place = at_client(level, key, t, client, received.kept, data)
-        return worked(*place, received, own)
+        round_, client = at_client(level, key, t, client, received.kept, data)
+        return worked(round_, client, received, own)
 
     answers = [
         traces.jit(f"level {level}", functools.partial(answer_at, level))
@@ -79,8 +79,8 @@ def functions(common: Messages) -> dict[str, Any]:
     ]
 
     def answer(key, t, client: int, own: Tree, received: Message, data: Tree):
-        numbers = np.int32(t), np.int32(client)
-        return answers[common.level_of(client)](key, *numbers, own, received, data)
+        at_level = answers[common.level_of(client)]
+        return at_level(key, np.int32(t), np.int32(client), own, received, data)
 
     @jax.jit
     def draws() -> list[Kept]:

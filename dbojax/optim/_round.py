@@ -322,11 +322,12 @@ class Round:
         """Return the sums with an answer, the change of its variates, and its norm."""
         ends, control = self.method.ends(params), self.method.control(params)
         sent = ends.decode(answer, self.like)
-        own = sent, jax.tree.map(lambda c: (c != 0).astype(c.dtype), sent)
-        _, alone = ends.estimate(*own, 1, 1, ends.init(optax.tree.zeros_like(sent))[1])
+        senders = jax.tree.map(lambda c: (c != 0).astype(c.dtype), sent)
+        _, empty, _ = ends.init(optax.tree.zeros_like(sent))
+        _, alone = ends.estimate(sent, senders, count=1, n=1, state=empty)
         news = {name: optax.tree.sub(sent[name], c) for name, c in control.items()}
         change = _trees.ravel([jnp.zeros(0, jnp.float32), alone.server, news])
-        return optax.tree.add(sums, own), change, _trees.norm(sent)
+        return optax.tree.add(sums, (sent, senders)), change, _trees.norm(sent)
 
     def _of_all(
         self, key: jax.Array, state: _Server, rows: Payload, present: jax.Array
@@ -347,7 +348,8 @@ class Round:
         of_links, of_signals = _trees.unravel(shift, self.variate_like)
         ends, channel = self.method.ends(state.replica.params), state.channel
         channel = channel._replace(server=optax.tree.add(channel.server, of_links))
-        mean, channel = ends.estimate(*sums, count, members, channel)
+        total, senders = sums
+        mean, channel = ends.estimate(total, senders, count, members, channel)
         # A variate within the replicas changes only by the signals that they receive.
         for name, change in of_signals.items():
             mean[name] = optax.tree.add(mean[name], change)
