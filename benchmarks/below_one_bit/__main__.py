@@ -6,16 +6,13 @@ It downloads Fashion-MNIST, unless Debian's `dataset-fashion-mnist` is installed
 """
 
 import argparse
-import json
 from typing import Any
 
-import jax
 import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.below_one_bit import methods, tasks
 from benchmarks.below_one_bit.methods import DEFAULT, DENSE, FROZEN, RECIPE
-from benchmarks.common import clients
 from benchmarks.common.report import ROOT, header, insert, spread, table
 
 PAGE = ROOT / "benchmarks" / "results" / "below_one_bit.md"
@@ -57,22 +54,6 @@ def rows(task: str) -> list[dict[str, Any]]:
     return found
 
 
-def on_clients() -> dict[str, Any]:
-    """Return the recipe's bytes in its first three rounds, with a network as y."""
-    name = methods.variant(tasks.AS_Y, RECIPE)
-    x, y, data = tasks.drawn(tasks.AS_Y, 0)
-    method = methods.method(tasks.AS_Y, name, *methods.tuned(tasks.AS_Y, name)[0])
-    given = method, (x, y), jax.tree.map(lambda a: a[:, : methods.BATCH], data)
-    *sent, _ = clients.packets(*given, 3)
-    sizes = [sum(len(packet.data) for packet in own) for own in sent]
-    return {
-        "bytes": name,
-        "counted in a round": clients.counted(*given),
-        **{f"payloads, round {t}": size for t, size in enumerate(sizes, 1)},
-        "headers, round 3": sum(len(json.dumps(packet.header)) for packet in sent[-1]),
-    }
-
-
 def figure() -> Figure:
     """Draw the final accuracy over the bytes, with the range of the seeds."""
     made = Figure(figsize=(10, 3.4), dpi=150, layout="constrained")
@@ -105,8 +86,7 @@ def main() -> None:
     flags, lines = parser.parse_args(), []
     for task in tasks.TASKS:
         lines += [f"## {task.capitalize()}", "", *table(rows(task)), ""]
-    lines += ["## Real clients", "", *table([on_clients()])]
-    print(*(lines := [*lines, "", f"{header()}."]), sep="\n")
+    print(*(lines := [*lines, f"{header()}."]), sep="\n")
     if flags.save:
         insert(PAGE, "Below one bit on Fashion-MNIST", lines)
         figure().savefig(ROOT / "docs" / "pictures" / "below_one_bit.png")

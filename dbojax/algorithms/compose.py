@@ -425,7 +425,7 @@ def _participation(
     if mask is not None:
         _check.kind(mask, Participation, "mask", "dbo.Participation(present, 2)")
         _check.that(mask.mask is not None, "`mask` must name the participants.")
-        check_phases(parts.phases, mask.count, parts.shared)
+        check_phases((Phase()._replace(**parts.moves),), mask.count, parts.shared)
     elif parts.participants is not None:
         return _participants.drawn(key, parts.participants, (state.x, state.y))
     return mask

@@ -120,3 +120,9 @@ def test_a_variable_is_fixed_only_on_request_and_where_that_is_sound():
     # Warnings are errors, and these have no hypergradient that z could spoil.
     one_level(S.projected(MEAN, optax.projections.projection_l2_ball)).init((), Y)
     compose(PROBLEM, SOBA, Phase(MEAN, FIXED, FIXED)).init(0 * H, Y)
+
+
+def test_a_step_with_fixed_variables_takes_a_mask():
+    method, mask = one_level(MEAN), dbo.Participation(np.arange(N) < 3, 3)
+    state, _ = jax.jit(method.step)(KEY, method.init((), Y), DATA, mask)
+    np.testing.assert_allclose(state.y["w"][-1], 0.1 * (H * C)[:3].mean(0))
