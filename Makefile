@@ -56,6 +56,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.deployment --save
 	$(RUN) benchmarks.switch --save
 	$(RUN) benchmarks.gallery.mri --save
+	$(RUN) benchmarks.gallery.strip
 	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.problems --save
