@@ -278,7 +278,7 @@ def test_views_have_one_size_keep_the_bounds_and_converge(name, count, error, tm
         assert not report.absent
         sizes |= set(report.down.values())
     [sent] = sizes
-    assert sent < 2 * report.up[report.counted[0]] + 100
+    assert sent < server.model.x.nbytes
     best = TARGETS[:3, :100].mean(0).clip(0)
     assert np.linalg.norm(server.model.x - best) < error * np.linalg.norm(best)
     server.save()
