@@ -64,6 +64,7 @@ def serve(mail, home):
         }
 
     server = rounds.Server(protocol, home)
+    server.save()  # so that a failure in round 0 starts no second run
     while server.round < ROUNDS:
         print(server.finish(exchange(server.requests(SITES))))
         server.save()

@@ -12,13 +12,14 @@ from etils import epath
 
 from dbojax._helpers import _check
 from dbojax.base import State
-from dbojax.checkpoint import listing, loading
+from dbojax.checkpoint import listing, loading, trees
 from dbojax.checkpoint.manifest import Leaf
 from dbojax.distributed._packets import new_job
 from dbojax.distributed._tagged import INITIAL
 from dbojax.optim._round import Variates
 
 UNKNOWN = -1
+_HABIT = 4  # answers; before so many, a long wait may have been a single outage
 
 
 class Attendance(NamedTuple):
@@ -46,7 +47,9 @@ class Attendance(NamedTuple):
         if waits is None or not self.rounds:
             return np.zeros_like(self.missed)
         of_fleet = np.count_nonzero(self.answers) * self.rounds / self.answers.sum()
-        own = (self.last - self.first) / np.maximum(self.answers - 1, 1)
+        own = (self.last - self.first) / np.where(
+            self.answers < _HABIT, np.inf, self.answers - 1
+        )
         is_overdue = self.rounds - self.last > waits * np.maximum(own, of_fleet)
         return self.missed & is_overdue
 
@@ -115,6 +118,7 @@ class Ledger(NamedTuple):
     attendance: Attendance
     log: Log
     shares: Shares
+    restarting: np.ndarray  # (n,), who has lost its state, and may take an older one
 
 
 def begun(state: State, key: jax.Array, n: int, start: str) -> Ledger:
@@ -129,6 +133,7 @@ def begun(state: State, key: jax.Array, n: int, start: str) -> Ledger:
         attendance=Attendance(0, zeros, zeros, zeros, nobody),
         log=Log(start, zeros, np.zeros((0, 0), np.uint8)),
         shares=Shares(~nobody, nobody, {}, are_known=True),
+        restarting=nobody,
     )
 
 
@@ -139,6 +144,7 @@ def restored(place: epath.Path, first: Ledger) -> tuple[int, Ledger]:
         "attendance": first.attendance,
         "log": first.log.without(True),
         "shares": first.shares.forgotten(),
+        "restarting": first.restarting,
     }
 
     def template(saved: Sequence[Leaf]) -> Ledger:
@@ -148,6 +154,11 @@ def restored(place: epath.Path, first: Ledger) -> tuple[int, Ledger]:
             before == n,
             f"{place} belongs to a run with {before} clients, not {n}. Reserve numbers "
             "for later clients from the start; they need not be connected.",
+        )
+        had_views = ".state.views[0]" in leaves
+        _check.that(
+            had_views == (".state.views[0]" in dict(trees.named(first))),
+            f"{place} belongs to a run with `views={had_views}`, which cannot change.",
         )
         if ".log.entries" not in leaves:
             return first._replace(**dict.fromkeys(added, ()))

@@ -63,7 +63,7 @@ class Server:
 
     Args:
         protocol: from ``dbo.federated.protocol`` or ``dbo.optim.protocol``.
-        checkpoint: directory in which the state is saved after each round.
+        checkpoint: directory to which `save` writes the state.
         key: random key of the run; by default the checkpoint's, or else
             ``jax.random.key(0)``.
         max_norm: bound on the Euclidean norm of a decoded answer, and of the change of
@@ -122,7 +122,9 @@ class Server:
         self._tag, self._latest = INITIAL, int(self._ledger.tags.max())
         self._sent: dict[int, int] = {}  # the bytes of this round's requests
         self._idle: list[int] = []  # the other connected clients
-        self._misses = collections.Counter[int]()  # rounds without the client's state
+        # The rounds for which each client has not found its state.
+        restarting = np.flatnonzero(self._ledger.restarting).tolist()
+        self._misses = collections.Counter(dict.fromkeys(restarting, patience))
         self._checked: dict[int, str] = {}  # the digest of each client's method
 
     @property
@@ -138,12 +140,13 @@ class Server:
 
     @property
     def departed(self) -> tuple[int, ...]:
-        """The clients that have left.
+        """The clients that have left, or have never come.
 
         Such a client has not answered for over ``gone_after`` usual waits, and was
         offline or has failed in that time. The usual wait is the number of clients that
         have ever answered, divided by the mean number of answers in a round. If a
-        client's own answers are further apart on average, that is its usual wait.
+        client has answered four times or more, and further apart on average, that is
+        its usual wait. Rounds in which nobody answers do not count.
         """
         mask = self._ledger.attendance.departed(self.gone_after)
         return tuple(np.flatnonzero(mask).tolist())
@@ -217,7 +220,9 @@ class Server:
 
     def save(self) -> None:
         """Write the checkpoint. Call it before the requests of the next round leave."""
-        save(self.checkpoint, self.round, self._ledger, keep=self.keep)
+        restarting = self._mask(filter(self._gives_up, self._misses))
+        ledger = self._ledger._replace(restarting=restarting)
+        save(self.checkpoint, self.round, ledger, keep=self.keep)
         self._saved = _tagged.saves(self.checkpoint)
 
     def receipts(

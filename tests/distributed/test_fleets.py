@@ -165,7 +165,7 @@ def test_departures_and_returns_equal_a_numpy_loop(name, views, tmp_path):
         variates[present] += rate * sent
         w = w - 0.1 * (unbiased if name == "diana" else variates[members].mean(0))
         np.testing.assert_allclose(server.model, w, atol=1e-12)
-    assert gone == list(range(6, 13))
+    assert gone == [*range(6, 13)]
     assert not server._ledger.shares.variates
 
 
@@ -214,7 +214,8 @@ def test_a_client_leaves_relative_to_the_usual_wait():
 
     assert departures(5, lambda t: range(4 + (t < 99))) == {4: [*range(109, 300)]}
     assert not departures(5, lambda t: range(4 + (t % 5 == 0)))
-    assert max(departures(5, lambda t: range(4 + (t % 30 == 0)))[4]) == 29
+    assert max(departures(5, lambda t: range(4 + (t % 30 == 0)))[4]) == 89
+    assert 40 in departures(5, lambda t: range(4 + (t in (0, 26))))[4]
     assert not departures(100, lambda t: [t % 100])
     assert not departures(2, lambda t: [0], idle=lambda t: [1])
 
@@ -285,7 +286,7 @@ def test_views_have_one_size_keep_the_bounds_and_converge(name, count, error, tm
     np.testing.assert_array_equal(
         rounds.solution(protocol, tmp_path)[0], server.model.x
     )
-    with pytest.raises(ValueError, match="views"):
+    with pytest.raises(ValueError, match="views=True"):
         rounds.Server(plain := bilevel(VIEWED[name](), 100), tmp_path)
     with pytest.raises(ValueError, match="views"):
         one_round(rounds.Server(protocol, tmp_path), [0], own={0: plain})

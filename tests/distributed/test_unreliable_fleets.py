@@ -133,6 +133,8 @@ def test_a_lost_state_costs_the_others_no_personal_y(gone_after, tmp_path):
             shutil.rmtree(next(tmp_path.glob("dbojax-client-*-1")))
         report = one_round(server, tmp_path)
     assert report.counted == (0, 2)
+    server.save()
+    server = rounds.Server(protocol, tmp_path / "s", gone_after=gone_after)
     x, y = server.model.x, protocol.carried(states(protocol, tmp_path)[0])[1].y
     report = one_round(server, tmp_path)
     assert report.counted == (0, 1, 2)
