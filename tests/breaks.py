@@ -165,6 +165,24 @@ OTHERS = [
         "integration/test_equivalent.py",
     ),
     Break(
+        "distributed/_ledger.py",
+        "/ members.sum() - before",
+        "/ self.members.sum() - before",
+        "distributed/test_fleets.py::test_departures_and_returns_equal_a_numpy_loop",
+    ),
+    Break(
+        "distributed/_client.py",
+        "updated(replica, broadcast, seed)",
+        "updated(replica, broadcast, None)",
+        "distributed/test_fleets.py::test_replay_changes_no_bit_and_its_log_is_bounded",
+    ),
+    Break(
+        "distributed/_client.py",
+        "if tag < (latest :=",
+        "if 2**63 < (latest :=",
+        "distributed/test_unreliable_fleets.py",
+    ),
+    Break(
         "solver/_lbfgs.py",
         "(factor - inner(t, v)) * s",
         "factor * s",

@@ -91,7 +91,7 @@ def functions(common: Messages) -> dict[str, Any]:
         of_x = {axis.group for axis in parse(" ".join(jax.tree.leaves(fleet.layout.x)))}
         shared = of_x if stages.personal else fleet.layout.units
 
-        def masks(t):
+        def masks(t: jax.Array) -> list[Kept]:
             each = [fleet.kept(v, t, jnp.int32(v.members[0]), {}) for v in fleet.levels]
             return [{g: own[g] for g in own if g in shared} for own in each]
 
