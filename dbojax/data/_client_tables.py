@@ -1,57 +1,68 @@
-"""Read a directory of clients' tables, whose paths give the clients and the parts."""
+"""Read a directory of tables as one training table and one test table."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 
 from dbojax._helpers import _check
-from dbojax.data import _directories, _spellings, table_files
+from dbojax.data import _directories, _spellings, _table_paths, table_files
+from dbojax.data._cells import clean
 from dbojax.data._contents import listed
-from dbojax.data._directories import PARTS, TEST, TRAIN, VALIDATION, part_of
+from dbojax.data._directories import TEST, TRAIN, VALIDATION
+from dbojax.data._table_paths import Places, Stems
 from dbojax.data.table_files import Table
 
 SUFFIXES = ".csv", ".tsv", ".tab", ".parquet", ".pq", ".xlsx", ".xls"
-# A word ends at a separator, a digit, or a capital as in siteATrain.
-_EDGE = r"(?:[\W_]+|^|$|(?<=\d)|(?=\d)|(?<=[a-z])(?=[A-Z])|(?=[A-Z][a-z]))"
-_WORDS = [re.compile(rf"{_EDGE}(?i:({w})([\W_]?(set|data))?){_EDGE}") for w in PARTS]
-# The key of split=train, the end of a_train_val, and the codec of a.snappy.parquet.
-_SILENT = re.compile(
-    rf"(?i)^\w+=(?=({'|'.join(PARTS)})$)|(?<=train)[\W_]?val$|\.(snappy|zstd|gz(ip)?)$"
-)
-_NO_TABLES = "readme.txt", "license.txt"
-
-Stems = Mapping[PurePosixPath, Sequence[str]]  # the names in a path, without suffix
-Place = tuple[int | None, str]  # the part, if the path mentions one, and the client
+# The end of a_train_val, and the codec of a.snappy.parquet.
+_SILENT = re.compile(r"(?i)(?<=train)[\W_]?val$|\.(snappy|zstd|gz(ip)?)$")
+# Hive and Spark keep the output of unfinished jobs in _temporary.
+_NO_TABLES = {"readme.txt", "license.txt", "_temporary"}
+_TITLES = {
+    TRAIN: "Training data",
+    VALIDATION: "Validation data, which join the training rows",
+    TEST: "Test data",
+}
 
 
 def read(
-    path: Path, label: str, ignore: Collection[str], others: Collection[Path]
-) -> list[Table]:
-    """Return the joined training tables and any test tables, without ``others``."""
+    path: Path,
+    label: str,
+    ignore: Sequence[str],
+    column: str,
+    others: Collection[Path],
+) -> tuple[list[Table], list[str]]:
+    """Join the training tables and any test tables, without the files ``others``.
+
+    ``column`` holds the clients; `table_files.CLIENT` takes them from the paths. The
+    second result is ``ignore`` without the columns that the join has dropped.
+    """
     with _directories.files(path) as files:
         excluded = {other.resolve() for other in others}
         names = [name for name in files if (path / name).resolve() not in excluded]
     stems = _stems(names)
     _check.that(stems, f"{path} has no tables. Leave out `label` for images.")
-    notes = _directories.skipped(names - stems.keys(), "that are no tables")
-    places = _places(stems, notes)
-    tests = [name for name, (part, _) in places.items() if part == TEST]
-    _check.that(len(tests) < len(places), f"{path} has only test tables.")
-    if tests:
-        notes.append(f"Test data: {listed(tests)}.")
+    _check_no_copies(stems)
+    notes = _directories.skipped(names - stems.keys(), "that are no data tables")
+    places = _table_paths.places(stems, column != table_files.CLIENT, notes)
+    has_training = any(place.part != TEST for place in places.values())
+    _check.that(has_training, f"{path} has only test tables.")
     tables = [table_files.read(path / name, label) for name in places]
-    tables, parts = _spellings.of_clients(tables, ignore, notes), {False: []}
+    tables, parts = _spellings.of_clients(tables, [*ignore, column], notes), {False: []}
     for table, (part, client) in zip(tables, places.values(), strict=True):
         parts.setdefault(part == TEST, []).append((table, client))
-    train, *test = (table_files.joined(path, part) for part in parts.values())
-    return [train._replace(notes=(*train.notes, *notes)), *test]
+    train, *test = (table_files.joined(path, part, ignore) for part in parts.values())
+    dropped = {name.casefold() for table in tables for name in table.columns}
+    dropped -= {name.casefold() for name in train.columns}
+    train = train._replace(notes=(*_described(places), *notes, *train.notes))
+    return [train, *test], [n for n in ignore if clean(n).casefold() not in dropped]
 
 
 def _stems(names: Collection[PurePosixPath]) -> Stems:
     """Find the tables. Suffixes that other files have, too, are a last resort."""
-    names = [name for name in names if name.name.lower() not in _NO_TABLES]
+    names = [n for n in names if _NO_TABLES.isdisjoint(map(str.lower, n.parts))]
     for suffixes in SUFFIXES, [".data"], [".dat"], [".txt"]:
         form = re.compile(rf"(?is)(.+)({'|'.join(map(re.escape, suffixes))})(\..*)?")
         found = ((name, form.fullmatch(name.name)) for name in names)
@@ -60,58 +71,24 @@ def _stems(names: Collection[PurePosixPath]) -> Stems:
     return {}
 
 
-def _mention(names: Sequence[str]) -> Place:
-    """Return the part that a path mentions, and its first name but for that word.
-
-    Of several words, a whole name counts first, then the innermost name, then its end.
-    """
-    found = [
-        (match[0] == name, depth, match.end() == len(name), -match.start(), part)
-        for depth, name in enumerate(names)
-        for part, word in enumerate(_WORDS)
-        for match in word.finditer(name)
-    ]
-    is_whole, depth, *_, part = max(found, default=(False, 0, None))
-    return part, "".join(names[1:2]) if is_whole and depth == 0 else names[0]
+def _check_no_copies(stems: Stems) -> None:
+    """Refuse a.csv beside a.parquet or a.csv.bak; a.csv.1 and a.csv.2 are shards."""
+    seen: dict[tuple[str, ...], PurePosixPath] = {}
+    for file, names in stems.items():
+        numbers = re.findall(r"\.(?:part)?(\d+)", file.name)
+        first = seen.setdefault((*names, *numbers), file)
+        _check.that(
+            first == file,
+            f"{first} and {file} name the same table, whose rows would count twice. "
+            "Move one out of the directory, or rename it if its rows differ.",
+        )
 
 
-def _places(stems: Stems, notes: list[str]) -> dict[PurePosixPath, Place]:
-    """Return the part and the client of each table that is read.
-
-    The word of a part may also belong to a client's name, as in test_lab. It counts if
-    the client has tables of another part, or if all tables mention a part.
-    """
-    places = {file: _mention(names) for file, names in stems.items()}
-    whole = _in_several_parts(places.values())
-    for file, (part, name) in places.items():
-        if part is not None and name.casefold() not in whole:
-            places[file] = part, _WORDS[part].sub("_", name).strip("_")
-    paired = _in_several_parts(places.values())
-    parts = {part for part, _ in places.values()}
-    for file, (top, *below) in stems.items():
-        part, client = places[file]
-        is_paired = client and client.casefold() in paired
-        is_alone = part is not None and _WORDS[part].fullmatch(top)
-        if is_paired or (part == TEST and (is_alone or TEST in map(part_of, below))):
-            continue
-        if part == VALIDATION and is_alone and top.lower() != "dev":  # as in dev, prod
-            notes.append(f"Left out {file}, the validation data of no client.")
-            del places[file]
-        elif part != VALIDATION and TRAIN in parts and None not in parts:
-            _check.that(client, f"{file} names no client. Name it like a_train.csv.")
-        else:
-            _check.that(
-                not (part == part_of(top) == TEST and None in parts),
-                f"{file} may be a client or test data. Rename the client, or move the "
-                "table into a directory `test`.",
-            )
-            if part is not None:
-                notes.append(f"{file} is training data of the client {top}.")
-            places[file] = TRAIN, top
-    return places
-
-
-def _in_several_parts(places: Iterable[Place]) -> set[str]:
-    """Return the clients that have both training tables and others."""
-    kinds = {(part in (None, TRAIN), client.casefold()) for part, client in places}
-    return {client for trains, client in kinds if (not trains, client) in kinds}
+def _described(places: Places) -> Iterator[str]:
+    """Yield a sentence for each part, with the first files of its first clients."""
+    files = defaultdict(lambda: defaultdict(list))
+    for file, (part, client) in places.items():
+        files[part or TRAIN][client or "all clients"].append(file)
+    for part in sorted(files):
+        each = (f"{client} ({listed(own, 3)})" for client, own in files[part].items())
+        yield f"{_TITLES[part]}: {listed(each, 4)}."

@@ -103,10 +103,10 @@ def read(
         side: see :func:`load`.
         label_type: see :func:`load`.
         test: see :func:`load`.
-        clients: ``"column:NAME"`` for a column of a table, which is then no feature;
-            ``"qid"`` for a LIBSVM file; or ``"directory"`` if ``source`` holds a
-            directory of images or of tables, or one table, for each client. Tables
-            such as ``a_test.csv`` or ``test/a.csv`` are the test data of client a.
+        clients: ``"column:NAME"`` for a column, which is then no feature, of a table or
+            of a directory of tables; ``"qid"`` for a LIBSVM file; or ``"directory"`` if
+            ``source`` holds a directory of images or of tables, or one table, for each
+            client. ``a_test.csv`` or ``test/a.csv`` is the test data of client a.
 
     Examples:
         >>> print(read("digits"))
@@ -164,13 +164,13 @@ def _tables(
     path, column = paths[0], clients and clients.removeprefix("column:")
     _check.that(clients != "qid", "`qid` is for LIBSVM files. Write `column:NAME`.")
     _check.that(
-        path.is_dir() == (clients == "directory"),
-        f"With `label`, {path} must be a table; or, for the clients `directory`, a "
-        "directory with the tables of each client.",
+        clients is not None if path.is_dir() else clients != "directory",
+        f"With `label`, {path} must be a table; or, for the clients `directory` or "
+        "`column:NAME`, a directory of tables.",
     )
     if path.is_dir():
-        tables = _client_tables.read(path, label, ignore, paths[1:])
-        column = table_files.CLIENT
+        column = table_files.CLIENT if clients == "directory" else str(column)
+        tables, ignore = _client_tables.read(path, label, ignore, column, paths[1:])
         _check.that(len(tables) + len(paths) < 4, f"{path} has its own `test` tables.")
     else:
         codes = [label, column] if column else [label]

@@ -117,23 +117,34 @@ def with_column(table: Table, name: str, cells: Cells, mark: str) -> Table:
     return table._replace(columns=_Columns(columns, marks))
 
 
-def joined(path: Path, clients: Sequence[tuple[Table, str]]) -> Table:
-    """Join the tables of clients, whose names make the column `CLIENT`."""
+def joined(
+    path: Path, clients: Sequence[tuple[Table, str]], ignore: Sequence[str]
+) -> Table:
+    """Join the tables of clients, whose names, if any, make the column `CLIENT`.
+
+    Columns that only some tables have must be in ``ignore``, and are dropped.
+    """
     tables, values = zip(*clients, strict=True)
     first, sizes = tables[0], [len(table.lines) for table in tables]
+    shared = set.intersection(*(set(map(_key, table.columns)) for table in tables))
+    allowed = shared | set(map(_key, ignore))
     for table in tables:
-        _check.that(
-            len(table.columns) == len(first.columns),
-            f"{table.path} has the columns {list(table.columns)[:20]}, and "
-            f"{first.path} has {list(first.columns)[:20]}. All need the same.",
-        )
+        if extra := [name for name in table.columns if _key(name) not in allowed]:
+            other = next(
+                t for t in tables if _key(extra[0]) not in map(_key, t.columns)
+            )
+            raise ValueError(
+                f"Not all tables have the columns {extra[:20]} of {table.path}: "
+                f"{other.path} lacks {extra[0]!r}. Name them alike, or `ignore` them."
+            )
     columns, marks = {}, {}
-    for name in first.columns:
+    for name in (name for name in first.columns if _key(name) in shared):
         columns[name] = _cells.joined(cells_of(t, t.name_of(name)) for t in tables)
         if len(own := {marks_of(t).get(t.name_of(name)) for t in tables} - {None}) == 1:
             marks[name] = own.pop()
     numbers = np.repeat(np.arange(len(tables)), sizes)
-    columns[CLIENT] = pa.chunked_array([values]).take(numbers)
+    if any(values):
+        columns[CLIENT] = pa.chunked_array([values]).take(numbers)
     lines = np.concatenate([table.lines for table in tables])
     notes = tuple(note for table in tables for note in table.notes)
     paths = np.array([table.path for table in tables], object)[numbers]

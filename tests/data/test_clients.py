@@ -118,6 +118,20 @@ LAYOUTS = {
     "a.snappy b.zstd": "a b",
     "dev/rows prod/rows": "dev prod",
     "bus car train": "bus car train",
+    "a.2023 a.2024 b.2023 b.2024": "a a b b",
+    "s1.part1 s1.part2 s2.2023-01 s2.2024.test": "s1 s1 s2 ?s2",
+    "a.2023 a.2024 test": "a.2023 a.2024 ?*",
+    "a.2023/rows a.2024/rows b/rows": "a.2023 a.2024 b",
+    "site=BCN/p site=MAD/p site=VAL/p": "site=BCN site=MAD site=VAL",
+    "site=BCN/p site=BCN/test site=VAL/p": "site=BCN ?site=BCN site=VAL",
+    "a b val": "a b -",
+    "a-00000-of-00002 a-00001-of-00002 b test-00000-of-00001": "a a b ?*",
+    "train-00000-of-00002 train-00001-of-00002 test-00000-of-00001": (
+        "00000-of-00002 00001-of-00002 ?*"
+    ),
+    "a/p b/p _temporary/0/p b/_temporary/p": "a b - -",
+    "a/fold0 a/fold1 a/test b/fold0/train b/fold0/test": "a a ?a b ?b",
+    "a/train a/more_train a/test b/data": "a a ?a b",
 }
 
 
@@ -144,11 +158,60 @@ def test_a_readme_is_no_table(tmp_path):
         ("a.csv b.csv global_test.csv", "global_test.csv may be a client or test data"),
         ("train.csv test.csv", "train.csv names no client"),
         ("a/test.csv b/test.csv", "only test tables"),
+        ("a/data.csv a/train.csv a/test.csv b/train.csv", "a/data.csv may repeat"),
+        ("a.csv a_train.csv a_val.csv b.csv", "a.csv may repeat"),
+        ("data.csv train.csv test.csv", "data.csv may repeat"),
+        (
+            "a/fold0/train.csv a/fold0/test.csv a/fold1/train.csv a/fold1/test.csv",
+            "a/fold0/train.csv, a/fold1/train.csv belong to different folds",
+        ),
+        ("cv1_train.csv cv1_val.csv cv2_train.csv cv2_val.csv", "different folds"),
+        ("a.csv a.parquet b.csv", "a.csv and a.parquet name the same table"),
+        ("a.csv a.csv.bak b.csv", "a.csv and a.csv.bak name the same table"),
     ],
 )
 def test_an_unclear_layout_is_refused(tmp_path, names, message):
     with pytest.raises(ValueError, match=message):
         read(numbered(tmp_path, names.split()))
+
+
+def test_the_report_lists_the_files_of_each_client_and_part(tmp_path):
+    names = "a.2023.csv a.2024.csv b/p.csv.1 b/p.csv.2 b/eval.csv test.csv"
+    assert list(read(numbered(tmp_path, names.split())).notes) == [
+        "Training data: a (a.2023.csv, a.2024.csv), b (b/p.csv.1, b/p.csv.2).",
+        "Test data: all clients (test.csv).",
+        "Validation data, which join the training rows: b (b/eval.csv).",
+        "Merged without their dates or numbers: a.2023.csv, a.2024.csv.",
+    ]
+
+
+@pytest.mark.parametrize("odd", ["a.csv", "b.csv"])
+def test_a_column_of_one_site_is_named_unless_it_is_ignored(tmp_path, odd):
+    numbered(tmp_path, ["a.csv", "b.csv"])
+    folder(tmp_path, {odd: "Note,x,y\nok,7,a\nok,7,b\n"})
+    with pytest.raises(ValueError, match=rf"\['Note'\] of \S+{odd}: \S+ lacks 'Note'"):
+        read(tmp_path)
+    found = read(tmp_path, ignore=["note"])
+    assert found.train.inputs[found.clients == odd[0]].tolist() == [[7], [7]]
+    with pytest.raises(ValueError, match="has no column 'typo'"):
+        read(tmp_path, ignore=["note", "typo"])
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "2013/a 2014/a test/a",
+        "dev train test",
+        "train-00000-of-00002 train-00001-of-00002 test-00000-of-00001",
+    ],
+)
+def test_a_column_names_the_clients_of_a_directory(tmp_path, names):
+    for x, name in enumerate(names.split()):
+        folder(tmp_path, {f"{name}.csv": f"x,site,y\n{x},3.1,a\n{x},3.10,b\n"})
+    found = data.read(tmp_path, label="y", clients="column:site")
+    assert found.train.inputs.tolist() == [[0], [0], [1], [1]]
+    assert found.test.inputs.tolist() == [[2], [2]]
+    assert [*found.clients, *found.test_clients] == ["3.1", "3.10"] * 3
 
 
 def test_a_given_test_table_and_a_readme_are_no_clients(tmp_path):

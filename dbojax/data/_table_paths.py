@@ -1,0 +1,192 @@
+"""Infer the client and the part of each table in a directory from its path."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from dbojax._helpers import _check
+from dbojax.data._contents import listed
+from dbojax.data._directories import PARTS, TEST, TRAIN, VALIDATION, part_of
+
+# A word ends at a separator, a digit, or a capital as in siteATrain.
+_EDGE = r"(?:[\W_]+|^|$|(?<=\d)|(?=\d)|(?<=[a-z])(?=[A-Z])|(?=[A-Z][a-z]))"
+_WORDS = [re.compile(rf"{_EDGE}(?i:({w})([\W_]?(set|data))?){_EDGE}") for w in PARTS]
+# One of a table's files: a-00000-of-00002, a.2023, a.2023-01 or a.part1.
+_SHARD = re.compile(
+    r"(?i)-\d{5}-of-\d{5}(?:-[\da-f]+$)?"
+    r"|\.(?:(?:19|20)\d\d(?:[-_.]?\d\d){0,2}|part[-_]?\d+)(?=\.|$)"
+)
+_FOLD = re.compile(rf"{_EDGE}(?i:k?fold|cv)[\W_]?(\d+)")
+
+Stems = Mapping[PurePosixPath, Sequence[str]]  # the names in a path, without suffix
+
+
+class Place(NamedTuple):
+    """The meaning of a table's path."""
+
+    part: int | None  # None if the path names no part; such a table is training data
+    client: str  # empty if the path names none
+
+
+Places = dict[PurePosixPath, Place]
+
+
+def places(stems: Stems, by_column: bool, notes: list[str]) -> Places:
+    """Return the place of each table that is read.
+
+    With ``by_column``, the rows name their clients, and the paths only give the parts.
+    """
+    names = {
+        file: [*directories, _SHARD.sub("", stem)]
+        for file, (*directories, stem) in _without_split_keys(stems).items()
+    }
+    candidates = _candidates(names)
+    _check_no_whole_table(candidates, by_column)
+    _check_no_folds(candidates)
+    found = _confirmed(candidates, names, notes)
+    if by_column:
+        return {file: place._replace(client="") for file, place in found.items()}
+    found = _with_shards(found, stems, notes)
+    for file, place in list(found.items()):
+        _check.that(
+            place != Place(TRAIN, ""),
+            f"{file} names no client. Name it like a_train.csv, or take the clients "
+            "from a column with `column:NAME`.",
+        )
+        if place == Place(VALIDATION, ""):
+            notes.append(f"Left out {file}, the validation data of no client.")
+            del found[file]
+    return found
+
+
+def _without_split_keys(stems: Stems) -> Stems:
+    """Shorten split=val to val if there is a split=train or split=test.
+
+    Other keys stay, so site=VAL is a name.
+    """
+    pairs = {name: name.partition("=") for names in stems.values() for name in names}
+    keys = {k for k, _, v in pairs.values() if part_of(v, False) in (TRAIN, TEST)}
+    short = {
+        name: value
+        for name, (key, _, value) in pairs.items()
+        if key in keys and part_of(value, False) is not None
+    }
+    return {file: [short.get(n, n) for n in names] for file, names in stems.items()}
+
+
+def _candidates(stems: Stems) -> Places:
+    """Return each table's place, supposing that a word such as "test" means a part.
+
+    a_test then belongs to the client a. But test_lab/train and test_lab/test already
+    share a name, which keeps its word.
+    """
+    found = {file: _mention(names) for file, names in stems.items()}
+    complete = _in_several_parts(found.values())
+    for file, (part, name) in found.items():
+        if part is not None and name.casefold() not in complete:
+            found[file] = Place(part, _WORDS[part].sub("_", name).strip("_"))
+    return found
+
+
+def _mention(names: Sequence[str]) -> Place:
+    """Return the part that a path mentions, and its first name but for that word.
+
+    Of several words, a whole name counts first, then the innermost name, then its end.
+    """
+    found = [
+        (match[0] == name, depth, match.end() == len(name), -match.start(), part)
+        for depth, name in enumerate(names)
+        for part, word in enumerate(_WORDS)
+        for match in word.finditer(name)
+    ]
+    is_whole, depth, *_, part = max(found, default=(False, 0, None))
+    return Place(part, "".join(names[1:2]) if is_whole and depth == 0 else names[0])
+
+
+def _in_several_parts(places: Iterable[Place]) -> set[str]:
+    """Return the named clients that have both training tables and others."""
+    kinds = {(part in (None, TRAIN), client.casefold()) for part, client in places}
+    return {client for trains, client in kinds if (not trains, client) in kinds} - {""}
+
+
+def _confirmed(candidates: Places, stems: Stems, notes: list[str]) -> Places:
+    """Decide for each word whether it means a part, or belongs to a client's name."""
+    paired = _in_several_parts(candidates.values())
+    parts = {place.part for place in candidates.values()}
+
+    def decided(file: PurePosixPath, place: Place) -> Place:
+        top, *below = stems[file]
+        # a.csv has no such word, and a_train.csv confirms that of a_test.csv.
+        if place.part is None or place.client.casefold() in paired:
+            return place
+        is_top = _WORDS[place.part].fullmatch(top)
+        # test.csv, test/a.csv and a/test.csv need no confirmation.
+        if place.part == TEST and (is_top or TEST in map(part_of, below)):
+            return place
+        # Nor does val.csv. But dev may be a client, as beside prod.
+        if place.part == VALIDATION and is_top and top.lower() != "dev":
+            return Place(VALIDATION, "")
+        # All tables name a part, as a_train.csv and b_test.csv do.
+        if place.part != VALIDATION and TRAIN in parts and None not in parts:
+            return place
+        # What remains is a name such as test_lab; global_test could be either.
+        _check.that(
+            not (place.part == part_of(top) == TEST and None in parts),
+            f"{file} may be a client or test data. Rename the client, or move the "
+            "table into a directory `test`.",
+        )
+        notes.append(f"{file} is training data, since {top} is read as a name.")
+        return Place(None, top)
+
+    return {file: decided(file, place) for file, place in candidates.items()}
+
+
+def _with_shards(found: Places, stems: Stems, notes: list[str]) -> Places:
+    """Note the merged shards; if a single client would remain, each is a client."""
+    shards = {
+        file: "".join(_SHARD.findall(stem))
+        for file, (*directories, stem) in stems.items()
+        if _SHARD.search(stem) and None not in map(part_of, directories)
+    }
+    if len({c.casefold() for part, c in found.values() if part in (None, TRAIN)}) > 1:
+        if shards:
+            notes.append(f"Merged without their dates or numbers: {listed(shards, 4)}.")
+        return found
+    return found | {
+        file: Place(part, (client + shards[file]).lstrip(".-"))
+        for file, (part, client) in found.items()
+        if file in shards and (client or part != VALIDATION)
+    }
+
+
+def _check_no_whole_table(found: Places, by_column: bool) -> None:
+    """Refuse a/data.csv beside a/train.csv and a/test.csv, whose rows it may repeat."""
+    if by_column or Place(TRAIN, "") in found.values():  # one split for all clients
+        found = {file: place._replace(client="all") for file, place in found.items()}
+    split = _in_several_parts(p for p in found.values() if p.part is not None)
+    for file, (part, client) in found.items():
+        _check.that(
+            part is not None or client.casefold() not in split,
+            f"{file} may repeat the rows of the training and held-out tables beside "
+            "it. Move it out of the directory, or add `_train` to its name if it has "
+            "further training rows.",
+        )
+
+
+def _check_no_folds(found: Places) -> None:
+    """Refuse a cross-validation, where one fold trains on the test rows of another."""
+
+    def folds(parts: Collection[int]) -> dict[str, PurePosixPath]:
+        files = (file for file, place in found.items() if place.part in parts)
+        return {number: file for file in files for number in _FOLD.findall(str(file))}
+
+    held_out = folds([TEST, VALIDATION])
+    files = [file for number, file in folds([TRAIN]).items() if number in held_out]
+    _check.that(
+        len(files) < 2,
+        f"{listed(files, 2)} belong to different folds, so each has the held-out rows "
+        "of another. Keep one fold in the directory, or rename them if they are clients.",
+    )
