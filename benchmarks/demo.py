@@ -43,9 +43,10 @@ def main():
         print("", (out / "tuning.csv").read_text("utf-8"), sep="\n")
     if options.save:
         page = Path(__file__).parent / "results" / "demo.md"
-        lines = (out / "summary.md").read_text("utf-8").splitlines()
+        text = (out / "summary.md").read_text("utf-8")
+        lines = text.replace("(systems.png)", "(demo.png)").splitlines()
         insert(page, "The five systems on digits", lines)
-        shutil.copy(out / "curves.png", page.with_suffix(".png"))
+        shutil.copy(out / "systems.png", page.with_suffix(".png"))
 
 
 if __name__ == "__main__":

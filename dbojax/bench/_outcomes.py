@@ -34,6 +34,8 @@ COSTS = {
 ESTIMATE = "estimated_seconds"  # a further cost, if a link is given
 SCORES = "node_scores"  # in a curve: the main score of each node, on its own test rows
 ROWS = "node_test_rows"  # the number of these rows
+# Columns at the end of a row, so that the others keep their places.
+LAST = _truth.LOWER, statistics.BALANCED, f"mean_model_{statistics.BALANCED}"
 
 
 def usual_score(names: Sequence[str]) -> str:
@@ -81,7 +83,8 @@ class Outcome:
     step_sizes: StepSizes
     trials: list[Trial]  # empty if the step sizes were given or stored
     curves: list[Curve]  # by seed; one that diverged ends there
-    # By seed, the scores before the first step.
+    # By seed, the scores before the first step. Names with `constant_` in front are
+    # those of the best constant prediction.
     untrained: list[dict[str, Any]] = dataclasses.field(default_factory=list)
     # For each trial, the number of its seed as `seed`, and further searched values.
     tried: list[dict[str, Any]] = dataclasses.field(default_factory=list)
@@ -157,6 +160,8 @@ class Entries(NamedTuple):
     kind: str  # "strengths" of features, or "weights" of rows
     columns: Mapping[str, np.ndarray]  # that identify each of them
     places: Sequence[np.ndarray]  # by seed, the number of each entry's feature or row
+    # If the task corrupts labels: for each row, the seeds that trained on a wrong one.
+    replaced: np.ndarray | None = None
 
 
 class Reference(NamedTuple):
@@ -293,5 +298,5 @@ class Tables:
                     names = [n for n in curve if not np.ndim(curve[n][0])]
                     for values in zip(*map(curve.__getitem__, names), strict=True):
                         row = dict(zip(names, values, strict=True))
-                        last = {n: row.pop(n) for n in names if n == _truth.LOWER}
+                        last = {n: row.pop(n) for n in LAST if n in row}
                         yield who | {"seed": seed} | row | dict(comparison.swept) | last

@@ -169,21 +169,18 @@ def main(flags: argparse.Namespace) -> int:
             f"Devices: {jax.device_count()} × {jax.devices()[0].device_kind}.",
             flush=True,
         )
-        if flags.systems:
-            _print_costs(experiments)
-    results = running.run(
-        *experiments,
+    results = running.compare(
+        experiments,
         out=flags.out,
         resume=not flags.fresh,
         progress=True,
         executor=flags.executor,
+        with_reference=True,
         link=flags.link,
+        after_reading=_print_costs if flags.systems and not flags.executor else None,
     )
-    print(results)
     files = ", ".join(n for n in report.FILES if (flags.out.expanduser() / n).exists())
-    print(
-        "", *map(formats.paragraph, [*left_out, f"In {flags.out}: {files}"]), sep="\n"
-    )
+    print(report.as_text(results, [*left_out, f"In {flags.out}: {files}"]))
     return 0
 
 

@@ -159,11 +159,15 @@ class Job:
         """Return the table of the finished rows."""
         e, problems = self.experiment, self.trainers.problems
         outcomes = [row.result for row in self.rows]
+        if with_reference:
+            constants = list(map(problems.constant, seeds_of(e)))
+            outcomes = [_with_constants(each, constants) for each in outcomes]
         references = self._references() if with_reference else []
         remarks, simple = [*self._remarks()], None
         if not all(has_ended for _, has_ended in references):
             remarks.append("The search for a single strength ran out of rounds.")
-        if with_reference and (baseline := problems.family.baseline):
+        is_simple = not problems.family.bilevel and e.model == "linear"
+        if with_reference and not is_simple and (baseline := problems.family.baseline):
             if problems.size <= baselines.LARGEST:
                 with precision(e):
                     scores = tuple(map(problems.baseline, seeds_of(e)))
@@ -358,6 +362,15 @@ class Job:
             yield f"The label {e.label} is read as {kind}."
 
 
+def _with_constants(outcome: Outcome, constants: Sequence[dict[str, float]]) -> Outcome:
+    """Add the scores of each seed's best constant prediction to the untrained ones."""
+    untrained = [
+        own | {statistics.CONSTANT + k: v for k, v in constant.items() if k in own}
+        for own, constant in zip(outcome.untrained, constants, strict=True)
+    ]
+    return dataclasses.replace(outcome, untrained=untrained)
+
+
 def _unmeasured(runs: Sequence[Any]) -> Iterator[str]:
     values = [value for run in runs for value in run.curve.get(_truth.LOSS, ())]
     if count := sum(map(math.isnan, values)):
@@ -367,11 +380,11 @@ def _unmeasured(runs: Sequence[Any]) -> Iterator[str]:
 
 
 def _corruption(recipe: Recipe) -> Iterator[str]:
-    default = recipe.parameters["corruption"].default
-    if share := recipe.keywords.get("corruption", default):
+    if share := recipe.corruption:
         yield (
-            f"The task replaces {100 * share:g} % of the training labels at random; "
-            "`cleaning:corruption=0` keeps yours."
+            f"The task replaces {100 * share:g} % of the training labels at random. "
+            "To rank your own labels, run `--task cleaning:corruption=0` without "
+            "`--systems`."
         )
 
 

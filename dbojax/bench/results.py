@@ -26,17 +26,20 @@ class Results(Tables):
 
     A notebook shows its tables, and ``print`` those of the terminal.
 
-    - The default *goal* is 98 % of the best accuracy or progress, or 90 % of what x
-      gains in the best row's median seed, whichever is harder. That gain counts from a
+    - The default *goal* is the hardest of three scores: 98 % of the best accuracy or
+      progress, 90 % of the gain over the best constant prediction, and 90 % of what x
+      gains. Both gains are those of the best row's median seed. That of x counts from a
       control or, with ``true_scores``, from the first x with its lower level solved.
-      Without either, only the first rule applies. The values of a sweep share one goal,
-      but each has its own best row.
+      There is no default goal if the constant would meet it. The values of a sweep
+      share one goal, but each has its own best row.
+    - The *best constant prediction* is the largest class or the mean target of each
+      seed's test rows. It is unknown for ``few_shot`` and for your own tasks.
     - If a row's mean ends beyond the goal and its median seed does not, *MB to* has the
       cost of the seeds that reach it, and their number. It says "in passing" if no seed
       ends at the goal.
     - A row *still improves* if the last quarter of its runs made over 2 % of their
       progress. If the row beats the score without a learned x, progress counts from
-      that score.
+      that score, and otherwise from the better of its start and the constant.
     - The *simple baseline* is chosen by the validation loss. That of ``coefficients``
       is shown beside a gain, and for your own files. The others pool all nodes' data,
       and are left out if rows × features × classes exceeds 10⁷. In ``cleaning``, a
@@ -45,9 +48,9 @@ class Results(Tables):
       exclude compilation and the network. *Gain* is unrelated to
       ``dbo.optimality(...).gain``.
     - A second table has the score of the tuning, and the chosen step sizes. Notes mark
-      a row that ends no better than its start, to 0.1 %, or than its control. They also
-      mark a search that was cut short, or that gained nothing over its smallest upper
-      step size.
+      a row that ends no better than its start, to 0.1 %, than the constant, or than its
+      control. They also mark a search that was cut short, or that gained nothing over
+      its smallest upper step size.
     - In ``tuning.csv``, ``validation_loss`` holds what ``tuned_by`` names, such as
       ``1 - val_accuracy``. If that is a norm, ``trial_true_loss`` has F.
     """

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import multiprocessing
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any, Literal
@@ -113,8 +113,12 @@ def compare(
     executor: Executor | Literal["ray"] | None = None,
     with_reference: bool = False,
     link: str | None = None,
+    after_reading: Callable[[Sequence[Experiment]], None] | None = None,
 ) -> Results:
-    """Do what `run` does; the papers need no simple baselines."""
+    """Do what `run` does; the papers need no simple baselines.
+
+    ``after_reading`` is called between the report on the data and the first run.
+    """
     _check.that(experiments, "`run` needs an experiment, e.g. `run(*SYSTEMS)`.")
     for experiment in experiments:
         _check.kind(experiment, Experiment, "experiments", "dbojax.bench.Experiment()")
@@ -128,16 +132,19 @@ def compare(
     )
     if executor == "ray":
         spare_accelerators()
-    tables = []
+    tables, printed = [], {""}
     for experiment in experiments:
         if len(tables) == 1 and executor is None:
             _start_workers(tables[0])
         tables.append(list(jobs_of(experiment, executor is None)))
+        for text in (job.trainers.problems.report for job in tables[-1]):
+            if progress and text not in printed:
+                print(text, end="\n\n", flush=True)
+                printed.add(text)
+    if after_reading:
+        after_reading(experiments)
     jobs, store = [job for table in tables for job in table], Store(path)
     rows = [row for job in jobs for row in job.rows]
-    for text in dict.fromkeys(job.trainers.problems.report for job in jobs):
-        if text and progress:
-            print(text, end="\n\n", flush=True)
     is_tuned = any(plan.is_tuned for job in jobs for plan in job.plans.values())
     names = report.names(any(each.sweep for each in experiments), is_tuned)
     with contextlib.ExitStack() as stack:

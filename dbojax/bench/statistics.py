@@ -2,7 +2,8 @@
 
 No seed leaves a statistic. A run *diverged* if its scores are not finite; it counts
 with the score of the untrained model. A run *collapsed* if it ends no better than that
-model, within 2 % of its loss or of its error rate.
+model or the best constant prediction, within 2 % of their loss or error rate. With a
+rare class, a run that gains in balanced accuracy has not collapsed.
 """
 
 from __future__ import annotations
@@ -34,9 +35,11 @@ __all__ = [
 
 # In `Outcome.untrained`, before a score: its value at the first x, with y solved.
 SOLVED = "solved_"
+CONSTANT = "constant_"  # likewise: its value for the best constant prediction
+ACCURACY, BALANCED, MSE = "test_accuracy", "test_balanced_accuracy", "test_mse"
 
 _MARGIN = 0.02
-_MARGIN_OF_X = 0.1  # the share of the gain of x that the default goal may lack
+_MARGIN_OF_GAIN = 0.1  # the share of a gain that the default goal may lack
 _MAXIMIZED = re.compile(r"(^|_)(acc|accuracy|auc|f1|precision|r2|recall|recovery)$")
 # The untrained model would look converged in these, or hide a failed solve.
 _UNREPLACED = *_truth.NAMES, _truth.LOWER, "consensus_x", "consensus_y"
@@ -106,6 +109,38 @@ def untrained(outcome: _Outcome, score: str) -> np.ndarray:
     return np.full(len(outcome.curves), worst)
 
 
+def constant(outcome: _Outcome, score: str) -> np.ndarray | None:
+    """Return each seed's score of the best constant prediction, if it is known."""
+    is_known = outcome.untrained and CONSTANT + score in outcome.untrained[0]
+    return untrained(outcome, CONSTANT + score) if is_known else None
+
+
+def beats_constant(outcome: _Outcome, score: str, value: float) -> bool:
+    """Return whether a value beats the constant's mean beyond rounding, if known."""
+    level = constant(outcome, score)
+    return level is None or bool(
+        sign(outcome, score) * (value - level.mean()) > 1e-6 * level.mean()
+    )
+
+
+def without_learning(outcome: _Outcome, score: str) -> np.ndarray:
+    """Return each seed's better score of the untrained model and the best constant."""
+    start, level = untrained(outcome, score), constant(outcome, score)
+    better = np.maximum if sign(outcome, score) > 0 else np.minimum
+    return start if level is None else better(start, level)
+
+
+def has_r2(outcome: _Outcome, score: str) -> bool:
+    """Return whether a score is the squared error on test targets that vary."""
+    variances = constant(outcome, score)
+    return score == MSE and variances is not None and bool(variances.all())
+
+
+def r2(outcome: _Outcome, errors: np.ndarray) -> np.ndarray:
+    """Return R² for mean squared errors, whose last axis has an outcome's seeds."""
+    return 1 - errors / untrained(outcome, CONSTANT + MSE)
+
+
 def diverged(outcome: _Outcome, score: str = "validation_loss") -> np.ndarray:
     """Return for each seed whether this score or the validation loss is not finite."""
     ends = [
@@ -116,11 +151,17 @@ def diverged(outcome: _Outcome, score: str = "validation_loss") -> np.ndarray:
 
 def collapsed(outcome: _Outcome, score: str) -> np.ndarray:
     """Return for each seed whether it stayed finite, and did not learn."""
-    start = untrained(outcome, score)
-    room = 1 - start if is_percent(score) else np.abs(start)
-    with np.errstate(invalid="ignore"):  # of an unknown start
-        progress = sign(outcome, score) * (final(outcome, score) - start)
-    return (progress <= _MARGIN * room) & np.isfinite(start) & ~diverged(outcome, score)
+
+    def stays(name: str, start: np.ndarray) -> np.ndarray:
+        room = 1 - start if is_percent(name) else np.abs(start)
+        with np.errstate(invalid="ignore"):  # of an unknown start
+            progress = sign(outcome, name) * (final(outcome, name) - start)
+        return (progress <= _MARGIN * room) & np.isfinite(start)
+
+    found = stays(score, without_learning(outcome, score)) & ~diverged(outcome, score)
+    if score == ACCURACY and (chance := constant(outcome, BALANCED)) is not None:
+        found &= stays(BALANCED, chance)
+    return found
 
 
 def final(outcome: _Outcome, score: str, last: int = 1) -> np.ndarray:
@@ -153,12 +194,12 @@ def still_improves(
 ) -> bool:
     """Return whether the last quarter of the runs made over 2 % of their progress.
 
-    Progress counts from `without_x`, or else from the untrained model. The mean score
+    Progress counts from `without_x`, or else from `without_learning`. The mean score
     and the validation loss must both show it, since test scores jitter.
     """
 
     def does(name: str, share: float, start: np.ndarray | None = None) -> bool:
-        start = untrained(outcome, name) if start is None else start
+        start = without_learning(outcome, name) if start is None else start
         means = sign(outcome, name) * over_time(outcome, name).mean(1)
         progress = means[-1] - sign(outcome, name) * start.mean()
         late = means[-1] - means[-1 - len(means) // 4]
@@ -198,6 +239,20 @@ def cost_to(
     arrived = sign(outcome, score) * (outcome.column(score) - target) >= 0
     broken = diverged(outcome, score) | collapsed(outcome, score)
     return np.where(arrived & ~broken[None], outcome.column(cost), math.inf).min(0)
+
+
+def counted_costs(
+    outcome: _Outcome, score: str, target: float, cost: str = "total_megabytes"
+) -> np.ndarray:
+    """Return the seeds' `cost_to` whose median a table shows; none stands for "never".
+
+    If the median seed misses a target at which the mean ends, the other seeds count.
+    """
+    costs = cost_to(outcome, score, target, cost)
+    if math.isfinite(median(costs)):
+        return costs
+    is_beyond = sign(outcome, score) * (final(outcome, score).mean() - target) >= 0
+    return costs[np.isfinite(costs) & is_beyond]
 
 
 def median(values: np.ndarray) -> float:
@@ -252,17 +307,22 @@ def best(table: Sequence[_Outcome], score: str) -> _Outcome:
 
 
 def default_goal(table: Sequence[_Outcome], score: str) -> float | None:
-    """Return `near_best`, or 90 % of what x gains in the best row if that is harder.
+    """Return the hardest of `near_best` and two shares of the best row's gains.
 
-    The gain is that of the median seed, whose cost the tables show.
+    These are 90 % of what x gains, and 90 % of the gain over the best constant
+    prediction. Both are those of the median seed, whose cost the tables show. There is
+    no goal if the constant would meet it.
     """
     goal, winner = near_best(table, score), best(table, score)
-    start = without_x(winner, table, score)
-    if goal is None or start is None:
-        return goal
+    if goal is None:
+        return None
     end = median(final(winner, score))
-    with_x = end + _MARGIN_OF_X * (median(start) - end)
-    return max(goal, with_x, key=lambda each: sign(winner, score) * each)
+    starts = without_x(winner, table, score), constant(winner, score)
+    shares = [
+        end + _MARGIN_OF_GAIN * (median(s) - end) for s in starts if s is not None
+    ]
+    goal = max([goal, *shares], key=lambda each: sign(winner, score) * each)
+    return goal if beats_constant(winner, score, goal) else None
 
 
 def failures(outcome: _Outcome, score: str) -> str:

@@ -188,5 +188,5 @@ def _check_no_folds(found: Places) -> None:
     _check.that(
         len(files) < 2,
         f"{listed(files, 2)} belong to different folds, so each has the held-out rows "
-        "of another. Keep one fold in the directory, or rename them if they are clients.",
+        "of another. Keep one fold in the directory; rename any that are clients.",
     )

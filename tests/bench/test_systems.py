@@ -1,16 +1,19 @@
 """The five systems on a user's table, and the simple baselines of their tasks."""
 
+import re
+
 import numpy as np
 import pandas as pd
 import pytest
 from sklearn.linear_model import LogisticRegression, Ridge
 
 from dbojax import bench, cli
-from dbojax.bench import _systems, presets
+from dbojax.bench import _systems, presets, report
+from dbojax.bench._outcomes import Reference
 from dbojax.bench.registry import baselines
 from dbojax.bench.registry.entries import entries_of
 from dbojax.bench.registry.problems import Problems
-from dbojax.bench.report import tables
+from dbojax.bench.report import page, tables
 from dbojax.bench.results import Comparison
 from dbojax.tasks.classification import _pooled
 from tests.bench import toys
@@ -52,20 +55,62 @@ def test_options_reach_the_pairs_that_take_them(table):
     assert sentence.startswith("(FG)²U+ is left out")
 
 
-def test_the_figure_has_the_bytes_and_the_scores_of_each_pair():
-    def compared(pair, end, megabytes):
-        dense = toys.outcome(pair.dense, [0.5, 0.6], megabytes=megabytes)
-        rows = [dense, toys.outcome(pair.plus, [0.5, end])]
-        return Comparison(bench.Experiment(), "", "", rows)
+def compared(pair, plus, dense, megabytes=17.2, **options):
+    rows = [
+        toys.outcome(pair.dense, *dense, megabytes=megabytes, **options),
+        toys.outcome(pair.plus, *plus, **options),
+    ]
+    task = presets.SYSTEMS[presets.PAIRS.index(pair)]
+    simple = Reference("line", (0.5, 0.5, 0.8))
+    return Comparison(task, "t.csv", "", rows, goal=0.8, _baseline=simple)
 
-    pairs = list(map(compared, presets.PAIRS, (0.7, 0.9), (17.2, 0.5)))
-    axes = bench.Results(pairs, {}).figure("systems").axes
-    titles = [ax.get_legend().get_title().get_text() for ax in axes]
-    assert titles == ["17 × fewer bytes", "2 × more bytes"]
-    assert axes[1].get_legend_handles_labels()[1] == ["EF-SOBA+: 90 %", "SOBA: 60 %"]
-    assert axes[0].get_ylim()[1] > 90
+
+def summary(results):
+    lines = str(results).splitlines()[-6:]
+    assert max(map(len, lines)) <= 100
+    return [re.split(r"  +", line.strip()) for line in lines[1:]]
+
+
+LATE, EARLY, NEVER = [[0.5, 0.9]] * 3, [[0.9, 0.9]] * 3, [[0.5, 0.6]] * 3
+UNEVEN = [[0.5, 0.76], [0.5, 0.76], [0.5, 1.0]]
+PLUS, DENSE = (LATE, UNEVEN, LATE, NEVER, NEVER), (EARLY, LATE, NEVER, LATE, NEVER)
+RESULTS = bench.Results(list(map(compared, presets.PAIRS, PLUS, DENSE)), {})
+
+
+def test_the_summary_ends_the_terminal_and_opens_the_files():
+    rows = summary(RESULTS)
+    assert rows[0] == ["C²DFB+", "cleaning", "90.0", "90.0", "60.0", "17 ×", "8.6 ×"]
+    assert [r[-1] for r in rows[1:]] == ["*17 ×", 'only "+"', "only dense", "both miss"]
+    html = page.render(RESULTS, "", b"png")
+    for text in report.as_markdown(RESULTS), RESULTS.to_latex(), html:
+        assert text.index("both miss") < text.index("Task cleaning")
+    assert html.index("base64,cG5n") < html.index("<form>")
+    assert "to the goal" not in str(bench.Results(RESULTS.comparisons[:1] * 2, {}))
+
+
+def test_the_figure_has_the_numbers_of_the_summary():
+    first, second = bench.Results(RESULTS.comparisons[:2], {}).figure("systems").axes
+    title = first.get_legend().get_title().get_text()
+    assert title == "saving in equal steps: 17 ×\nto the goal: 8.6 ×"
+    lines, labels = second.get_legend_handles_labels()
+    assert labels == ["EF-SOBA+: 84.0", "SOBA: 90.0", "simple baseline: 60.0"]
+    assert [line.get_ydata()[-1] for line in lines] == pytest.approx([84, 90, 60])
+    assert first.get_ylim()[1] > 100
     with pytest.raises(ValueError, match="not those of the five systems"):
-        bench.Results(pairs[:1], {}).figure("systems")
+        bench.Results(RESULTS.comparisons[:1], {}).figure("systems")
+
+
+def test_a_regression_shows_r2_and_one_power_of_ten():
+    errors = [[0.9e9], [1.0e9], [1.1e9]], [[7e8], [8e8], [9e8]]
+    options = {"score": "test_mse", "start": 5e9, "constant": 4e9}
+    found = [compared(pair, *errors, **options) for pair in presets.PAIRS[::4]]
+    rows = summary(bench.Results(found, {}))
+    assert rows[3] == ["(FG)²U+", "not run"]
+    assert rows[4][:4] == ["CD-Adam+", "regression", "75.0", "80.0"]
+    columns = {name: own for name, *own in zip(*tables.cells(found[1]), strict=True)}
+    assert columns["test MSE (1e9)"] == ["0.80 ± 0.10", "1.00 ± 0.10"]
+    assert columns["test R² (%)"] == ["80.0 ± 2.5", "75.0 ± 2.5"]
+    assert tables.caption(found[1]).startswith("Task regression with")
 
 
 @pytest.mark.parametrize("label", ["kind", "price"])
@@ -81,6 +126,8 @@ def test_linear_baselines_equal_those_of_scikit_learn(task, label, table, monkey
     errors = model.fit(inputs, labels).predict(test.inputs) - np.asarray(test.labels)
     wanted = np.mean(errors == 0 if label == "kind" else errors**2)
     assert problems.baseline(0) == pytest.approx(wanted, rel=2e-3)
+    if label == "price":
+        assert problems.constant(0) == {"test_mse": pytest.approx(test.labels.var())}
 
 
 def test_distillation_learns_on_a_table_beside_its_baseline(table, monkeypatch):
@@ -108,6 +155,8 @@ def test_the_command_reports_on_a_regression(table, tmp_path, capsys):
     assert cli.main(["bench", "--systems", *flags.split(), *paths]) == 0
     printed = capsys.readouterr().out
     assert "(FG)²U+ is left out" in printed
+    assert printed.index("price: label") < printed.index("Timing the first steps")
     assert "This may take" in printed
+    assert printed.splitlines()[-1].split()[:2] == ["CD-Adam+", "regression"]
     assert (out / "systems.png").exists()
     assert pd.read_csv(out / "results.csv").method.nunique() == 8

@@ -41,7 +41,15 @@ def experiment(**changes):
     return Experiment(**fields | changes)
 
 
-def outcome(name, *runs, score="test_accuracy", start=0.1, megabytes=1.0, **fields):
+def outcome(
+    name,
+    *runs,
+    score="test_accuracy",
+    start=0.1,
+    megabytes=1.0,
+    constant=None,
+    **fields,
+):
     """Each run lists its scores; each one costs `megabytes` in both directions."""
     names = score, f"mean_model_{score}"
 
@@ -52,5 +60,7 @@ def outcome(name, *runs, score="test_accuracy", start=0.1, megabytes=1.0, **fiel
         return costs | {"validation_loss": losses} | {name: [*values] for name in names}
 
     untrained = [{"validation_loss": 2.0} | dict.fromkeys(names, start)] * len(runs)
+    if constant is not None:
+        untrained = [own | {f"constant_{score}": constant} for own in untrained]
     control, curves = name.startswith("frozen "), list(map(curve, runs))
     return Outcome(name, name, control, (0.1, 0.5), [], curves, untrained, **fields)

@@ -15,6 +15,7 @@ from dbojax.bench.experiment import Experiment, seeds_of
 from dbojax.bench.registry.problems import Problems
 from dbojax.data import _scaling
 from dbojax.data._source import origin_of
+from dbojax.tasks.classification import _corrupted
 
 
 def entries(problems: Problems, seeds: range) -> Entries | None:
@@ -38,7 +39,13 @@ def entries(problems: Problems, seeds: range) -> Entries | None:
     labels = source.train.labels
     labels = np.array(source.classes, object)[labels] if source.classes else labels
     columns |= {"line": origin.lines[rows], "label": labels}
-    return Entries(kind, columns, [problems.split(seed)[0] for seed in seeds])
+    places, replaced = [problems.split(seed)[0] for seed in seeds], None
+    if share := problems.recipe.corruption:
+        replaced = np.zeros(len(labels), int)
+        for seed, own in zip(seeds, places, strict=True):
+            train = problems._shards(seed).train
+            replaced[own] += _corrupted(train, len(source.classes), share, seed)[1]
+    return Entries(kind, columns, places, replaced)
 
 
 def _short(files: Sequence[Path]) -> np.ndarray:

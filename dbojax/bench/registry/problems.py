@@ -23,7 +23,9 @@ from dbojax.bench.engine.instances import Instance, Objectives
 from dbojax.bench.engine.stacking import on_one_device
 from dbojax.bench.experiment import NODES, Experiment
 from dbojax.bench.registry import clients, components, datasets, reference
+from dbojax.bench.registry.labels import constant_scores, with_balanced_accuracy
 from dbojax.bench.registry.tasks import MODELS, TASKS, Family
+from dbojax.bench.statistics import MSE
 from dbojax.data import Dataset, Shards, _holdout
 from dbojax.data.datasets import split_rows
 from dbojax.solver import _truth
@@ -69,6 +71,11 @@ class Recipe(NamedTuple):
     def takes_model(self) -> bool:
         """True if the function gets the experiment's model."""
         return bool({"backbone", "model"} & self.parameters.keys())
+
+    @property
+    def corruption(self) -> float:
+        """The share of the training labels that a cleaning task replaces."""
+        return self.keywords.get("corruption", self.parameters["corruption"].default)
 
     @property
     def known(self) -> list[str]:
@@ -204,6 +211,7 @@ class Problems:
         self._baselines: dict[int, float] = {}
         self._objectives = weakref.WeakValueDictionary[Any, Objectives]()
         n = self.instance(0).task.n
+        self._has_constant = self._predicts_labels(self.instance(0).task)
         _check.that(
             n == self.nodes or e.nodes == NODES,
             f"The task {self.recipe.name} has {n} nodes, and `nodes` is {e.nodes}.",
@@ -289,6 +297,15 @@ class Problems:
             self._baselines[seed] = baseline.score(task, self._shards(seed))
         return self._baselines[seed]
 
+    def constant(self, seed: int) -> dict[str, float]:
+        """Return the scores of the best constant prediction for a seed's test rows."""
+        if not self._has_constant:
+            return {}
+        labels = (
+            self.test.labels if self.test else self.train.labels[self.split(seed)[2]]
+        )
+        return constant_scores(labels, self.train.num_classes)
+
     def release(self) -> None:
         """Drop the tasks, which can be built again."""
         self._instances.clear()
@@ -370,6 +387,8 @@ class Problems:
         held = set(map(id, jax.tree.leaves((task.batch, task.test))))
         arrays = (leaf for leaf in jax.tree.leaves(shards) if hasattr(leaf, "shape"))
         self.used_data |= any(id(array) in held for array in arrays)
+        if self._predicts_labels(task):
+            task = with_balanced_accuracy(task, self.train)
         if self.clients:
             task = clients.scored(task, self._source)
         labels = None
@@ -379,6 +398,11 @@ class Problems:
             if self.family.model_in_y:
                 labels = None, {"backbone": backbone.x, "head": backbone.y}
         return task, labels
+
+    def _predicts_labels(self, task: Task) -> bool:
+        """Return whether a task of ours scores its predictions for the test rows."""
+        has_rows = self.recipe.takes_data and not self.family.by_class
+        return self.recipe.is_ours and has_rows and task.main_score in (None, MSE)
 
     def _classes(self, seed: int) -> data.episodes.Classes:
         _check.that(

@@ -94,6 +94,7 @@ TASKS = {
         methods=("cd_adam", "amsgrad"),
         fractions=(0.7, 0.1, 0.2),  # validation data serve tuning alone
         network=lambda x, y: (y["backbone"], y["head"]),
+        baseline=baselines.ALL_ROWS,
     ),
     "logistic": Family(
         logistic.nonconvex_logistic, bilevel=False, methods=("cd_adam", "amsgrad")

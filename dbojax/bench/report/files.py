@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from dbojax._helpers import _check, _text
 from dbojax.bench import _predictor, experiment_files
-from dbojax.bench._outcomes import Comparison, Tables
+from dbojax.bench._outcomes import LAST, Comparison, Tables
 from dbojax.bench.directory import Directory
 from dbojax.bench.report import (
     choices,
@@ -51,13 +51,17 @@ def names(swept: bool, tuned: bool) -> list[str]:
 def write(results: Tables, out: Directory) -> None:
     """Write tables, figures, the HTML report and the experiments that repeat them."""
     experiments = [group[0].sweep or group[0].experiment for group in results.groups()]
+    drawn = savings.figure(results)
+    systems = figures.files(drawn, savings.NAME) if drawn else {}
+    png = systems.get(f"{savings.NAME}.png", b"")
     contents: dict[str, str | bytes] = {
+        **systems,
         "results.csv": _csv(results.rows(), []),
         stored.STARTS: _csv(stored.starts_of(results), []),
         "tuning.csv": _csv(_trials(results), _TRIED),
         "summary.md": as_markdown(results),
         "summary.tex": as_latex(results),
-        "report.html": page.render(results, footer(results.environment)),
+        "report.html": page.render(results, footer(results.environment), png),
         "experiment.toml": experiment_files.dumps(experiments, results.environment),
     }
     if entries := list(learned.rows(results.comparisons)):
@@ -67,8 +71,6 @@ def write(results: Tables, out: Directory) -> None:
     for name in _FIGURES:
         if panels := figures.panels(results, name):
             contents |= figures.files(figures.sheet(panels), name)
-    if drawn := savings.figure(results):
-        contents |= figures.files(drawn, savings.NAME)
     for name in FILES:
         if name in contents:
             out.write(name, contents[name])
@@ -79,7 +81,7 @@ def write(results: Tables, out: Directory) -> None:
 _TRIED = ["experiment", "method", "upper_step", "lower_step", "validation_loss"]
 # What the column `validation_loss` holds, and F where that is the norm of its gradient.
 _HOLDS, _LOSS = "tuned_by", "trial_true_loss"
-_LAST = _truth.LOWER, _HOLDS, _LOSS
+_LAST = *LAST, _HOLDS, _LOSS
 
 
 def _trials(results: Tables) -> Iterable[dict[str, Any]]:
@@ -115,26 +117,37 @@ def figure(results: Tables, name: str) -> Any:
     return figures.sheet(panels)
 
 
-def as_text(results: Tables) -> str:
-    """Return all tables for the terminal, and the number of runs."""
-    parts = []
+def as_text(results: Tables, remarks: Sequence[str] = ()) -> str:
+    """Return the tables for the terminal, the number of runs, and last any summary.
+
+    With a summary, the tables of the tuning, the nodes and x are left to the files.
+    """
+
+    def written(caption: str, cells: tables.Cells) -> str:
+        return f"{formats.paragraph(caption)}\n{formats.as_text(cells)}"
+
+    parts, summary = [], savings.captioned(results)
     for group in results.groups():
-        caption = formats.paragraph(_captioned(group))
-        parts.append(
-            f"{caption}\n{formats.as_text(tables.briefly(tables.cells(*group)))}"
-        )
-        for caption, cells in page.details(group):
-            parts.append(f"{formats.paragraph(caption)}\n{formats.as_text(cells)}")
+        parts.append(written(_captioned(group), tables.briefly(tables.cells(*group))))
+        if not summary:
+            parts += (written(caption, cells) for caption, cells in page.details(group))
     counts = f"Runs: {results.computed} computed, {results.reused} reused."
-    legend = formats.paragraph(tables.legends(results.groups(), brief=True))
-    return "\n\n".join(
-        [*parts, legend, formats.paragraph(f"{counts} {footer(results.environment)}")]
-    )
+    legend = tables.legends(results.groups(), brief=True)
+    texts = legend, f"{counts} {footer(results.environment)}", *remarks
+    parts += map(formats.paragraph, texts)
+    return "\n\n".join(parts + [written(caption, cells) for caption, cells in summary])
 
 
 def as_markdown(results: Tables) -> str:
     """Return all tables in Markdown."""
     parts = []
+    for caption, cells in savings.captioned(results):
+        parts += [
+            "## Summary",
+            formats.in_markdown(caption),
+            formats.as_markdown(cells),
+        ]
+        parts.append(f"![{savings.DESCRIPTION}]({savings.NAME}.png)")
     for group in results.groups():
         texts = group[0].heading, tables.caption(*group)
         heading, caption = map(formats.in_markdown, texts)
@@ -147,12 +160,13 @@ def as_markdown(results: Tables) -> str:
 
 def as_html(results: Tables) -> str:
     """Return all tables for a notebook."""
-    return "\n".join(page.section(group, False) for group in results.groups())
+    sections = (page.section(group, False) for group in results.groups())
+    return page.summary(results) + "\n".join(sections)
 
 
 def as_latex(results: Tables) -> str:
     """Return all tables in LaTeX, with their definitions in the captions."""
-    captioned = []
+    captioned = savings.captioned(results)
     for group in results.groups():
         caption = f"{_captioned(group)} {tables.legend(*group, brief=True)}"
         captioned += (caption, tables.cells(*group)), *choices.captioned(group)

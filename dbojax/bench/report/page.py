@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import html
 import importlib.resources
 import json
@@ -13,16 +14,25 @@ import numpy as np
 
 from dbojax.bench import statistics
 from dbojax.bench._outcomes import Comparison, Outcome, Tables, costs_of, from_start
-from dbojax.bench.report import choices, clients, colors, formats, learned, tables
+from dbojax.bench.report import (
+    choices,
+    clients,
+    colors,
+    formats,
+    learned,
+    savings,
+    tables,
+)
 
 
-def render(results: Tables, footer: str) -> str:
+def render(results: Tables, footer: str, png: bytes = b"") -> str:
     """Return the page. Its script draws the curves from the embedded numbers."""
     costs = {k: v for each in results.comparisons for k, v in costs_of(each).items()}
     numbers = colors.of_results(results.comparisons)
     curves = [_numbers(each, numbers) for each in results.comparisons]
     data = {"costs": costs, "comparisons": curves}
     parts = {
+        "summary": summary(results, png),
         "sections": "\n".join(section(group, True) for group in results.groups()),
         "footer": html.escape(footer),
         # "</script>" in a label would end the element.
@@ -30,6 +40,17 @@ def render(results: Tables, footer: str) -> str:
     }
     template = importlib.resources.files("dbojax.bench.report").joinpath("page.html")
     return re.sub(r"{{(\w+)}}", lambda m: parts[m[1]], template.read_text("utf-8"))
+
+
+def summary(results: Tables, png: bytes = b"") -> str:
+    """Return the summary of the systems, if there is one, and their figure ``png``."""
+    source = f"data:image/png;base64,{base64.b64encode(png).decode()}"
+    image = f'<img src="{source}" alt="{savings.DESCRIPTION}">' if png else ""
+    return "".join(
+        f"<section><h2>Summary</h2>\n<p>{html.escape(caption)}</p>\n"
+        f"{formats.as_html(cells)}{image}</section>\n"
+        for caption, cells in savings.captioned(results)
+    )
 
 
 def section(group: Sequence[Comparison], with_figures: bool) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -14,6 +15,8 @@ from dbojax.solver import _truth
 Cells = list[list[str]]  # the header, then one row for each method
 
 NOTES = "notes"  # the last column, if a row has any
+R2 = "test R² (%)"
+_BALANCED = "balanced (%)"
 # Columns that the terminal and LaTeX leave out.
 _DETAILS = "mean model", "MB per link", "seconds", "step sizes", "tuning runs"
 _PASSING = "in passing"
@@ -26,6 +29,8 @@ def caption(*comparisons: Comparison) -> str:
     first = comparisons[0]
     e = first.experiment
     given = {k: v for k, v in e.as_dict().items() if k not in first.swept}
+    if "task" in given:
+        given["task"] = task_of(first)
     if any(each.experiment.nodes != e.nodes for each in comparisons):
         given.pop("nodes", None)  # natural clients set their own number
     keywords = {
@@ -67,6 +72,10 @@ def caption(*comparisons: Comparison) -> str:
     if first.outcomes[0].untrained and len(starts) == 1:
         start = statistics.shown(starts.pop(), first.score)
         remarks[f"The untrained model scores {start}."] = None
+    levels = (statistics.constant(c.outcomes[0], c.score) for c in comparisons)
+    if len(means := {each.mean() for each in levels if each is not None}) == 1:
+        level = statistics.shown(means.pop(), first.score)
+        remarks[f"The best constant prediction scores {level}."] = None
     rows = (o for c in comparisons for o in c.outcomes if _truth.LOSS in c.scores)
     losses = {statistics.spread(statistics.untrained(o, _truth.LOSS)) for o in rows}
     if len(losses) == 1 and not losses & {"nan", "inf"}:
@@ -77,6 +86,14 @@ def caption(*comparisons: Comparison) -> str:
         scores = statistics.shown(np.array(reference.scores), first.score)
         remarks[f"{name} scores {scores}."] = None
     return " ".join([f"{text[0].upper()}{text[1:]}.", *remarks])
+
+
+def task_of(comparison: Comparison) -> str:
+    """Return the task for a caption; ``classification`` also fits a real target."""
+    task = comparison.experiment.as_dict()["task"]
+    if comparison.score == statistics.MSE:
+        return re.sub(r"^classification(?=:|$)", "regression", task)
+    return task
 
 
 def _reference(comparison: Comparison) -> Reference | None:
@@ -116,6 +133,9 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
     parts = {
         f"Scores are those of the nodes' own models at the end{over}; {better} is "
         "better.": True,
+        "R²: 1 - MSE / the variance of the test targets; higher is better.": R2
+        in header,
+        "Balanced: the mean of the classes' test accuracies.": _BALANCED in header,
         "Gain: over the same method with x frozen; positive is better.": "gain"
         in header,
         "Vs. best: the difference from the best row, seed by seed; negative is "
@@ -141,7 +161,7 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
             "seconds" in header and any(each.shared for each in comparisons)
         ),
         "A diverged seed counts as the untrained model; a collapsed one ended no "
-        "better than that.": broken,
+        "better than that, or than a constant prediction.": broken,
         "If seeds collapse, raise `--steps`: x may stay near its start until y has "
         "converged. For a method with step sizes, also try `--tune auto`.": any(
             statistics.collapsed(outcome, score).all() and not outcome.control
@@ -153,17 +173,16 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
 
 def _cost_to(outcome: Outcome, score: str, target: float, column: str) -> str:
     """Write the median cost; a row that ends beyond the target has one in any case."""
-    costs = statistics.cost_to(outcome, score, target, column)
-    if math.isfinite(cost := statistics.median(costs)):
-        beyond = statistics.sign(outcome, score) * (
-            statistics.final(outcome, score) - target
-        )
-        return statistics.number(cost) + f" ({_PASSING})" * bool((beyond < 0).all())
-    finite, end = costs[costs < math.inf], statistics.final(outcome, score).mean()
-    if not len(finite) or statistics.sign(outcome, score) * (end - target) < 0:
+    costs = statistics.counted_costs(outcome, score, target, column)
+    if not costs.size:
         return "never"
-    cost = statistics.number(statistics.median(finite))
-    return f"{cost} ({len(finite)} of {len(costs)} seeds)"
+    cost = statistics.number(statistics.median(costs))
+    if len(costs) < len(outcome.curves):
+        return f"{cost} ({len(costs)} of {len(outcome.curves)} seeds)"
+    beyond = statistics.sign(outcome, score) * (
+        statistics.final(outcome, score) - target
+    )
+    return cost + f" ({_PASSING})" * bool((beyond < 0).all())
 
 
 def cells(*comparisons: Comparison) -> Cells:
@@ -222,6 +241,30 @@ def scale_of(score: str) -> int:
     return 100 if statistics.is_percent(score) else 1
 
 
+def _unit(comparison: Comparison) -> tuple[float, str]:
+    """Return the factor and the header of the main score's columns.
+
+    Very large or small squared errors share the power of ten of the target's variance.
+    """
+    score, outcome = comparison.score, comparison.outcomes[0]
+    if statistics.has_r2(outcome, score):
+        variance = statistics.without_learning(outcome, score).mean()
+        if not -3 < (power := math.floor(math.log10(variance))) < 5:
+            return 10.0**-power, f"{score_title(score)} (1e{power})"
+    return scale_of(score), score_title(score)
+
+
+def _second_score(outcome: Outcome, score: str) -> dict[str, str]:
+    """Write R² for a regression, and the balanced accuracy if a class is rare."""
+    if statistics.has_r2(outcome, score):
+        values = statistics.r2(outcome, statistics.final(outcome, score))
+        return {R2: statistics.spread(100 * values)}
+    if statistics.constant(outcome, statistics.BALANCED) is not None:
+        values = statistics.final(outcome, statistics.BALANCED)
+        return {_BALANCED: statistics.spread(100 * values)}
+    return {}
+
+
 def _true(outcome: Outcome, name: str) -> str:
     if name not in outcome.curves[0]:
         return ""
@@ -236,11 +279,15 @@ def step_sizes(outcome: Outcome) -> str:
 
 
 def _no_progress(outcome: Outcome, main: str) -> str:
-    """Name a score in whose mean the row ends no better than it starts, to 0.1 %."""
+    """Name a score whose mean ends no better than a constant, or than it starts."""
     upper, lower = outcome.step_sizes  # a single-level method has only the second
     moves_x = not outcome.control and bool(upper or not lower)
     names = [_truth.LOSS] * (moves_x and _truth.LOSS in outcome.curves[0])
     names += [outcome._search.score] if outcome._search else []
+    if not statistics.beats_constant(
+        outcome, main, statistics.final(outcome, main).mean()
+    ):
+        return f"ends no better than a constant prediction in {main.replace('_', ' ')}"
     for name in [*names, main] if outcome.untrained else ():
         start = statistics.untrained(outcome, name).mean()
         gain = statistics.sign(outcome, name) * (
@@ -260,7 +307,7 @@ def _paired(comparison: Comparison, outcome: Outcome) -> str:
     )
     if len(comparison.outcomes) == 1 or statistics.diverged(outcome, score).all():
         return ""
-    differences = scale_of(score) * statistics.gain(outcome, best, score)
+    differences = _unit(comparison)[0] * statistics.gain(outcome, best, score)
     return "best" if outcome is best else statistics.spread(differences, signed=True)
 
 
@@ -278,7 +325,7 @@ def _work(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
 
 def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
     score, target = comparison.score, comparison.target
-    scale, number = scale_of(score), statistics.number
+    (scale, title), number = _unit(comparison), statistics.number
     ends, lost = statistics.final(outcome, score), statistics.diverged(outcome, score)
     worst = (
         "diverged" if lost.any() else number(scale * statistics.worst(outcome, score))
@@ -287,12 +334,11 @@ def _row(comparison: Comparison, outcome: Outcome) -> dict[str, str]:
     controls = [o for o in comparison.outcomes if o.name == f"frozen {outcome.name}"]
     gains = [scale * statistics.gain(outcome, control, score) for control in controls]
     row = {
-        score_title(score): "diverged"
-        if lost.all()
-        else statistics.spread(scale * ends),
+        title: "diverged" if lost.all() else statistics.spread(scale * ends),
         "worst seed": worst * (len(ends) > 1),
         "mean model": number(of_mean.mean()) * (not lost.all()),
         "gain": "".join(statistics.spread(gain, signed=True) for gain in gains),
+        **_second_score(outcome, score),
         **{score_title(n): _true(outcome, n) for n in _truth.NAMES if n != score},
         "MB": number(statistics.spent(outcome)),
     }
