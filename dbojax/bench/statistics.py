@@ -255,6 +255,11 @@ def counted_costs(
     return costs[np.isfinite(costs) & is_beyond]
 
 
+def ends_short(outcome: _Outcome, score: str, target: float) -> bool:
+    """Return whether no seed ends at a target, although some may have passed it."""
+    return bool((sign(outcome, score) * (final(outcome, score) - target) < 0).all())
+
+
 def median(values: np.ndarray) -> float:
     """Return the value of the median seed."""
     return float(np.median(values))

@@ -81,6 +81,8 @@ def test_the_summary_ends_the_terminal_and_opens_the_files():
     rows = summary(RESULTS)
     assert rows[0] == ["C²DFB+", "cleaning", "90.0", "90.0", "60.0", "17 ×", "8.6 ×"]
     assert [r[-1] for r in rows[1:]] == ["*17 ×", 'only "+"', "only dense", "both miss"]
+    passing = [compared(pair, [[0.9, 0.7]] * 3, LATE) for pair in presets.PAIRS]
+    assert summary(bench.Results(passing, {}))[0][-1] == "*34 ×"
     html = page.render(RESULTS, "", b"png")
     for text in report.as_markdown(RESULTS), RESULTS.to_latex(), html:
         assert text.index("both miss") < text.index("Task cleaning")

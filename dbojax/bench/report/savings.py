@@ -107,7 +107,7 @@ def _caption(systems: list[_System]) -> Iterator[str]:
         "whole runs, or until the median seed reaches the goal of the system's table."
     )
     if any("*" in _to_goal(each) for each in systems):
-        yield "*: of the seeds that reach the goal, since the median one does not."
+        yield "*: the goal is reached only by some seeds, or only in passing."
     for each in systems:
         for runs in each.plus, each.dense:
             if failures := statistics.failures(runs, comparison.score):
@@ -151,6 +151,7 @@ def _to_goal(system: _System) -> str:
     if not dense.size:
         return 'only "+"'
     is_partial = min(ours.size, dense.size) < len(system.plus.curves)
+    is_partial |= statistics.ends_short(system.plus, score, target)
     return "*" * is_partial + _saving(statistics.median(ours), statistics.median(dense))
 
 

@@ -179,10 +179,7 @@ def _cost_to(outcome: Outcome, score: str, target: float, column: str) -> str:
     cost = statistics.number(statistics.median(costs))
     if len(costs) < len(outcome.curves):
         return f"{cost} ({len(costs)} of {len(outcome.curves)} seeds)"
-    beyond = statistics.sign(outcome, score) * (
-        statistics.final(outcome, score) - target
-    )
-    return cost + f" ({_PASSING})" * bool((beyond < 0).all())
+    return cost + f" ({_PASSING})" * statistics.ends_short(outcome, score, target)
 
 
 def cells(*comparisons: Comparison) -> Cells:
