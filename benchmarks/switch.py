@@ -20,6 +20,7 @@ from benchmarks.common.report import ROOT, header, insert, spread, table
 from benchmarks.sites.alphabets import read, scores
 from benchmarks.suite import sets
 from dbojax.bench.registry.problems import Problems
+from dbojax.bench.registry.tasks import TASKS
 from examples import alphabets as example
 
 PAGE = ROOT / "benchmarks" / "results" / "switch.md"
@@ -34,7 +35,6 @@ DISTILLATION = [
     for trial in ((True, 0.1, 3), (False, 1.0, 1), (False, 10.0, 1))
     for candidate in CANDIDATES
 ]
-GAIN = 10.0  # of the logits, so that the distilled examples can stay small
 cached = joblib.Memory("results/switch", verbose=0).cache
 
 
@@ -80,41 +80,27 @@ def alphabets(candidate: str, is_adam: bool, rate: float, seed: int) -> dict:
 @functools.cache
 def task_of(data: str, seed: int) -> dbo.tasks.Task:
     experiment = dbo.bench.Experiment(
-        task="distillation", model="linear", nodes=4, **sets.fields(data)
+        task="linear_distillation", nodes=4, **sets.fields(data)
     )
-    shards = Problems(experiment, on_devices=False)._shards(seed)
-    return dbo.tasks.condensation(shards, None, 1, seed=seed)
+    return Problems(experiment, on_devices=False).instance(seed).task
 
 
 @functools.cache
 def distiller(data: str, candidate: str) -> Callable:
     """Return the program of 100 steps of (FG)²U+, and of their scores."""
     task = task_of(data, 0)
-
-    def upper(x: jax.Array, y: Any, batch: Any) -> jax.Array:
-        return task.problem.upper(x, optax.tree.scale(GAIN, y), batch)
-
-    def lower(x: jax.Array, y: Any, batch: Any) -> jax.Array:
-        # The divisor bounds the curvature, so the solver is stable for every x.
-        return task.problem.lower(x, y, batch) / (1 + jnp.sum(x**2) / len(x))
-
-    problem = dbo.Problem(upper, lower)
-    sgd = optax.sgd(optax.cosine_decay_schedule(3.16, 10), momentum=0.9)
-    inner = dbo.hypergradients.descent(
-        problem, sgd, 10, lambda key, x, y: optax.tree.zeros_like(y)
-    )
+    inner = task.inner(TASKS["linear_distillation"].solver_step, 10)
 
     @jax.jit
     def run(key: Any, is_adam: Any, rate: Any, x: Any, batch: Any, test: Any) -> dict:
         options = messages(candidate, either(optax.adam(rate), is_adam, rate))
-        method = dbo.algorithms.fg2u_plus(problem, inner=inner, **options)
+        method = dbo.algorithms.fg2u_plus(task.problem, inner=inner, **options)
         state, metrics = jax.lax.scan(
             lambda state, key: method.step(key, state, batch),
             method.init(*dbo.replicate((x, task.y0), task.n)),
             jax.random.split(key, 100),
         )
-        y = optax.tree.scale(GAIN, inner(key, state.x[0], task.y0, None))
-        found = task.score(state.x[0], y, batch, test)
+        found = task.score(state.x[0], task.y0, batch, test)
         return {
             "validation": found["validation_loss"],
             "test": 100 * found["test_accuracy"],

@@ -29,13 +29,13 @@ def selected(**options: Any) -> list[Experiment]:
         options = {"nodes": NODES} | options  # the default, which the clients replace
     experiments = []
     for pair, default in zip(presets.PAIRS, presets.SYSTEMS, strict=True):
-        if default.task == "distillation" and not has_classes:
+        if default.task == "linear_distillation" and not has_classes:
             continue
         own = options | {"title": pair.title, "methods": (pair.dense, pair.plus)}
         if not pair.gossips:
             own |= {"graph": None, "gamma": None}
-        if default.model in (None, "linear"):
-            own["model"] = default.model
+        if default.model is None:
+            own["model"] = None
         experiments.append(dataclasses.replace(default, **own))
     return experiments
 

@@ -403,6 +403,9 @@ def _plan(
         known.pop("upper_step", None)
     grid = {k: [*v] for k, v in e.as_dict().get("grid", {}).items() if k in known}
     grid = {name: values for name, values in grid.items() if name not in fixed}
+    unrolls = entry.method.adam and entry.method.personal and "inner_steps" in known
+    if family.solver_step and unrolls and "lower_step" not in (*grid, *e.search):
+        fixed.setdefault("lower_step", family.solver_step)
     start = {}
     for name in dict.fromkeys([*entry.step_names, *e.search]):
         if name in known and name not in fixed and name not in grid:

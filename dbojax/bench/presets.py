@@ -60,8 +60,7 @@ _TUNED_SYSTEMS = (
     ),
     _tuned(
         title="(FG)²U",
-        task="distillation",
-        model="linear",
+        task="linear_distillation",
         methods=(
             "fg2u",
             "unrolled",
@@ -72,11 +71,13 @@ _TUNED_SYSTEMS = (
         nodes=4,
         steps=100,
         step_sizes={
-            "fg2u": (1.0, 0.316),
-            "unrolled": (10.0, 0.316),
-            "fg2u_plus_both": (10.0, 0.316),
-            "unrolled_both": (10.0, 0.316),
-            "unrolled_alone": (0.01, 3.16),
+            "fg2u": (0.1, 3.16),
+            "unrolled": (0.1, 3.16),
+            "fg2u_plus_both": (0.1, 3.16),
+            "unrolled_both": (0.1, 3.16),
+            # As for `unrolled`. A lone node's errors are so confident that a search
+            # by the validation loss prefers a model that hardly learns.
+            "unrolled_alone": (0.1, 3.16),
         },
     ),
     _tuned(
@@ -95,7 +96,21 @@ _TUNED_SYSTEMS = (
 )
 _TUNED = (
     *_TUNED_SYSTEMS,
-    _tuned(  # for the `experiment.toml` of released default benchmarks
+    # The next two serve the `experiment.toml` of released default benchmarks.
+    _tuned(
+        task="distillation",
+        model="linear",
+        nodes=4,
+        steps=100,
+        step_sizes={
+            "fg2u": (1.0, 0.316),
+            "unrolled": (10.0, 0.316),
+            "fg2u_plus_both": (10.0, 0.316),
+            "unrolled_both": (10.0, 0.316),
+            "unrolled_alone": (0.01, 3.16),
+        },
+    ),
+    _tuned(
         task="cleaning",
         methods=("fg2u", "unrolled", "fg2u_plus"),
         nodes=4,

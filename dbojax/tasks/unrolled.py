@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from dbojax._helpers import _check
-from dbojax.base import Batch, Calls, InnerBatches, Tree
+from dbojax.base import Batch, Calls, InnerBatches, Problem, Tree
 from dbojax.data import Shards
 from dbojax.hypergradients.inner import Inner, descent
 from dbojax.tasks import adaptation, pde, spectral
@@ -25,6 +25,8 @@ from dbojax.tasks.representation import Backbone
 from dbojax.tasks.task import Task, at_mean
 
 _NETWORKS = 5  # that a score of synthetic images trains
+_STABLE_RATE = 3.16  # SGD with momentum 0.9 needs step size × curvature < 3.8
+_GAIN = 10.0  # of the logits, so that small examples can give confident predictions
 _STREAMS = 2048, 16, 64  # for training, validation and test
 _READING_RATES = 0.01 * 2 ** np.arange(-3, 2.5, 0.5)
 # Equations, and the coefficients from which the seeds start in turn.
@@ -51,31 +53,72 @@ def distillation(
     """
     task = condensation(shards, backbone, per_class, seed=seed)
     trained: Any = task.score
+    inner = functools.partial(_from_scratch, task.problem, backbone)
+
+    def score(x: Tree, y: Tree, batch: Batch, test: Tree) -> dict[str, jax.Array]:
+        def one(key: jax.Array) -> dict[str, jax.Array]:
+            new = inner(scoring_rate, scoring_steps)(key, x, y, None)
+            return trained(x, new, batch, test)
+
+        keys = jax.random.split(jax.random.key(0), _NETWORKS if backbone else 1)
+        return jax.tree.map(jnp.mean, jax.lax.map(one, keys))
+
+    return _scored(task._replace(inner=inner), _with_examples(score, shards, per_class))
+
+
+def _linear_distillation(
+    shards: Shards, per_class: int = 1, inner_steps: int = 10, seed: int = 0
+) -> Task:
+    """Distillation for a linear model, whose inner solver is stable for every x.
+
+    The lower objective of `condensation` is divided by 1 + the examples' mean squared
+    norm. That keeps its minimizer, and bounds its curvature by 1/2 + the ridge. The
+    score runs the solver that the methods unroll, so x suits only that solver.
+    """
+    _check.count(inner_steps, "inner_steps", "steps")
+    task: Any = condensation(shards, None, per_class, seed=seed)
+
+    def upper(x: jax.Array, y: Tree, batch: Tree) -> jax.Array:
+        return task.problem.upper(x, optax.tree.scale(_GAIN, y), batch)
+
+    def lower(x: jax.Array, y: Tree, batch: Tree) -> jax.Array:
+        return task.problem.lower(x, y, batch) / (1 + jnp.sum(x**2) / len(x))
+
+    problem = Problem(upper, lower)
+    inner = functools.partial(_from_scratch, problem, None)
+
+    def score(x: Tree, y: Tree, batch: Batch, test: Tree) -> dict[str, jax.Array]:
+        y = inner(_STABLE_RATE, inner_steps)(jax.random.key(0), x, y, None)
+        return task.score(x, optax.tree.scale(_GAIN, y), batch, test)
+
+    stable = task._replace(problem=problem, inner=inner)
+    return _scored(stable, _with_examples(score, shards, per_class))
+
+
+def _with_examples(score: Callable, shards: Shards, per_class: int) -> Callable:
+    """Add x itself to the scores, and the accuracy of as many real examples."""
     inputs, labels = _pooled(shards.validation)
     drawn = [np.flatnonzero(labels == k)[:per_class] for k in range(shards.num_classes)]
     real = inputs[np.stack([np.resize(rows, per_class) for rows in drawn], 1).ravel()]
+
+    def scores(x: Tree, y: Tree, batch: Batch, test: Tree) -> dict[str, jax.Array]:
+        baseline = score(jnp.asarray(real, x.dtype), y, batch, test)["test_accuracy"]
+        return score(x, y, batch, test) | {"real_accuracy": baseline, "examples": x}
+
+    return scores
+
+
+def _from_scratch(
+    problem: Problem, backbone: Backbone | None, rate: Any, steps: int
+) -> Inner:
+    """Return momentum SGD with a cosine schedule, from a new network or from 0."""
 
     def start(key: jax.Array, x: Tree, y: Tree) -> Tree:
         zeros: Any = optax.tree.zeros_like(y)
         return zeros | {"backbone": backbone.init(key)} if backbone else zeros
 
-    def inner(rate: Any, steps: int) -> Inner:
-        sgd = optax.sgd(optax.cosine_decay_schedule(rate, steps), momentum=0.9)
-        return descent(task.problem, sgd, steps, start)
-
-    def score(x: Tree, y: Tree, batch: Batch, test: Tree) -> dict[str, jax.Array]:
-        def of(x: Tree) -> dict[str, jax.Array]:
-            def one(key: jax.Array) -> dict[str, jax.Array]:
-                new = inner(scoring_rate, scoring_steps)(key, x, y, None)
-                return trained(x, new, batch, test)
-
-            keys = jax.random.split(jax.random.key(0), _NETWORKS if backbone else 1)
-            return jax.tree.map(jnp.mean, jax.lax.map(one, keys))
-
-        baseline = of(jnp.asarray(real, x.dtype))["test_accuracy"]
-        return of(x) | {"real_accuracy": baseline, "examples": x}
-
-    return _scored(task._replace(inner=inner), score)
+    sgd = optax.sgd(optax.cosine_decay_schedule(rate, steps), momentum=0.9)
+    return descent(problem, sgd, steps, start)
 
 
 def token_weights(

@@ -94,6 +94,9 @@ def test_released_default_experiments_keep_their_step_sizes():
     cleaning = Experiment(task="cleaning", nodes=4, partition="iid")
     tuned = presets.stored(cleaning, ["fg2u", "unrolled", "fg2u_plus", "frozen fg2u"])
     assert tuned.step_sizes["fg2u_plus"] == (0.316, 3.16)
+    distillation = Experiment(task="distillation", model="linear", nodes=4)
+    tuned = presets.stored(distillation, bench.SYSTEMS[3].methods)
+    assert tuned.step_sizes["fg2u_plus_both"] == (10.0, 0.316)
     tuned = presets.stored(bench.SYSTEMS[2], ["rafbo_plus"])
     assert tuned.step_sizes["rafbo_plus"] == (31.6, 0.0316)
 

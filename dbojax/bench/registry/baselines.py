@@ -15,7 +15,7 @@ from dbojax._tracing import cache
 from dbojax.base import Tree
 from dbojax.bench.engine.stacking import on_one_device
 from dbojax.data import Shards
-from dbojax.tasks import Task
+from dbojax.tasks import Task, unrolled
 from dbojax.tasks.classification import _pooled, _standardized
 
 LARGEST = 10**7  # rows × features × classes
@@ -71,6 +71,12 @@ def _simple_examples(task: Task, shards: Shards) -> float:
     return float(min(pairs, key=lambda pair: pair[0])[1])
 
 
+def _trained_examples(task: Task, shards: Shards) -> float:
+    """Score them by the long solve of `distillation`, which suits them better."""
+    del task
+    return _simple_examples(unrolled.distillation(shards, None), shards)
+
+
 VALIDATION_ROWS = Baseline(
     "linear model of the validation rows",
     functools.partial(_linear_model, trusts_training=False),
@@ -79,6 +85,7 @@ ALL_ROWS = Baseline(
     "linear model of all rows", functools.partial(_linear_model, trusts_training=True)
 )
 EXAMPLES = Baseline("set of class means or classifier weights", _simple_examples)
+TRAINED_EXAMPLES = EXAMPLES._replace(score=_trained_examples)
 
 
 def _rows(shards: Shards) -> tuple[np.ndarray, np.ndarray, np.ndarray]:

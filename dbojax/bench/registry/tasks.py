@@ -38,6 +38,8 @@ class Family(NamedTuple):
     network: Callable[[Tree, Tree], tuple[Tree, Tree]] | None = None
     baseline: baselines.Baseline | None = None  # for the caption
     standardizes: bool = False  # a table, as the tasks with a `network` do
+    # The step size of the scored solver; the methods that unroll it search no other.
+    solver_step: float | None = None
 
 
 def _linear(x: Tree, y: Tree) -> tuple[Tree, Tree]:
@@ -120,6 +122,16 @@ TASKS = {
         controls="none",
         baseline=baselines.EXAMPLES,
         standardizes=True,
+    ),
+    "linear_distillation": Family(
+        unrolled._linear_distillation,
+        adam_step=0.1,
+        methods=("fg2u", "unrolled"),
+        fractions=(0.1, 0.7, 0.2),
+        controls="none",
+        baseline=baselines.TRAINED_EXAMPLES,
+        standardizes=True,
+        solver_step=unrolled._STABLE_RATE,
     ),
     "token_weights": Family(
         unrolled.token_weights,
