@@ -31,11 +31,7 @@ def run(name: str, part: str, out: Path, jobs: int | None) -> None:
         results = bench.running.compare(
             own, out / name / part, with_reference=is_system
         )
-        found = results.comparisons
-        if part == "fg2u":  # whose searches may end in different basins
-            equal = [experiments.at_equal_steps(*found)], out / name / "equal_steps"
-            found = [*found, *bench.running.compare(*equal).comparisons]
-        text = json.dumps(experiments.numbers(found))
+        text = json.dumps(experiments.numbers(results.comparisons))
         directory.replace(out / name / f"{part}.json", text.encode())
         jax.clear_caches()
 
@@ -59,7 +55,7 @@ def main() -> None:
     parser.add_argument("--save", action="store_true", help="write page and figure")
     flags = parser.parse_args()
     for name in flags.sets:
-        sets.fields(name)  # names a missing file before the first run
+        sets.fields(name)  # so that a download fails before the first run
     for part, name in itertools.product(flags.parts, flags.sets):
         run(name, part, flags.out, flags.jobs)
     for group, members in GROUPS.items():
@@ -68,9 +64,11 @@ def main() -> None:
             if flags.save:
                 insert(PAGE, TITLE, lines, group)
     if rows := overview.rows(found := stored(names, flags.out)):
-        print("", *table(rows), sep="\n")
+        halves = table(overview.halves(found))
+        print("", *table(rows), "", *halves, sep="\n")
         if flags.save:
             insert(PAGE, TITLE, table(rows), "overview")
+            insert(PAGE, TITLE, halves, "halves")
             overview.figure(found).savefig(ROOT / "docs" / "pictures" / "bytes.png")
 
 

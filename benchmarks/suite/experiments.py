@@ -7,19 +7,21 @@ from benchmarks.suite import sets
 from dbojax import bench
 from dbojax.bench import _systems, presets, statistics
 
-SEEDS, LOCAL_STEPS = 5, (1, 3, 10)
+LOCAL_STEPS = 1, 3, 10
 NAMES = "c2dfb", "ef_soba", "rafbo", "fg2u", "cd_adam"
 PAIRS = dict(zip(NAMES, presets.PAIRS, strict=True))
 PARTS = *PAIRS, "local_steps"
+SEEDS = dict.fromkeys(PAIRS, 10) | {"fg2u": 20, "local_steps": 3}
 
 
 def of(name: str, part: str, jobs: int | None = None) -> list[bench.Experiment]:
     """Return the experiments of a part on one set; none if its task does not fit.
 
     The rows of a system are its "+" form, that form without compression, and its dense
-    baseline. RAFBO+ also has the smallest client's network for all.
+    baseline. RAFBO+ also has the smallest client's network for all, and (FG)²U+ has
+    exact gradients with its compression.
     """
-    given = sets.fields(name) | {"controls": "none", "jobs": jobs}
+    given = sets.fields(name) | {"controls": "none", "jobs": jobs, "seeds": SEEDS[part]}
     if part == "local_steps":
         rows = (f"c2dfb_plus:local_steps={count}" for count in LOCAL_STEPS)
         methods = [each for row in rows for each in (row, f"{row}+none")]
@@ -28,20 +30,15 @@ def of(name: str, part: str, jobs: int | None = None) -> list[bench.Experiment]:
     pair = PAIRS[part]
     found = [
         dataclasses.replace(each, methods=(pair.plus, f"{pair.plus}+none", pair.dense))
-        for each in _systems.selected(seeds=SEEDS, tune="auto", **given)
+        for each in _systems.selected(tune="auto", **given)
         if each.title == pair.title
     ]
     if part == "rafbo":
         smallest = {"model": "mlp:16", "capacities": (1.0,), "methods": (pair.plus,)}
         found.append(dataclasses.replace(found[0], **smallest))
+    if part == "fg2u" and found:
+        found.append(dataclasses.replace(found[0], methods=("unrolled_both",)))
     return found
-
-
-def at_equal_steps(tuned: bench.Comparison) -> bench.Experiment:
-    """Return the row without compression, with the step sizes of the compressed one."""
-    plus, plain, _ = tuned.outcomes
-    changes = {"methods": [plain.name], "step_sizes": {plain.name: plus.step_sizes}}
-    return dataclasses.replace(tuned.experiment, **changes)
 
 
 def numbers(comparisons: list[bench.Comparison]) -> dict[str, Any]:

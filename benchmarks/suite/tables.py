@@ -23,7 +23,8 @@ def simple(parts: dict[str, Any], part: str) -> np.ndarray:
     """Return the points of a task's simple baseline, or NaN if it has not run."""
     # The task of CD-Adam+ has none, so it gets the linear model of the same rows.
     own = parts.get("ef_soba" if part == "cd_adam" else part, {})
-    return _in_points(parts[part], np.array(own.get("simple") or [math.nan]))
+    absent = [math.nan] * len(points(parts[part], 0))
+    return _in_points(parts[part], np.array(own.get("simple") or absent))
 
 
 def _in_points(numbers: dict[str, Any], scores: np.ndarray) -> np.ndarray:
@@ -35,8 +36,9 @@ def _in_points(numbers: dict[str, Any], scores: np.ndarray) -> np.ndarray:
 def costs(found: Found) -> list[dict[str, str]]:
     """Return the points that a row loses against its reference, seed by seed."""
     compared = [(f"compression, {p.title}", part, 0, 1) for part, p in PAIRS.items()]
-    compared.append(("compression, (FG)²U+ at equal step sizes", "fg2u", 0, 3))
-    compared.append(("sub-models, RAFBO+", "rafbo", 1, 2))
+    compared.append(("compression, exact gradients", "fg2u", 3, 2))
+    compared.append(("the estimator, (FG)²U+", "fg2u", 1, 2))
+    compared.append(("sub-models with compression, RAFBO+", "rafbo", 0, 2))
     compared += [
         (f"compression, C²DFB+ with K = {count}", "local_steps", 2 * i, 2 * i + 1)
         for i, count in enumerate(LOCAL_STEPS)
@@ -50,13 +52,13 @@ def costs(found: Found) -> list[dict[str, str]]:
         }
         cells = {name: _with_error(each) for name, each in lost.items()}
         if lost:
-            mean = {"mean": f"{np.mean([*lost.values()]):.2f}"}
+            mean = {"mean": f"{np.mean([*lost.values()]):z.2f}"}
             rows.append({"cost of": title} | dict.fromkeys(found, "") | cells | mean)
     return rows
 
 
 def _with_error(values: np.ndarray) -> str:
-    return f"{values.mean():.1f} ± {values.std(ddof=1) / len(values) ** 0.5:.1f}"
+    return f"{values.mean():z.1f} ± {values.std(ddof=1) / len(values) ** 0.5:.1f}"
 
 
 def _titles(part: str) -> list[str]:
@@ -64,10 +66,18 @@ def _titles(part: str) -> list[str]:
         forms = [f"**C²DFB+, K = {count}**" for count in LOCAL_STEPS]
         return [each for form in forms for each in (form, "without compression")]
     own, dense = f"**{PAIRS[part].title}**", f"dense baseline: {PAIRS[part].baseline}"
-    last = "without compression, at equal step sizes"
+    last = "exact gradients with compression"
     if part == "rafbo":
         last = "the smallest model for all"
     return [own, "without compression", dense, last]
+
+
+def _over_seeds(scores: np.ndarray) -> dict[str, str]:
+    return {
+        "test score": spread(list(scores)),
+        "median": f"{np.median(scores):.1f}",
+        "worst seed": f"{scores.min():.1f}",
+    }
 
 
 def _rows(parts: dict[str, Any], part: str) -> Iterator[dict[str, Any]]:
@@ -76,7 +86,7 @@ def _rows(parts: dict[str, Any], part: str) -> Iterator[dict[str, Any]]:
         score, cost = points(numbers, i), np.median(row["to_target"] or [math.inf])
         yield {
             "method": ", ".join(filter(None, [titles[i], row["failures"]])),
-            "test score": spread(list(score)),
+            **_over_seeds(score),
             "validation loss": statistics.number(np.mean(row["losses"])),
             "MB": statistics.number(row["megabytes"]),
             "MB to the target": statistics.number(cost) if cost < math.inf else "never",
@@ -84,7 +94,7 @@ def _rows(parts: dict[str, Any], part: str) -> Iterator[dict[str, Any]]:
             "tuning runs": row["trials"],
         }
     if np.isfinite(score := simple(parts, part)).all():
-        cells = {"method": "simple baseline", "test score": spread(list(score))}
+        cells = {"method": "simple baseline", **_over_seeds(score)}
         yield collections.defaultdict(str, cells)
 
 

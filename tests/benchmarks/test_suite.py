@@ -9,17 +9,18 @@ from dbojax.bench.registry import entries
 from tests.benchmarks.test_ranking import outcome
 
 
-def test_only_the_first_row_of_a_system_compresses(tmp_path, monkeypatch):
+def test_only_the_first_row_of_a_system_compresses():
     for part in experiments.PAIRS:
-        first, *smallest = experiments.of("digits", part)
+        first, *further = experiments.of("digits", part)
         rows = entries.entries_of(first)
         assert [row.compressor is None for row in rows] == [False, True, True]
         assert (rows[0].method, first.tune) == (rows[1].method, "auto")
-        for each in smallest:
-            assert int(each.model[4:]) == min(first.capacities) * int(first.model[4:])
-    monkeypatch.setenv("DBOJAX_DATA", str(tmp_path))
-    with pytest.raises(SystemExit, match=r"letter\.csv is missing"):
-        experiments.of("letter", "rafbo")
+        if part == "rafbo":
+            width = int(further[0].model[4:])
+            assert width == min(first.capacities) * int(first.model[4:])
+        if part == "fg2u":
+            [exact] = entries.entries_of(further[0])
+            assert repr(exact.compressor) == repr(rows[0].compressor)
 
 
 def test_compression_and_sub_models_have_their_own_costs():
@@ -31,7 +32,7 @@ def test_compression_and_sub_models_have_their_own_costs():
 
     found = {"a": numbers(0.7, 0.71, 0.75), "b": numbers(0.8, 0.8, 0.81)}
     lines = tables.lines(found)
-    assert lines[-1].startswith("| simple baseline | 60.0 ± 14.1 |")
+    assert lines[-1].startswith("| simple baseline | 60.0 ± 14.1 | 60.0 | 50.0 |")
     (row,) = overview.rows(found)
     assert [*row.values()] == ["RAFBO+", "75.0", "78.0", "60.0", "5.0, a", "3 to 3 ×"]
     # The uncompressed "+" form may be the best dense run, unless it has sub-models.
@@ -40,8 +41,23 @@ def test_compression_and_sub_models_have_their_own_costs():
         assert overview.ends(own, part)["a"].dense == pytest.approx(best)
     assert lines[2:4] == [
         "| compression, RAFBO+ | 1.0 ± 0.0 | 0.0 ± 0.0 | 0.50 |",
-        "| sub-models, RAFBO+ | 4.0 ± 0.0 | 1.0 ± 0.0 | 2.50 |",
+        "| sub-models with compression, RAFBO+ | 5.0 ± 0.0 | 1.0 ± 0.0 | 3.00 |",
     ]
-    assert [a.split(" | ")[4] for a in lines if "**" in a] == ["never", "2"]
+    assert [a.split(" | ")[6] for a in lines if "**" in a] == ["never", "2"]
     errors = {"score": "test_error", "untrained": 4.0, "rows": [{"scores": [1.0]}]}
     assert tables.points(errors, 0) == 75
+
+
+def test_the_estimator_has_its_own_cost_and_each_half_its_own_scores():
+    ends = [0.70, 0.60], [0.71, 0.61], [0.74, 0.68], [0.90, 0.90]
+    rows = [{"scores": scores, "megabytes": 1} for scores in ends]
+    numbers = {"score": "test_accuracy", "simple": [0.5, 0.4], "rows": rows}
+    found = {"a": {"fg2u": numbers}}
+    assert {row["cost of"]: row["a"] for row in tables.costs(found)} == {
+        "compression, (FG)²U+": "1.0 ± 0.0",
+        "compression, exact gradients": "-19.0 ± 3.0",
+        "the estimator, (FG)²U+": "5.0 ± 2.0",
+    }
+    [row] = overview.halves(found)
+    _, *cells = row.values()
+    assert cells == ["70.0 / 60.0", "74.0 / 68.0", "50.0 / 40.0", "4.0, a / 8.0, a"]
