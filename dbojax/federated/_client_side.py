@@ -16,6 +16,7 @@ from dbojax.base import Compressor, Payload, Problem, State, Tree
 from dbojax.federated import _stages
 from dbojax.federated._clients import Client, Round, as_client
 from dbojax.federated._messages import Message, Messages, require_values
+from dbojax.federated.labels import parse
 from dbojax.federated.submodels import Kept
 
 
@@ -62,15 +63,15 @@ def functions(common: Messages) -> dict[str, Any]:
     def worked(
         round_: Round, client: Client, received: Message, state: State
     ) -> tuple[Payload, State]:
-        given = stages, round_, client, received.submodels
+        sent = received.submodels
         if not stages.error_feedback:
-            return _stages.answer(*given, state)[:2]
-        result = _stages.answer(*given, *state)
+            return _stages.answer(stages, round_, client, sent, state)[:2]
+        result = _stages.answer(stages, round_, client, sent, state.own, state.unsent)
         return result.payloads, state._replace(own=result.own, unsent=result.unsent)
 
     def answer_at(level: int, key, t, client, own, received: Message, data: Tree):
-        place = at_client(level, key, t, client, received.kept, data)
-        return worked(*place, received, own)
+        round_, client = at_client(level, key, t, client, received.kept, data)
+        return worked(round_, client, received, own)
 
     answers = [
         traces.jit(f"level {level}", functools.partial(answer_at, level))
@@ -78,15 +79,21 @@ def functions(common: Messages) -> dict[str, Any]:
     ]
 
     def answer(key, t, client: int, own: Tree, received: Message, data: Tree):
-        numbers = np.int32(t), np.int32(client)
-        return answers[common.level_of(client)](key, *numbers, own, received, data)
+        at_level = answers[common.level_of(client)]
+        return at_level(key, np.int32(t), np.int32(client), own, received, data)
 
     @jax.jit
     def draws() -> list[Kept]:
-        """Return the masks of one client of each level in the first rounds."""
+        """Return the masks of one client of each level in the first rounds.
+
+        Those of a personal y alone are left out, since its size is the client's own.
+        """
+        of_x = {axis.group for axis in parse(" ".join(jax.tree.leaves(fleet.layout.x)))}
+        shared = of_x if stages.personal else fleet.layout.units
 
         def masks(t):
-            return [fleet.kept(v, t, jnp.int32(v.members[0]), {}) for v in fleet.levels]
+            each = [fleet.kept(v, t, jnp.int32(v.members[0]), {}) for v in fleet.levels]
+            return [{g: own[g] for g in own if g in shared} for own in each]
 
         if common.sends_masks:
             return []
