@@ -3,7 +3,7 @@
     python -m benchmarks.ranking [--jobs N] [--save]
 
 It runs `experiment.toml` from the root of the checkout, and resumes in results/ranking.
-It takes an hour of CPU time, and needs the letters of the suite. The page of results
+It takes an hour of CPU time, and draws the letters of the suite. The page of results
 states the method.
 """
 

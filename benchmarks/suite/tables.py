@@ -21,7 +21,7 @@ def points(numbers: dict[str, Any], row: int) -> np.ndarray:
 
 def simple(parts: dict[str, Any], part: str) -> np.ndarray:
     """Return the points of a task's simple baseline, or NaN if it has not run."""
-    # The task of CD-Adam+ has none, so it gets the linear model of the same rows.
+    # The three networks stand beside a linear model of the same rows.
     own = parts.get("ef_soba" if part == "cd_adam" else part, {})
     absent = [math.nan] * len(points(parts[part], 0))
     return _in_points(parts[part], np.array(own.get("simple") or absent))
