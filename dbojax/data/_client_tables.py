@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 
@@ -46,10 +47,15 @@ def read(
     _check.that(stems, f"{path} has no tables. Leave out `label` for images.")
     _check_no_copies(stems)
     notes = _directories.skipped(names - stems.keys(), "that are no data tables")
-    places = _table_paths.places(stems, column != table_files.CLIENT, notes)
+    table_at = functools.cache(lambda file: table_files.read(path / file, label))
+
+    def repeats(file: PurePosixPath, other: PurePosixPath) -> bool:
+        return _has_most_rows(table_at(file), table_at(other), ignore)
+
+    places = _table_paths.places(stems, column != table_files.CLIENT, repeats, notes)
     has_training = any(place.part != TEST for place in places.values())
     _check.that(has_training, f"{path} has only test tables.")
-    tables = [table_files.read(path / name, label) for name in places]
+    tables = list(map(table_at, places))
     tables, parts = _spellings.of_clients(tables, [*ignore, column], notes), {False: []}
     for table, (part, client) in zip(tables, places.values(), strict=True):
         parts.setdefault(part == TEST, []).append((table, client))
@@ -82,6 +88,24 @@ def _check_no_copies(stems: Stems) -> None:
             f"{first} and {file} name the same table, whose rows would count twice. "
             "Move one out of the directory, or rename it if its rows differ.",
         )
+
+
+def _has_most_rows(table: Table, other: Table, ignore: Sequence[str]) -> bool:
+    """Compare the rows in the columns that both tables have, and numbers by value."""
+    ours, theirs = ({name.casefold() for name in t.columns} for t in (table, other))
+    names = sorted((ours & theirs) - {clean(name).casefold() for name in ignore})
+
+    def value(cell: str) -> str:
+        try:
+            return f"{float(cell):.7g}"
+        except ValueError:
+            return cell
+
+    def rows(of: Table) -> Counter:
+        columns = (map(value, of.columns[of.name_of(name)]) for name in names)
+        return Counter(zip(*columns, strict=True))
+
+    return 2 * (rows(table) & rows(other)).total() > len(other.lines)
 
 
 def _described(places: Places) -> Iterator[str]:

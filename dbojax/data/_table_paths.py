@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
@@ -19,7 +20,7 @@ _SHARD = re.compile(
     r"(?i)-\d{5}-of-\d{5}(?:-[\da-f]+$)?"
     r"|\.(?:(?:19|20)\d\d(?:[-_.]?\d\d){0,2}|part[-_]?\d+)(?=\.|$)"
 )
-_FOLD = re.compile(rf"{_EDGE}(?i:k?fold|cv)[\W_]?(\d+)")
+_FOLD = re.compile(rf"{_EDGE}(?i:k?fold|cv|split)[\W_]?(\d+)")
 
 Stems = Mapping[PurePosixPath, Sequence[str]]  # the names in a path, without suffix
 
@@ -32,9 +33,11 @@ class Place(NamedTuple):
 
 
 Places = dict[PurePosixPath, Place]
+# Whether the first table has most rows of the second.
+Repeats = Callable[[PurePosixPath, PurePosixPath], bool]
 
 
-def places(stems: Stems, by_column: bool, notes: list[str]) -> Places:
+def places(stems: Stems, by_column: bool, repeats: Repeats, notes: list[str]) -> Places:
     """Return the place of each table that is read.
 
     With ``by_column``, the rows name their clients, and the paths only give the parts.
@@ -44,8 +47,8 @@ def places(stems: Stems, by_column: bool, notes: list[str]) -> Places:
         for file, (*directories, stem) in _without_split_keys(stems).items()
     }
     candidates = _candidates(names)
-    _check_no_whole_table(candidates, by_column)
-    _check_no_folds(candidates)
+    _check_no_whole_table(candidates, by_column, repeats)
+    _check_no_folds(candidates, repeats)
     found = _confirmed(candidates, names, notes)
     if by_column:
         return {file: place._replace(client="") for file, place in found.items()}
@@ -162,31 +165,32 @@ def _with_shards(found: Places, stems: Stems, notes: list[str]) -> Places:
     }
 
 
-def _check_no_whole_table(found: Places, by_column: bool) -> None:
-    """Refuse a/data.csv beside a/train.csv and a/test.csv, whose rows it may repeat."""
+def _check_no_whole_table(found: Places, by_column: bool, repeats: Repeats) -> None:
+    """Refuse a/data.csv beside a/train.csv if it repeats the rows of a/test.csv."""
     if by_column or Place(TRAIN, "") in found.values():  # one split for all clients
         found = {file: place._replace(client="all") for file, place in found.items()}
     split = _in_several_parts(p for p in found.values() if p.part is not None)
-    for file, (part, client) in found.items():
+    owners = {file: place.client.casefold() for file, place in found.items()}
+    suspects = [f for f in found if found[f].part is None and owners[f] in split]
+    for file, other in itertools.product(suspects, _held_out(found)):
         _check.that(
-            part is not None or client.casefold() not in split,
-            f"{file} may repeat the rows of the training and held-out tables beside "
-            "it. Move it out of the directory, or add `_train` to its name if it has "
-            "further training rows.",
+            owners[file] != owners[other] or not repeats(file, other),
+            f"{file} repeats the held-out rows of {other}. Move it elsewhere.",
         )
 
 
-def _check_no_folds(found: Places) -> None:
+def _check_no_folds(found: Places, repeats: Repeats) -> None:
     """Refuse a cross-validation, where one fold trains on the test rows of another."""
+    folds = {file: _FOLD.findall(str(file)) for file in found}
+    found = {file: place for file, place in found.items() if folds[file]}
+    training = [file for file, place in found.items() if place.part == TRAIN]
+    for file, other in itertools.product(training, _held_out(found)):
+        _check.that(
+            folds[file] == folds[other] or not repeats(file, other),
+            f"{file} repeats the held-out rows of {other}, which is of another fold. "
+            "Keep one fold in the directory.",
+        )
 
-    def folds(parts: Collection[int]) -> dict[str, PurePosixPath]:
-        files = (file for file, place in found.items() if place.part in parts)
-        return {number: file for file in files for number in _FOLD.findall(str(file))}
 
-    held_out = folds([TEST, VALIDATION])
-    files = [file for number, file in folds([TRAIN]).items() if number in held_out]
-    _check.that(
-        len(files) < 2,
-        f"{listed(files, 2)} belong to different folds, so each has the held-out rows "
-        "of another. Keep one fold in the directory; rename any that are clients.",
-    )
+def _held_out(found: Places) -> list[PurePosixPath]:
+    return [file for file, place in found.items() if place.part in (TEST, VALIDATION)]

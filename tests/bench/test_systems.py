@@ -80,7 +80,12 @@ RESULTS = bench.Results(list(map(compared, presets.PAIRS, PLUS, DENSE)), {})
 def test_the_summary_ends_the_terminal_and_opens_the_files():
     rows = summary(RESULTS)
     assert rows[0] == ["C²DFB+", "cleaning", "90.0", "90.0", "60.0", "17 ×", "8.6 ×"]
-    assert [r[-1] for r in rows[1:]] == ["*17 ×", 'only "+"', "only dense", "both miss"]
+    assert [r[-1] for r in rows[1:]] == [
+        "1 of 3 seeds",
+        'only "+"',
+        "only dense",
+        "both miss",
+    ]
     passing = [compared(pair, [[0.9, 0.7]] * 3, LATE) for pair in presets.PAIRS]
     assert summary(bench.Results(passing, {}))[0][-1] == "*34 ×"
     html = page.render(RESULTS, "", b"png")

@@ -132,6 +132,8 @@ LAYOUTS = {
     "a/p b/p _temporary/0/p b/_temporary/p": "a b - -",
     "a/fold0 a/fold1 a/test b/fold0/train b/fold0/test": "a a ?a b ?b",
     "a/train a/more_train a/test b/data": "a a ?a b",
+    "a/2022 a/2023_train a/2023_test b/2022": "a a ?a b",
+    "CV1/train CV1/test CV2/train CV2/test": "CV1 ?CV1 CV2 ?CV2",
 }
 
 
@@ -158,14 +160,6 @@ def test_a_readme_is_no_table(tmp_path):
         ("a.csv b.csv global_test.csv", "global_test.csv may be a client or test data"),
         ("train.csv test.csv", "train.csv names no client"),
         ("a/test.csv b/test.csv", "only test tables"),
-        ("a/data.csv a/train.csv a/test.csv b/train.csv", "a/data.csv may repeat"),
-        ("a.csv a_train.csv a_val.csv b.csv", "a.csv may repeat"),
-        ("data.csv train.csv test.csv", "data.csv may repeat"),
-        (
-            "a/fold0/train.csv a/fold0/test.csv a/fold1/train.csv a/fold1/test.csv",
-            "a/fold0/train.csv, a/fold1/train.csv belong to different folds",
-        ),
-        ("cv1_train.csv cv1_val.csv cv2_train.csv cv2_val.csv", "different folds"),
         ("a.csv a.parquet b.csv", "a.csv and a.parquet name the same table"),
         ("a.csv a.csv.bak b.csv", "a.csv and a.csv.bak name the same table"),
     ],
@@ -173,6 +167,24 @@ def test_a_readme_is_no_table(tmp_path):
 def test_an_unclear_layout_is_refused(tmp_path, names, message):
     with pytest.raises(ValueError, match=message):
         read(numbered(tmp_path, names.split()))
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "a/data a/test a/train b/train",
+        "a a_val a_train b",
+        "data test train",
+        "a/fold0/train a/fold1/test a/fold0/test a/fold1/train",
+        "split0/train split1/test split0/test split1/train",
+        "cv1_train cv2_val cv1_val cv2_train",
+    ],
+)
+def test_a_table_that_repeats_held_out_rows_is_refused(tmp_path, names):
+    whole, held_out, *_ = files = [f"{name}.csv" for name in names.split()]
+    (numbered(tmp_path, files) / whole).write_text("Y,x\na,0.5\nb,1.0\na,1.0\n")
+    with pytest.raises(ValueError, match=f"{whole} repeats .* of {held_out}"):
+        read(tmp_path)
 
 
 def test_the_report_lists_the_files_of_each_client_and_part(tmp_path):

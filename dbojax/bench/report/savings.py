@@ -148,10 +148,11 @@ def _to_goal(system: _System) -> str:
     dense = statistics.counted_costs(system.dense, score, target)
     if not ours.size:
         return "only dense" if dense.size else "both miss"
+    if ours.size < (seeds := len(system.plus.curves)):  # whose cost would flatter it
+        return f"{ours.size} of {seeds} seeds"
     if not dense.size:
         return 'only "+"'
-    is_partial = min(ours.size, dense.size) < len(system.plus.curves)
-    is_partial |= statistics.ends_short(system.plus, score, target)
+    is_partial = dense.size < seeds or statistics.ends_short(system.plus, score, target)
     return "*" * is_partial + _saving(statistics.median(ours), statistics.median(dense))
 
 
