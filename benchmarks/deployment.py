@@ -2,7 +2,7 @@
 
     python -m benchmarks.deployment [PART ...] [--save]
 
-All parts take 40 CPU minutes. `processes` needs a network namespace, and so Linux.
+All parts take 50 CPU minutes. `processes` needs a network namespace, and so Linux.
 `views` downloads MNIST and Fashion-MNIST. `departures` and `server` need a git clone.
 """
 
