@@ -20,7 +20,8 @@ def test_cd_adam_plus_with_two_of_four_clients_equals_the_simulation(tmp_path):
     reports, last = lines(tmp_path / "sampled.jsonl"), np.zeros(4, int)
     assert [len(report["counted"]) for report in reports] == [2] * 4
     with jax.enable_x64(False):
-        tx, params = dbo.optim.cd_adam_plus(optax.adam(0.05), nodes=4), jnp.zeros(64)
+        tx = dbo.optim.cd_adam_plus(optax.adam(0.05), nodes=4, axis_name=None)
+        params = jnp.zeros(64)
         state, update = tx.init(params), jax.jit(tx.update)
         down = optax.tree.get(state, "traffic").down
         for t, report in enumerate(reports):
