@@ -24,7 +24,7 @@ FAULTS = {
     "killed": "no reply in time",
     "NaN": "the answer is not finite",
     "NaN in its data": "not finite, even at x0 and y0",
-    "shape": "other shapes",
+    "longer": "truncated or extended",
     "old": "not for this round",
 }
 
@@ -56,7 +56,7 @@ class Network:
         return {
             "killed": None,
             "NaN": packet._replace(data=nan),
-            "shape": packet._replace(data=packet.data + bytes(8)),
+            "longer": packet._replace(data=packet.data + bytes(8)),
             "old": self.last[client],
         }.get(fault, packet)
 
