@@ -78,7 +78,7 @@ def _stems(names: Collection[PurePosixPath]) -> Stems:
 
 
 def _check_no_copies(stems: Stems) -> None:
-    """Refuse a.csv beside a.parquet or a.csv.bak; a.csv.1 and a.csv.2 are shards."""
+    """Check that no a.csv has an a.parquet or a.csv.bak; a.csv.1 is a shard."""
     seen: dict[tuple[str, ...], PurePosixPath] = {}
     for file, names in stems.items():
         numbers = re.findall(r"\.(?:part)?(\d+)", file.name)

@@ -138,8 +138,8 @@ def _confirmed(candidates: Places, stems: Stems, notes: list[str]) -> Places:
         # What remains is a name such as test_lab; global_test could be either.
         _check.that(
             not (place.part == part_of(top) == TEST and None in parts),
-            f"{file} may be a client or test data. Rename the client, or move the "
-            "table into a directory `test`.",
+            f"{file} may be a client or test data. Rename it to train on it, or move "
+            "it into a directory `test`.",
         )
         notes.append(f"{file} is training data, since {top} is read as a name.")
         return Place(None, top)
@@ -166,7 +166,7 @@ def _with_shards(found: Places, stems: Stems, notes: list[str]) -> Places:
 
 
 def _check_no_whole_table(found: Places, by_column: bool, repeats: Repeats) -> None:
-    """Refuse a/data.csv beside a/train.csv if it repeats the rows of a/test.csv."""
+    """Check that no a/data.csv beside a/train.csv repeats the rows of a/test.csv."""
     if by_column or Place(TRAIN, "") in found.values():  # one split for all clients
         found = {file: place._replace(client="all") for file, place in found.items()}
     split = _in_several_parts(p for p in found.values() if p.part is not None)
@@ -180,7 +180,7 @@ def _check_no_whole_table(found: Places, by_column: bool, repeats: Repeats) -> N
 
 
 def _check_no_folds(found: Places, repeats: Repeats) -> None:
-    """Refuse a cross-validation, where one fold trains on the test rows of another."""
+    """Check that no fold of a cross-validation trains on the test rows of another."""
     folds = {file: _FOLD.findall(str(file)) for file in found}
     found = {file: place for file, place in found.items() if folds[file]}
     training = [file for file, place in found.items() if place.part == TRAIN]
