@@ -34,8 +34,8 @@ def selected(**options: Any) -> list[Experiment]:
         own = options | {"title": pair.title, "methods": (pair.dense, pair.plus)}
         if not pair.gossips:
             own |= {"graph": None, "gamma": None}
-        if default.model is None:
-            own["model"] = None
+        if default.model in (None, "linear"):
+            own["model"] = default.model
         experiments.append(dataclasses.replace(default, **own))
     return experiments
 

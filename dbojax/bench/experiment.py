@@ -216,6 +216,9 @@ class Experiment:
             object.__setattr__(self, field.name, value)
             if value is not None or field.default is not None:
                 _check_option(field, value)
+        # So that (FG)²U's experiment in `SYSTEMS` takes a network, too.
+        if self.task == "linear_distillation" and self.model not in (None, "linear"):
+            object.__setattr__(self, "task", "distillation")
         _check.that(
             isinstance(self.step_sizes, Mapping)
             and all(map(_is_pair, self.step_sizes.values())),

@@ -61,6 +61,7 @@ _TUNED_SYSTEMS = (
     _tuned(
         title="(FG)²U",
         task="linear_distillation",
+        model="linear",
         methods=(
             "fg2u",
             "unrolled",

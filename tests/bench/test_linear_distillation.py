@@ -56,6 +56,23 @@ def test_methods_that_unroll_keep_the_scored_step_size_unless_asked():
         assert "lower_step" in plan(method).start
 
 
+def test_programs_that_edit_the_default_get_their_released_experiment():
+    released = bench.Experiment(
+        title="(FG)²U",
+        task="distillation",
+        model="linear",
+        methods=DEFAULT.methods,
+        nodes=4,
+        steps=100,
+    )
+    for change in {"model": "mlp:4"}, {"task": "condensation"}:
+        edited = dataclasses.replace(DEFAULT, **change)
+        assert edited == dataclasses.replace(released, **change)
+        assert recipe_of(edited).takes_model
+    with pytest.raises(ValueError, match="takes no `model`"):
+        recipe_of(dataclasses.replace(DEFAULT, task="cleaning"))
+
+
 @pytest.mark.slow
 def test_fg2u_plus_beats_the_simple_baseline_on_other_seeds():
     experiment = dataclasses.replace(

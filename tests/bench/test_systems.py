@@ -41,7 +41,7 @@ def test_options_reach_the_pairs_that_take_them(table):
     options = {"graph": "complete", "model": "mlp:4", "partition": "column:site"}
     experiments = _systems.selected(**table["kind"], **options)
     assert not _systems.left_out(experiments)
-    assert [e.model for e in experiments] == [None, "mlp:4", "mlp:4", None, "mlp:4"]
+    assert [e.model for e in experiments] == [None, "mlp:4", "mlp:4", "linear", "mlp:4"]
     assert [e.graph for e in experiments] == ["complete", *[None] * 4]
     assert Problems(experiments[3]).nodes == 3
     for e in experiments:

@@ -101,7 +101,7 @@ def recipe_of(experiment: Experiment) -> Recipe:
     advice = f"Write `name=value`; it has {', '.join(recipe.known) or 'no keywords'}."
     _check.that(not numbers, f"The task {name} takes no bare numbers. {advice}")
     components.check_keywords(f"The task {name}", own, recipe.known)
-    if not recipe.takes_model and experiment.model is not None:
+    if not recipe.takes_model and experiment.model not in (None, family.only_model):
         names = [n for n, f in TASKS.items() if Recipe(n, f, {}, "").takes_model]
         raise ValueError(f"The task {name} takes no `model`. These do: {names}.")
     for option in () if recipe.takes_data else _data_options(experiment):

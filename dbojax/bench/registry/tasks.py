@@ -40,6 +40,7 @@ class Family(NamedTuple):
     standardizes: bool = False  # a table, as the tasks with a `network` do
     # The step size of the scored solver; the methods that unroll it search no other.
     solver_step: float | None = None
+    only_model: str | None = None  # which an experiment may name, if `build` takes none
 
 
 def _linear(x: Tree, y: Tree) -> tuple[Tree, Tree]:
@@ -133,6 +134,7 @@ TASKS = {
         baseline=baselines.TRAINED_EXAMPLES,
         standardizes=True,
         solver_step=unrolled._STABLE_RATE,
+        only_model="linear",
     ),
     "token_weights": Family(
         unrolled.token_weights,
