@@ -37,7 +37,7 @@ def ends(found: Found, part: str, half: int | None = None) -> dict[str, End]:
             made[name] = End(
                 mean(points(numbers, 0)),
                 max(mean(points(numbers, row)) for row in dense),
-                mean(simple(parts, part)),
+                mean(simple(numbers)),
                 rows[0]["megabytes"],
                 rows[2]["megabytes"],
             )

@@ -19,12 +19,10 @@ def points(numbers: dict[str, Any], row: int) -> np.ndarray:
     return _in_points(numbers, np.array(numbers["rows"][row]["scores"]))
 
 
-def simple(parts: dict[str, Any], part: str) -> np.ndarray:
+def simple(numbers: dict[str, Any]) -> np.ndarray:
     """Return the points of a task's simple baseline, or NaN if it has not run."""
-    # The three networks stand beside a linear model of the same rows.
-    own = parts.get("ef_soba" if part == "cd_adam" else part, {})
-    absent = [math.nan] * len(points(parts[part], 0))
-    return _in_points(parts[part], np.array(own.get("simple") or absent))
+    absent = [math.nan] * len(points(numbers, 0))
+    return _in_points(numbers, np.array(numbers.get("simple") or absent))
 
 
 def _in_points(numbers: dict[str, Any], scores: np.ndarray) -> np.ndarray:
@@ -93,7 +91,7 @@ def _rows(parts: dict[str, Any], part: str) -> Iterator[dict[str, Any]]:
             "step sizes": ", ".join(f"{a:g}" for a in row["step_sizes"] if a),
             "tuning runs": row["trials"],
         }
-    if np.isfinite(score := simple(parts, part)).all():
+    if np.isfinite(score := simple(numbers)).all():
         cells = {"method": "simple baseline", **_over_seeds(score)}
         yield collections.defaultdict(str, cells)
 
