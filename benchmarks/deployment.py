@@ -11,7 +11,6 @@ import json
 import subprocess
 import sys
 from typing import Any
-from unittest import mock
 
 import jax
 import numpy as np
@@ -22,6 +21,7 @@ from jax.experimental.multihost_utils import sync_global_devices
 import dbojax as dbo
 from benchmarks.common import rows
 from benchmarks.common.clients import counted, packets, size
+from benchmarks.common.processes import as_processes
 from benchmarks.common.report import ROOT, header, insert, table
 from benchmarks.fleets import quality, releases, traffic
 from benchmarks.performance.network import hosts
@@ -104,11 +104,6 @@ def processes() -> list[dict[str, Any]]:
     launch = [sys.executable, "-m", "dbojax", "launch", "-n", "4", "--devices", "1"]
     command = ["env", f"PYTHONPATH={ROOT}", *launch, __file__, "--site"]
     return json.loads(subprocess.check_output(hosts.isolated(command)).splitlines()[-1])
-
-
-def as_processes() -> Any:
-    """Return a context in which the devices of this process count as processes."""
-    return mock.patch.object(dbo.nodes.routes, "spans_processes", return_value=True)
 
 
 def collectives(name: str, n: int) -> int:

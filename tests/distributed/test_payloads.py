@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from benchmarks import deployment
+from benchmarks.common.processes import as_processes
 
 C, CH, KEY = dbo.compressors, dbo.channels, jax.random.key(0)
 
@@ -32,7 +32,7 @@ def test_gathered_submodels_equal_one_device():
     def step(state, data):
         return method.step(KEY, state, data, mask=mask)[0]
 
-    with deployment.as_processes():
+    with as_processes():
         given = dbo.start(method, *start, mesh, n=8), dbo.place(data, mesh)
         program = jax.jit(step).lower(*given).compile()
     expected = jax.jit(step)(method.init(*dbo.replicate(tuple(start), 1)), data)
@@ -44,7 +44,7 @@ def test_gathered_submodels_equal_one_device():
 def test_a_channel_says_once_that_chunks_would_pay():
     c, v = C.blockwise(), dbo.place(np.zeros((8, 8192)), dbo.mesh(8))
     CH.ef14(c, c).init(v)  # within one process
-    with deployment.as_processes():
+    with as_processes():
         for channel in CH.ef14(c, c), CH.ef21(c, c):
             with pytest.warns(UserWarning, match="Pass `chunks=True`"):
                 jax.eval_shape(channel.init, v)
