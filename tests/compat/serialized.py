@@ -153,8 +153,8 @@ def start(name, mesh=None, **options):
     return begun(method, x, mesh)
 
 
-def solve(step, state, mesh=None, steps=STEPS, **options):
-    shifts = dbo.place(SHIFTS, mesh) if mesh else SHIFTS
+def solve(step, state, mesh=None, steps=STEPS, shifts=SHIFTS, **options):
+    shifts = dbo.place(shifts, mesh) if mesh else shifts
     return dbo.run(step, jax.random.key(3), state, shifts, steps, every=LAST, **options)
 
 
@@ -172,9 +172,9 @@ def arrays(tree):
     return {jax.tree_util.keystr(path): np.array(leaf) for path, leaf in leaves}
 
 
-def record(directory, step, state, mesh=None, has_nnx=False):
-    given = step, state, mesh
-    half, end = solve(*given, LAST, checkpoint=directory / "run")[0], solve(*given)[0]
+def record(directory, step, state, mesh=None, has_nnx=False, shifts=SHIFTS):
+    run = functools.partial(solve, step, state, mesh, shifts=shifts)
+    half, end = run(LAST, checkpoint=directory / "run")[0], run()[0]
     (directory / "arrays").write_bytes(pickle.dumps((arrays(half), arrays(end[0]))))
     (directory / "pickle").write_bytes(pickle.dumps(jax.device_get(half)))
     (directory / "flax").write_bytes(serialization.to_bytes(half))

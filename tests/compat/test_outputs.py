@@ -1,4 +1,4 @@
-"""Output directories of 2be1587 (v0_3) to 80c7b083 (v0_10).
+"""Output directories of 2be1587 (v0_3) to a8ae24e0 (v0_11).
 
 From v0_6 on, they lack their figures. Their runs are kept, but computed again.
 """
@@ -19,7 +19,7 @@ from tests.compat import bench_program, outputs
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
-RELEASES = "v0_3", "v0_4", "v0_5", "v0_6", "v0_7", "v0_8", "v0_9", "v0_10"
+RELEASES = [f"v0_{minor}" for minor in range(3, 12)]
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 

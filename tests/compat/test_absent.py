@@ -1,0 +1,35 @@
+"""Servers of a8ae24e0 resume with their logs, views and variates, as do the clients."""
+
+import functools
+import pickle
+import shutil
+from pathlib import Path
+
+import chex
+import pytest
+
+from tests.compat import absent
+from tests.compat.test_serialized import assert_equal
+
+protocol_of = functools.cache(absent.protocol)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", absent.RUNS)
+def test_a_run_ends_where_the_release_ends(name, tmp_path):
+    shutil.unpack_archive(Path(__file__).parent / "v0_11/absent.zip", tmp_path)
+    stored, end = pickle.loads((tmp_path / "ends").read_bytes())[name]
+    kind, schedule, options = absent.RUNS[name]
+
+    def outcome(rounds):
+        given = protocol_of(kind), tmp_path / name, schedule[:rounds]
+        return absent.outcome(*absent.serve(*given, **options))
+
+    model, departed, counted = outcome(absent.STORED)
+    assert_equal(model, stored[0])
+    assert departed == stored[1] == ((2,) if schedule is absent.LEFT else ())
+    assert not counted  # no round was repeated
+
+    model, departed, counted = outcome(len(schedule))
+    assert (departed, counted) == end[1:]
+    chex.assert_trees_all_close(model, end[0], rtol=1e-6, atol=1e-7)
