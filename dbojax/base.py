@@ -203,7 +203,7 @@ class Variables(NamedTuple):
 class Progress(NamedTuple):
     """What C²DFB+ and EF-SOBA+ measure about a run.
 
-    ``push``, ``slope``, ``held``, ``far``, ``drift`` and ``restarts`` are always 0.
+    ``push``, ``slope``, ``held``, ``far`` and ``restarts`` are always 0.
     """
 
     pace: jax.Array  # step-size multiplier of x, from the residuals; 0 while x waits
@@ -213,7 +213,7 @@ class Progress(NamedTuple):
     travel: jax.Array  # distance of x from its start, relative to a nonzero start
     far: jax.Array
     grown: jax.Array  # the norm of x, divided by that of its start; 0 if that is 0
-    drift: jax.Array
+    drift: jax.Array  # the nodes' distance from their mean y, relative to its norm
     # The error of f that y causes, z·∇g, relative to the change of f since the start.
     residual_y: jax.Array | None = None
     # z·(Hz - ∇f), relative to z·Hz or z·∇f; 0 if it is tiny beside the change of f.

@@ -9,10 +9,13 @@ several steps together. Use gradient tracking there, and
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import functools
 import numbers
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -20,12 +23,13 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax import nodes
-from dbojax._helpers import _check, _graphs, _printing, _trees
+from dbojax import nodes, topology
+from dbojax._helpers import _check, _graphs, _printing, _trees, _warnings
 from dbojax._helpers._memory import is_large, settled
 from dbojax._helpers._staging import Stages, staged, stages
 from dbojax._tracing.constants import editable
 from dbojax.base import Traffic, Tree
+from dbojax.nodes import _products
 from dbojax.nodes._parcels import to_neighbors
 
 __all__ = [
@@ -41,6 +45,11 @@ __all__ = [
     "publish",
     "pull",
 ]
+
+OTHER_LINKS = (
+    "`state` holds copies of the neighbors of another graph. To continue on this "
+    "graph, start from its values: `method.init(*old_method.solution(state))`."
+)
 
 
 class Mix(NamedTuple):
@@ -86,15 +95,21 @@ class Mix(NamedTuple):
 
         return optax.tree.cast_like(jax.tree.map(mixed, wide), v)
 
-    def at(self, key: jax.Array, step: int | jax.Array) -> np.ndarray | jax.Array:
-        """Return the weights of one exchange, ``(n, K)``; zero for lost messages."""
+    def at(
+        self, key: jax.Array, step: int | jax.Array, slots: Any = ...
+    ) -> np.ndarray | jax.Array:
+        """Return the weights of one exchange, ``(n, K)``; zero for lost messages.
+
+        With ``slots``, an index of ``neighbours``, only those weights are computed.
+        """
         if self.is_fixed():
-            return self.weights[0]  # XLA makes faster code for a constant
-        weights = jnp.asarray(self.weights)[step % len(self.weights)]
+            return self.weights[0][slots]  # XLA makes faster code for a constant
+        weights = self.weights if slots is ... else self.weights[:, *slots]
+        weights = jnp.asarray(weights)[step % len(self.weights)]
         if self.up is None:
             return weights
         own = jax.random.split(_trees.threefry(key))[0]
-        return jnp.where(self.up(own, step), weights, 0)
+        return jnp.where(_is_up(self.up, own, step, slots), weights, 0)
 
     def is_fixed(self) -> bool:
         """Return whether all exchanges have the same weights."""
@@ -127,6 +142,9 @@ class Mix(NamedTuple):
         Between devices, nothing is sent over links with weight 0 in this exchange. For
         these the result has the rows ``held``, which the receivers already have.
         """
+        tables = _TABLES.get()
+        if tables is not None and isinstance(self.neighbours, np.ndarray):
+            tables[id(self.neighbours)] = self.neighbours
         if nodes.mesh_of(tree) is None:
             return nodes.exchange(sources, tree)
         turns = np.where(np.asarray(self.weights)[:, :, 1:] != 0, sources, held)
@@ -194,6 +212,21 @@ def mixer(*ws: _graphs.Matrix) -> Mix:
     return Mix(neighbours, weights)
 
 
+def of_graph(graph: _graphs.Matrix | Mix) -> Mix:
+    """Return a ``graph`` argument as a `Mix`; a matrix gets Metropolis weights."""
+    if isinstance(graph, Mix):
+        return graph
+    given = _graphs.csr(graph, "graph")
+    w = topology.metropolis(given)
+    is_mixing = given.diagonal().any() and np.allclose(given.sum(axis=1), 1, atol=0.01)
+    if is_mixing and abs(given - w).max() > 0.01 * w.max():
+        _warnings.warn(
+            "`graph` is a mixing matrix, but only its links are used, with Metropolis "
+            "weights. To keep its entries, pass `dbo.mixing.mixer(w)`."
+        )
+    return mixer(w)
+
+
 def _checked(ws: Sequence[_graphs.Matrix]) -> list[_graphs.Csr]:
     """Return sparse mixing matrices in float64, after checking them."""
     given = [_graphs.csr(w, "mixer") for w in ws]
@@ -223,11 +256,12 @@ def _checked(ws: Sequence[_graphs.Matrix]) -> list[_graphs.Csr]:
     # Columns sum to exactly one, so that the mean is kept.
     matrices = [w + _graphs.diagonal(1 - w.sum(axis=0)) for w in matrices]
     edges = _union(matrices) > 1e-8
-    if not _graphs.connected(edges) or (len(ws) == 1 and _graphs.periodic(edges)):
-        raise ValueError(
-            "With this mixing matrix the nodes never agree: its graph is disconnected, "
-            "or they only swap values. Add edges, or use `dbo.topology.lazy(w)`."
-        )
+    _graphs.check_connected(edges, "With these mixing weights the nodes never agree")
+    _check.that(
+        len(ws) > 1 or not _graphs.periodic(edges),
+        "With this mixing matrix the nodes never agree: they only swap values. Add "
+        "edges, or use `dbo.topology.lazy(w)`.",
+    )
     return matrices
 
 
@@ -269,6 +303,19 @@ class Public(NamedTuple):
     copies: Tree
 
 
+_TABLES: ContextVar[dict[int, np.ndarray] | None] = ContextVar("tables", default=None)
+
+
+@contextlib.contextmanager
+def recorded_links() -> Iterator[dict[int, np.ndarray]]:
+    """Collect the ``neighbours`` of the graphs over which a traced step sends."""
+    token = _TABLES.set(tables := {})
+    try:
+        yield tables
+    finally:
+        _TABLES.reset(token)
+
+
 @staged
 def publish(
     mix: Mix,
@@ -305,6 +352,7 @@ def publish(
             "`method.init(*dbo.place((x, y), mesh))`."
         )
     links = mix.neighbours[:, 1:], mix.neighbours[:, :1]
+    check_slots(mix, [old.copies for old in before])
     arrived = yield from stages(mix.fetch, *links, message, step)
 
     def read_all(*links):  # one after the other, which is faster on a TPU
@@ -324,26 +372,43 @@ def publish(
     return Public(own, each(arrived, *(old.copies for old in before)))
 
 
+def check_slots(mix: Mix, copies: Tree) -> None:
+    """Check that copies of neighbors have a slot for each link of a graph."""
+    slots = mix.neighbours.shape[1] - 1
+    _check.that(all(a.shape[1] == slots for a in jax.tree.leaves(copies)), OTHER_LINKS)
+
+
 def pull(
     mix: Mix,
     public: Public,
     like: Tree,
     gamma: float | jax.Array = 1.0,
-    weights: np.ndarray | jax.Array | None = None,
+    weights: np.ndarray | jax.Array | Callable | None = None,
 ) -> Tree:
     r"""Return :math:`\gamma \sum_j w_{ij} (\hat v_j - \hat v_i)`, the change of v.
 
     The result has the dtypes of ``like``. With symmetric weights it sums to zero over
-    the nodes.
+    the nodes. ``weights`` replaces those of the first exchange. It is an array ``(n, K)``
+    or a function like ``lambda slots: mix.at(key, step, slots)``.
     """
-    w = mix.weights[0] if weights is None else weights
+    given: Any = mix.weights[0] if weights is None else weights
+    of_slots = given if callable(given) else given.__getitem__
+    has_copies = bool(jax.tree.leaves(public.copies))
+    has_hubs = not has_copies and _products.has_hubs(mix.neighbours)
+    w: Any = (
+        _products.segmented(mix.neighbours, of_slots) if has_hubs else of_slots(...)
+    )
     gamma = editable("gamma", gamma)
     # In float16 a difference of two values may overflow.
     public, large = _trees.widened(public), is_large(nodes.one(like))
 
     def link_by_link(own):  # on CPU, faster for few links
         flat, rows = own.reshape(len(own), -1), jnp.asarray(w, own.dtype)
-        return _weighted_differences(flat, mix.neighbours, rows).reshape(own.shape)
+        change = _products.weighted_differences(flat, mix.neighbours, rows, flat)
+        return change.reshape(own.shape)
+
+    def around_hubs(own):
+        return jnp.where(jnp.isinf(own), 0, _products.by_segments(own, w))
 
     def from_memory(own):
         # After subtracting the value of node 0, rounding errors are proportional to the
@@ -353,7 +418,7 @@ def pull(
         numpy = np if isinstance(w, np.ndarray) else jnp
         diagonal = 1 - w[:, 1:].sum(1, keepdims=True)
         rows = numpy.concatenate([diagonal, w[:, 1:]], axis=1)
-        change = combine(shifted, mix.neighbours, rows) - shifted
+        change = combine(shifted, mix.neighbours, _products.stored(rows)) - shifted
         return jnp.where(jnp.isinf(own), 0, change)
 
     def from_copies(own, copies):
@@ -364,8 +429,10 @@ def pull(
         differences = _trees.difference(copies, own[:, None])
         return jnp.einsum("nk,nk...->n...", rows, differences, precision="highest")
 
-    if jax.tree.leaves(public.copies):
+    if has_copies:
         change = jax.tree.map(nodes.on_blocks(from_copies), *public)
+    elif has_hubs:
+        change = jax.tree.map(around_hubs, public.own)
     elif 1 < mix.neighbours.shape[1] <= 3:
         change = jax.tree.map(link_by_link, public.own)
     else:
@@ -401,14 +468,15 @@ def lossy(mix: Mix, rate: float | jax.Array) -> Mix:
     """
     possible = not isinstance(rate, numbers.Real) or 0 <= rate < 1
     _check.that(possible, f"`lossy` needs a probability 0 <= rate < 1, got {rate}.")
-    here, there = mix.neighbours[:, :1], mix.neighbours
 
-    def delivered(key, step):
+    def delivered(key, step, here, there):
         del step
-        keys = pair_keys(key, np.minimum(here, there), np.maximum(here, there))
-        return jax.vmap(jax.vmap(jax.random.uniform))(keys) >= rate
+        n, low = len(mix.neighbours), np.minimum(here, there).astype(int)
+        pairs, index = np.unique(low * n + np.maximum(here, there), return_inverse=True)
+        keys = pair_keys(key, *np.divmod(pairs[None], n))[0]  # one for both directions
+        return (jax.vmap(jax.random.uniform)(keys) >= rate)[index.reshape(here.shape)]
 
-    return _with(mix, delivered)
+    return mix._replace(up=_Outages(mix, delivered))
 
 
 @_printing.as_call
@@ -435,24 +503,33 @@ def absent(mix: Mix, nodes: Sequence[int], start: int, stop: int) -> Mix:
     got = f"got {nodes}, {start=}, {stop=}"
     valid = valid and start < stop
     _check.that(valid, f"`absent` needs nodes from 0 to {n - 1}, start < stop; {got}.")
-    down = np.isin(mix.neighbours, away) | np.isin(np.arange(n), away)[:, None]
 
-    def delivered(key, step):
+    def delivered(key, step, here, there):
         del key
+        down = np.isin(here, away) | np.isin(there, away)
         return ~(down & (start <= step) & (step < stop))
 
-    return _with(mix, delivered)
+    return mix._replace(up=_Outages(mix, delivered))
 
 
-def _with(mix, delivered):
-    """Return a mix that also loses messages where ``delivered(key, step)`` is false."""
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Outages:
+    """A `Mix.up` that can also answer for a few slots, without drawing for all."""
 
-    def up(key, step):
+    mix: Mix  # whose own losses come on top
+    delivered: Callable[..., jax.Array]  # (key, step, nodes, their neighbors) -> bool
+
+    def __call__(self, key: jax.Array, step: Any, slots: Any = ...) -> jax.Array:
+        table = self.mix.neighbours
+        here = np.broadcast_to(table[:, :1], table.shape)
         own, others = jax.random.split(key)
-        links = delivered(own, step)
-        return links if mix.up is None else links & mix.up(others, step)
+        links = self.delivered(own, step, here[slots], table[slots])
+        up = self.mix.up
+        return links if up is None else links & _is_up(up, others, step, slots)
 
-    return mix._replace(up=up)
+
+def _is_up(up: Callable, key: jax.Array, step: Any, slots: Any) -> jax.Array:
+    return up(key, step, slots) if isinstance(up, _Outages) else up(key, step)[slots]
 
 
 def combine(v: jax.Array, neighbours: np.ndarray, weights) -> jax.Array:
@@ -461,39 +538,10 @@ def combine(v: jax.Array, neighbours: np.ndarray, weights) -> jax.Array:
     if isinstance(weights, np.ndarray) and slots == n and np.ptp(weights) < 1e-12:
         # All weights are equal, so all nodes get the mean.
         return jnp.broadcast_to(_trees.node_mean(v)[None], v.shape)
-    return _weighted_sum(v, neighbours, jnp.asarray(weights, v.dtype))
-
-
-@jax.jit  # a step mixes many arrays of one shape, and `run` traces it in each call
-def _weighted_sum(v: jax.Array, neighbours: jax.Array, weights: jax.Array) -> jax.Array:
-    n, slots = neighbours.shape
-    flat = v.reshape(n, -1)
-    if n <= 64 and slots > max(3, n / 4):
-        # On CPU a matrix product is faster for few nodes with many neighbors.
-        w = jnp.zeros((n, n), v.dtype)
-        w = w.at[np.arange(n)[:, None], neighbours].add(weights)
-        return jnp.dot(w, flat, precision="highest").reshape(v.shape)
-
-    def add(k, total):
-        return total + weights[:, k, None] * flat[neighbours[:, k]]
-
-    total = weights[:, :1] * flat  # slot 0 is the node itself
-    if slots > 32:
-        return jax.lax.fori_loop(1, slots, add, total).reshape(v.shape)
-    for k in range(1, slots):
-        total = add(k, total)
-    return total.reshape(v.shape)
-
-
-@jax.jit  # as above
-def _weighted_differences(
-    v: jax.Array, neighbours: jax.Array, weights: jax.Array
-) -> jax.Array:
-    terms = (
-        weights[:, k, None] * _trees.difference(v[neighbours[:, k]], v)
-        for k in range(1, neighbours.shape[1])
-    )
-    return functools.reduce(jnp.add, terms)
+    if _products.has_hubs(neighbours):
+        segments = _products.segmented(neighbours, weights.__getitem__)
+        return nodes.scale(weights.sum(1), v) + _products.by_segments(v, segments)
+    return _products.weighted_sum(v, neighbours, jnp.asarray(weights, v.dtype))
 
 
 def pair_keys(key: jax.Array, first: np.ndarray, second: np.ndarray) -> jax.Array:
@@ -516,9 +564,10 @@ def other_end(neighbours: np.ndarray) -> np.ndarray:
     Links are numbered row by row, ``(n, K - 1)``, without slot 0. For an unused slot
     the result is its own index.
     """
-    here, others = neighbours[:, :1].astype(int), neighbours[:, 1:]
-    n, places = len(here), np.arange(others.size).reshape(others.shape)
-    pairs, mirrored = here * n + others, others * n + here
-    order = np.argsort(pairs, axis=None, kind="stable")
-    reverse = order[np.searchsorted(pairs.ravel()[order], mirrored)]
-    return np.where(others == here, places, reverse)
+    n, others = len(neighbours), neighbours[:, 1:]
+    reverse = np.arange(others.size)
+    places = np.flatnonzero(others != neighbours[:, :1])
+    here, there = places // max(others.shape[1], 1), others.flat[places].astype(int)
+    order = np.argsort(pairs := here * n + there, kind="stable")
+    reverse[places] = places[order[np.searchsorted(pairs[order], there * n + here)]]
+    return reverse.reshape(others.shape)

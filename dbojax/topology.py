@@ -223,7 +223,8 @@ def _edges(adjacency: Matrix, name: str, undirected: bool = True) -> Csr:
         raise ValueError(
             f"`{name}` needs the adjacency matrix (n, n) of an undirected graph, e.g. "
             f"`dbo.topology.ring(10)`; got shape {edges.shape}, not symmetric. Write "
-            "`a | a.T`, or use `dbo.topology.uniform` if all degrees are equal."
+            "`a + a.T`, or call `to_undirected()` of a networkx graph. If all in- and "
+            "out-degrees are equal, `dbo.topology.uniform` keeps the directions."
         )
     return edges
 

@@ -137,7 +137,7 @@ def test_bad_graphs_and_weights_say_what_to_write():
         (lambda: t.lazy(np.eye(2), 1.0), "keep"),
         (lambda: mixer(t.push_weights(np.triu(np.ones((3, 3)), 1))), "disconnected"),
         (lambda: t.one_peer_exponential(0), "positive integer.* of nodes"),
-        (lambda: t.random_matchings(one_way, 3, 0), r"`a \| a\.T`"),
+        (lambda: t.random_matchings(one_way, 3, 0), r"`a \+ a\.T`"),
         (lambda: t.random_matchings(np.eye(4), 3, 0), "did not connect all nodes"),
         (lambda: t.random_matchings(t.star(6), 4, 0), "Increase `steps`"),
         (

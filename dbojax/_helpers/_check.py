@@ -144,7 +144,7 @@ def key(value: Any) -> None:
 
 def symmetric(holds: bool, name: str) -> None:
     """Check that weights are symmetric, so that exchanges preserve the mean."""
-    advice = "`dbo.topology.metropolis(a | a.T)`, or use `dbo.strategies.gradient_push`"
+    advice = "`dbo.topology.metropolis(a + a.T)`, or use `dbo.strategies.gradient_push`"
     that(holds, f"`{name}` needs symmetric weights. Write {advice}.")
 
 

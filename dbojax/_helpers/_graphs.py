@@ -72,6 +72,39 @@ def connected(matrix: Csr) -> bool:
     return scipy.sparse.csgraph.connected_components(matrix, True, "strong")[0] == 1
 
 
+def check_connected(matrix: Csr, fault: str) -> None:
+    """Refuse a graph that is not strongly connected, and name the nodes cut off."""
+    count, parts = scipy.sparse.csgraph.connected_components(matrix, True, "strong")
+    apart = np.flatnonzero(parts != np.bincount(parts).argmax())
+    rows = ", ".join(map(str, apart[:8])) + ", ..." * (len(apart) > 8)
+    _check.that(
+        count == 1,
+        f"{fault}: the graph is disconnected, and has {count} parts. The largest one "
+        f"lacks {len(apart)} of the nodes (rows {rows}). Link them, or leave them out.",
+    )
+
+
+def slowest_rate(matrix: Csr) -> float:
+    """Estimate the second smallest eigenvalue of the Laplacian of symmetric weights.
+
+    This is 1 - λ₂(W) for a mixing matrix W. Lanczos's method takes at most 200
+    products. Its result is never too small, and at most about 1e-3 too large.
+    """
+    laplacian, n = scipy.sparse.csgraph.laplacian(matrix).tocsr(), matrix.shape[0]
+    new, old = np.random.default_rng(0).standard_normal(n), np.zeros(n)
+    alphas, betas = [], []
+    for _ in range(min(n - 1, 200)):
+        new -= new.mean()  # the eigenvector of 0
+        if (norm := np.sqrt(np.square(new).sum())) < 1e-8:
+            break
+        v = new / norm
+        new = laplacian @ v - norm * old
+        alphas.append((v * new).sum())
+        betas.append(norm)
+        new, old = new - alphas[-1] * v, v
+    return scipy.linalg.eigvalsh_tridiagonal(alphas, betas[1:])[0] if alphas else 1.0
+
+
 def periodic(matrix: Csr) -> bool:
     """Return whether the lengths of all cycles of a connected graph share a factor."""
     levels = scipy.sparse.csgraph.dijkstra(matrix, indices=0, unweighted=True)

@@ -121,12 +121,14 @@ def algorithm(
     step: Callable,
     checked: Callable = _trees.start,
     large: bool = False,
+    fitted: Callable[[State, State], State] = lambda template, state: template,
 ) -> Algorithm:
     """Return a method on trees, given functions that also take joined variables.
 
     Its functions return the form that they get. So a loop can call `joined_state`
     once, instead of joining and splitting in each step. ``checked`` returns the
-    user's x and y as arrays, and ``large`` is that of `join`.
+    user's x and y as arrays, and ``large`` is that of `join`. If states have several
+    forms, ``fitted`` returns the shapes of a first state in the form of a given one.
     """
 
     def begin(x: Tree, y: Tree) -> State:
@@ -138,7 +140,7 @@ def algorithm(
             layout_of(x, 1, large) or layout_of(y, 1, large)
         ):
             return state
-        template = jax.eval_shape(lambda x, y: begin(x, y), x, y)
+        template = fitted(jax.eval_shape(lambda x, y: begin(x, y), x, y), state)
         # `step` says what is wrong with a state that does not fit.
         return like(template, state) if fits(template, state) else state
 

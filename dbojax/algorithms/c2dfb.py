@@ -9,7 +9,7 @@ import math
 
 import numpy as np
 
-from dbojax import channels, mixing, oracles, topology
+from dbojax import channels, mixing, oracles
 from dbojax._helpers import _check, _printing
 from dbojax.algorithms.adaptive import under_rule
 from dbojax.algorithms.compose import Phase, as_optimizers, clipped, inner_phase
@@ -163,4 +163,4 @@ def mix_of(graph: np.ndarray | Mix | None, method: str) -> Mix:
     """Return given mixing weights, or the Metropolis weights of a graph."""
     if graph is None:
         raise ValueError(f"`{method}` needs a `graph`, e.g. `dbo.topology.ring(10)`.")
-    return graph if isinstance(graph, Mix) else mixing.mixer(topology.metropolis(graph))
+    return mixing.of_graph(graph)

@@ -29,6 +29,8 @@ from dbojax.algorithms.c2dfb import mix_of
 from dbojax.algorithms.compose import as_optimizer, as_optimizers
 from dbojax.algorithms.settings import Step
 from dbojax.base import Algorithm, Compressor, Problem
+from dbojax.channels import _momentum
+from dbojax.channels._momentum import Momentum
 from dbojax.channels._serving import check_compressors
 from dbojax.channels.relay import flooding
 from dbojax.hypergradients._bounds import Bounds, check_pair
@@ -186,6 +188,7 @@ def c2dfb_plus(
     penalty: float | None = None,
     local_steps: int | None = None,
     tie: float | None = None,
+    momentum: Momentum | None = None,
 ) -> Algorithm:
     """C²DFB+: C²DFB without step sizes, and with all messages compressed.
 
@@ -254,6 +257,12 @@ def c2dfb_plus(
             isinstance(inner_steps, _Omitted),
             "With `local_steps`, a step is one exchange. Omit `inner_steps`.",
         )
+        _check.that(
+            momentum is None or _momentum.is_off(momentum),
+            "`local_steps` integrate the changes of gossip, which oscillates with "
+            "`momentum`. On a slow graph, omit `local_steps`, or pass them to "
+            "`ef_soba_plus(graph=...)`.",
+        )
         constants = upper.SERVER if lower_step is None else upper.PENALIZED
         plan = _plan(constants, problem, steps, reach, bounds, upper_step, local_steps)
         oracle = automatic.differences(problem)
@@ -263,7 +272,7 @@ def c2dfb_plus(
         _check.that(
             mix.is_symmetric(),
             "`local_steps` needs an undirected `graph`, or the control variates would "
-            "not add up to zero. Write `graph | graph.T`.",
+            "not add up to zero. Pass `a + a.T`, for the adjacency matrix a.",
         )
         local = LocalSteps(plan, rule)
         of_x, of_y = _compressors(compressor, rule)
@@ -283,7 +292,19 @@ def c2dfb_plus(
         # Without a rotation, some entries wait so long that directed gossip diverges.
         compressor = compressors.blockwise()
     of_x, of_y = _compressors(compressor, rule)
-    return gossip.on_graph(plan, rule, of_x, of_y, mix, inner_steps)
+    if momentum is None:
+        is_dense = compressor is None or compressor == "blockwise"
+        momentum = "auto" if is_dense and lower_step is None else 0.0
+    return gossip.on_graph(
+        plan,
+        rule,
+        of_x,
+        of_y,
+        mix,
+        inner_steps,
+        momentum=_momentum.of_graph(mix, momentum),
+        rotated=compressors.blockwise() if compressor == "blockwise" else None,
+    )
 
 
 def _plan(

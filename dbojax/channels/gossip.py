@@ -16,6 +16,8 @@ from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import staged, stages
 from dbojax._tracing.constants import editable
 from dbojax.base import Channel, Compressor, Traffic, Tree
+from dbojax.channels import _momentum
+from dbojax.channels._momentum import Momentum
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
 from dbojax.compressors._sharded import on_shards
@@ -36,7 +38,7 @@ class _Exact:
     def __call__(self, key, v, step):
         """Return the change W v - v, the number of exchanges, and the traffic."""
         public = yield from stages(mixing.publish, self.mix, v, step=step)
-        weights = self.mix.at(key, step)
+        weights = partial(self.mix.at, key, step)
         change = mixing.pull(self.mix, public, v, self.gamma, weights)
         return change, step + 1, self.mix.traffic(v)
 
@@ -53,7 +55,7 @@ class _ExactOnFixedGraph(_Exact):
 
 
 @_printing.as_call
-def exact(mix: Mix, gamma: float = 1.0) -> Channel:
+def exact(mix: Mix, gamma: float = 1.0, momentum: Momentum = 0.0) -> Channel:
     r"""Send the values themselves, over a fixed, changing or lossy graph.
 
     .. math:: v_i \leftarrow v_i + \gamma \sum_j w_{ij}(t) (v_j - v_i)
@@ -82,6 +84,8 @@ def exact(mix: Mix, gamma: float = 1.0) -> Channel:
     _check.positive(gamma, "gamma", 1)
     symmetric = mix.is_symmetric()
     _check.symmetric(mix.up is None or symmetric, "exact")
+    momentum = _momentum.of_graph(mix, momentum, gamma)
+    gamma = _momentum.stable_gamma(gamma, momentum)
 
     def init(known):
         known = _trees.floating(known, "v")
@@ -91,11 +95,14 @@ def exact(mix: Mix, gamma: float = 1.0) -> Channel:
     kind = "symmetric" if symmetric else "directed"
     fixed = mix.is_fixed() and isinstance(gamma, float | int)
     exchange = (_ExactOnFixedGraph if fixed else _Exact)(mix, gamma)
-    return _joined.marked(Channel(init, exchange, kind))
+    plain = _joined.marked(Channel(init, exchange, kind))
+    return _momentum.accelerated(plain, momentum)
 
 
 @_printing.as_call
-def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
+def choco(
+    mix: Mix, compressor: Compressor, gamma: float, momentum: Momentum = 0.0
+) -> Channel:
     r"""CHOCO gossip: send compressed differences to public copies, and mix the copies.
 
     .. math::
@@ -138,6 +145,8 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
             "`choco` needs a fixed graph, since copies would differ after a lost "
             "message. Use `dbo.channels.choco_links`."
         )
+    momentum = _momentum.of_graph(mix, momentum, gamma)
+    gamma = _momentum.stable_gamma(gamma, momentum)
 
     def refresh(key, given, copy):
         v, units = given
@@ -181,7 +190,8 @@ def choco(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         return mixing.Public(known, copies)
 
     kind = "compressed" if mix.is_symmetric() else "directed"
-    return _joined.marked(Channel(init, exchange, kind))
+    plain = _joined.marked(Channel(init, exchange, kind))
+    return _momentum.accelerated(plain, momentum)
 
 
 class _LinkCopies(NamedTuple):
@@ -258,6 +268,7 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
 
     @staged
     def exchange(key, v, state, units=None, unit_of=lambda copy: copy):  # as `choco`
+        mixing.check_slots(mix, state.sent)
         ours, theirs = map(unit_of, units[:2]) if units else (None, None)
         weights = nodes.own(mix.at(key, state.step), v)[:, 1:]
         delivered = weights > 0

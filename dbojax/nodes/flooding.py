@@ -30,10 +30,7 @@ class Flooding:
             self.n <= _MOST_NODES,
             f"`graph` may have at most {_MOST_NODES} nodes, got {self.n}. Use gossip.",
         )
-        _check.that(
-            _graphs.connected(links),
-            "`graph` must be connected, so that each message can reach each node.",
-        )
+        _graphs.check_connected(links, "`graph` must be connected")
         # Entries (origin, node): when and from whom the node gets the origin's message.
         hops = scipy.sparse.csgraph.shortest_path(links.T, unweighted=True)
         self.hops, self.senders = hops.astype(np.int32), np.zeros(hops.shape, np.int32)

@@ -391,7 +391,7 @@ def _check_settings(channel, every, fragments, delay, keep, keep_unsent):
     _check.that(
         channel.kind != "directed",
         "`local_updates` needs symmetric weights: over a directed graph the workers "
-        "would not agree. Write `dbo.topology.metropolis(a | a.T)`.",
+        "would not agree. Write `dbo.topology.metropolis(a + a.T)`.",
     )
     _check.that(
         not declared(channel.exchange).shares_state,

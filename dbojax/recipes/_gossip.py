@@ -4,24 +4,17 @@ from __future__ import annotations
 
 import numpy as np
 
-from dbojax import channels, compressors, mixing, topology
+from dbojax import channels, compressors, mixing
 from dbojax._helpers import _check
 from dbojax.base import Channel, Compressor
 
 Graph = np.ndarray | mixing.Mix
 
 
-def weights(graph: Graph) -> mixing.Mix:
-    """Return given mixing weights, or the Metropolis weights of an adjacency matrix."""
-    if isinstance(graph, mixing.Mix):
-        return graph
-    return mixing.mixer(topology.metropolis(graph))
-
-
 def gossip(graph: Graph, compressor: Compressor | None, gamma: float) -> Channel:
     """Return CHOCO gossip with a compressor, and exact gossip without one."""
     if compressor is None:
-        return channels.exact(weights(graph))
+        return channels.exact(mixing.of_graph(graph))
     _check.kind(compressor, Compressor, "compressor", "dbo.compressors.blockwise()")
     contraction = compressor if compressor.delta else compressors.scaled(compressor)
-    return channels.choco(weights(graph), contraction, gamma)
+    return channels.choco(mixing.of_graph(graph), contraction, gamma)

@@ -12,7 +12,7 @@ from dbojax._helpers import _printing
 from dbojax.algorithms.compose import Phase, as_optimizer, compose
 from dbojax.algorithms.settings import Step
 from dbojax.base import Algorithm, Channel, Compressor, Problem, State, Strategy, Tree
-from dbojax.recipes._gossip import Graph, gossip, weights
+from dbojax.recipes._gossip import Graph, gossip
 
 
 def _minimizing(problem: Problem, y: Strategy) -> Algorithm:
@@ -115,7 +115,7 @@ def lead(
         Our formulation, in the manner of Liu, Li, Wang, Tang and Yan (2021),
         arXiv:2007.00232. Checked against no source.
     """
-    mix, compressor = weights(graph), compressor or compressors.identity()
+    mix, compressor = mixing.of_graph(graph), compressor or compressors.identity()
 
     def exchange(key: jax.Array, v: Tree, copies: State) -> tuple:
         sent, traffic = _published(key, sub(v, copies.own), mix, compressor)
@@ -144,7 +144,7 @@ def deepsqueeze(
         Tang et al. (2019), arXiv:1907.07346. Checked against the implementation in
         https://github.com/epfml/ChocoSGD.
     """
-    mix, compressor = weights(graph), compressor or compressors.identity()
+    mix, compressor = mixing.of_graph(graph), compressor or compressors.identity()
 
     def exchange(key: jax.Array, v: Tree, residual: State) -> tuple:
         wanted = add(v, residual)

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import multihost_utils
 
+from dbojax import mixing
 from dbojax._helpers import _check, _thread_pool, _trees
 from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
@@ -52,6 +53,7 @@ class Steps:
         self.chunk: Any = None  # the compiled loop
         self.donated: list[jax.Array] = []  # the user's state, until the first chunk
         self.changing = False  # whether any process may compile before any chunk
+        self.links: list[np.ndarray] = []  # the tables of the graphs that it uses
         self.read: list = []  # the originals of `arrays`
         self.called: list[Callable] = []  # by the step, if they may be `changing`
 
@@ -59,7 +61,9 @@ class Steps:
         """Trace a step, which reads the present values of everything that it uses."""
         step = functools.partial(take_step, self.step, self.source.sampler)
         batch = _batch(self.source.on_host, data, np.int32(len(self.history)))
-        program, arrays = programs.trace(step, np.int32(0), key, state, batch)
+        with mixing.recorded_links() as tables:
+            program, arrays = programs.trace(step, np.int32(0), key, state, batch)
+        self.links = list(tables.values())
         if self.program is None or program.content != self.program.content:
             self.program, self.chunk = program, None
         self.read, self.arrays = arrays, self.reader(arrays)

@@ -20,6 +20,11 @@ _SLOWER = (
     "earlier value may be too low if y had not converged then; `dbo.true_scores` "
     "measures the true loss."
 )
+_SLOW_GRAPH = (
+    "Gossip is too slow on this graph. If it is fixed and undirected, use "
+    '`ef_soba_plus(graph=...)` with the same options, or `momentum="auto"` with the '
+    "default compressor and no `local_steps`. Otherwise add links, or take more `steps`."
+)
 _MESSAGES = {
     "overrun": "x did not move in the last {:.0f} steps, beyond the method's `steps`. "
     "Create the method with the number of steps of the whole run.",
@@ -38,7 +43,11 @@ _MESSAGES = {
     "residual_z": "z has not converged: its relative residual is {:.2g}. Increase "
     "`steps`.",
     "disagreement": "The nodes disagree: their distance from the mean of x is {:.2g} "
-    "times its distance from the start. Use a graph with more links.",
+    f"times its distance from the start. {_SLOW_GRAPH}",
+    "apart": "The nodes disagreed in the middle of the run: their distance from the mean "
+    f"of x was {{:.2g}} times its distance from the start. {_SLOW_GRAPH}",
+    "drift": "The nodes disagree: their distance from the mean of y is {:.2g} times its "
+    f"norm, so x follows a wrong hypergradient. {_SLOW_GRAPH}",
     "waiting": "x is at its start, since it was still waiting for y and z.",
 }
 
@@ -161,9 +170,27 @@ def _findings(run: Columns) -> Iterator[tuple[str, float]]:
             ("rise", rise, 0) if rise else worse,
             ("residual_y", y, 0.1),
             ("residual_z", z, 0.5),
-            ("disagreement", measured("disagreement")[-1], 0.2),
+            _discord(*map(measured, ("disagreement", "drift", "consensus_y"))),
         )
         yield from ((name, value) for name, value, limit in symptoms if value > limit)
+
+
+def _discord(
+    of_x: np.ndarray, of_y: np.ndarray, consensus_y: np.ndarray
+) -> tuple[str, float, float]:
+    """Return the first kind of disagreement that exceeds its limit, with both numbers.
+
+    The nodes' x meet when its rate has decayed, even if they never found the solution.
+    """
+    middle = of_x[2 * len(of_x) // 5 : len(of_x) // 2]
+    # Where the mean of y vanishes, so does the meaning of a relative distance.
+    has_stayed = consensus_y[-1] > 0.03 * consensus_y.max()
+    kinds = (
+        ("disagreement", of_x[-1], 0.2),
+        ("drift", _tail(of_y).min() * has_stayed, 0.25),
+        ("apart", min(middle, default=0), 0.4),
+    )
+    return next((kind for kind in kinds if kind[1] > kind[2]), kinds[0])
 
 
 def _tail(values: np.ndarray) -> np.ndarray:

@@ -28,7 +28,7 @@ _UNDER_RULE = (
 )
 _OF_GOSSIP = (
     " Compressed gossip diverges at any step size if its `gamma` is too large, so "
-    "halve `gamma` first."
+    "halve `gamma` first. With `momentum`, lower that, too."
 )
 # Small, since a term such as exp(x) soon makes all variables overflow in the same step.
 _GROWN = 100

@@ -13,6 +13,9 @@ from dbojax import _joined
 from dbojax._helpers import _trees
 from dbojax._helpers._traits import declared
 from dbojax.base import Algorithm, State, Tree
+from dbojax.channels import _slots
+from dbojax.checkpoint import trees
+from dbojax.checkpoint._forms import as_saved
 from dbojax.checkpoint.run_directory import opened
 from dbojax.nodes import _departures, _sites
 from dbojax.runner import _agreement, _inputs, _interrupts, _resuming, _suspects
@@ -175,7 +178,7 @@ class _Run:
 
         self.history = history = History(options.earlier, options.num_steps)
         history.measure, history.runs = options.measure, runs or seeds
-        self.is_stopped = False
+        self.is_stopped, self.is_first = False, True
         if options.earlier is not None:
             _resuming.check_history(options.earlier, history, key, state)
             self.is_stopped = options.earlier._is_stopped
@@ -221,7 +224,12 @@ class _Run:
         ours = _resuming.identity_of(self.steps, self.keys, state, tree)
         self.state, fetch = None, source.fetch if source.on_host else None
         tree = directory.restore(ours, fetch, tree, self.history)
-        self.state = _joined.like(state, tree)
+        saved = as_saved(state, [name for name, _ in trees.named(tree)])
+        if saved is not state:  # the step computes something else for this form
+            is_placed = self.steps.replicated and not self.options.seeds
+            self.as_tree = _inputs.splitter(tree if is_placed else None)
+            self.steps.program = None
+        self.state = _joined.like(saved, tree)
         if len(self.history):
             self.repeat_callbacks()
 
@@ -239,6 +247,9 @@ class _Run:
         if steps.chunk is None:
             announce(self.callbacks, history)
         with _departures.exchange(self.is_remote):
+            if self.is_first and history.runs is None:
+                _slots.check_links(self.state, steps.links)
+            self.is_first = False
             steps.prepare(self.state, self.keys, data)
         with _interrupts.deferred(done + length):
             state, self.state = self.state, None

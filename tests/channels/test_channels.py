@@ -396,7 +396,7 @@ def test_bad_parts_and_values_say_what_to_write():
         (lambda: C.choco(MIX, TOP, 1.5), ValueError, r"in \(0, 1\]; got 1.5"),
         (lambda: C.exact(MIX, "0.5"), TypeError, "must be a number > 0; got '0.5'"),
         (lambda: C.exact(push), ValueError, r"gradient_push"),
-        (lambda: C.exact(M.lossy(DIRECTED, 0.1)), ValueError, r"`dbo.*a \| a\.T"),
+        (lambda: C.exact(M.lossy(DIRECTED, 0.1)), ValueError, r"`dbo.*a \+ a\.T"),
         (lambda: C.choco(W, TOP, 0.3), TypeError, "must be a Mix.* got ndarray"),
         (lambda: C.choco(MIX, RANDOM, 0.3), ValueError, r"needs a contraction.*scaled"),
         (lambda: C.choco(M.lossy(MIX, 0.1), TOP, 0.3), ValueError, "choco_links"),

@@ -13,7 +13,7 @@ from tests.compat.test_stored_data import assert_agrees
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("name", stars.OPTIONS)]
 # The options of `c2dfb_plus` whose first state has the tree of the release.
-RELEASED_TREE = {}
+RELEASED_TREE = {"momentum": 0}
 
 
 @pytest.fixture(scope="module")

@@ -31,7 +31,8 @@ from dbojax.algorithms._phases import (
     numbered_keys,
     run_phase,
 )
-from dbojax.algorithms._plus import measurements, states, upper
+from dbojax.algorithms._plus import gossip_state, measurements, states, upper
+from dbojax.algorithms._plus.gossip_state import WithVelocity, _RuleState
 from dbojax.algorithms._plus.links import (
     consensus_step,
     gossip,
@@ -59,12 +60,14 @@ from dbojax.base import (
     Tree,
     Variables,
 )
+from dbojax.channels._momentum import accelerated, is_off, stable_gamma
 from dbojax.compressors.direct import in_units
 from dbojax.mixing import Mix
 from dbojax.nodes._summaries import pooled, sketch
 from dbojax.strategies import gradient_tracking, projected
 
 DUAL = 0.1  # gain of the dual variable that keeps the nodes' preconditioners equal
+_UNROTATED = 0.5  # the share of the momentum that messages without a rotation tolerate
 
 
 class _Numbers(NamedTuple):
@@ -74,16 +77,6 @@ class _Numbers(NamedTuple):
     values: Values
     units: Tree  # of each leaf of x
     slopes: Tree  # the magnitude of each leaf's direction
-
-
-class _RuleState(NamedTuple):
-    monitor: upper.MonitorState
-    numbers: jax.Array  # (1 + delay, entries), oldest first; the oldest are in use
-    gammas: jax.Array  # (2,), the largest stable consensus steps of x, and of y and z
-    log_norms: Tree  # (n, ...), of each node's preconditioner; () with the penalty
-    channel: State  # of `log_norms`
-    power: Tree  # (n, ...), the vectors of the power iterations
-    dual: Tree  # (n, ...), what a node's probes add to `log_norms` beyond the mean
 
 
 class _Node(NamedTuple):
@@ -99,6 +92,26 @@ class _Node(NamedTuple):
 def _given(strategy: Strategy, **extra: Tree) -> Strategy:
     """Pass stacked extra arguments to the optimizer of a strategy."""
     return Strategy(strategy.init, functools.partial(strategy.update, **extra))
+
+
+def _linear_where_unused(strategy: Strategy, units: Tree, slopes: Tree) -> Strategy:
+    """Give the entries without a direction at a node a scale that all nodes share.
+
+    If no node has a direction, the trackers hold only the noise of their messages. It
+    sums to zero, and so do steps that are proportional to it, unlike those of Adam.
+    """
+
+    def scale_of(direction: jax.Array, slope: jax.Array) -> jax.Array:
+        return jnp.where(direction == 0, 2 * abs(slope), 0)
+
+    @staged
+    def update(key: jax.Array, v: Tree, direction: Tree, state: State) -> Any:
+        scales = jax.tree.map(scale_of, direction, slopes)
+        each = jax.tree.map(lambda a, like: jnp.broadcast_to(a, like.shape), units, v)
+        given = _given(strategy, common=(each, scales)).update
+        return (yield from stages(given, key, v, direction, state))
+
+    return Strategy(strategy.init, update)
 
 
 def _each(state: BilevelState, numbers: Tree) -> Tree:
@@ -123,13 +136,20 @@ def on_graph(
     mix: Mix,
     inner_steps: int,
     dual: Any = DUAL,
+    momentum: Any = 0.0,
+    rotated: Compressor | None = None,
 ) -> Algorithm:
-    """Return C²DFB+, given the compressors of x, and of y and z."""
+    """Return C²DFB+, given the compressors of x, and of y and z.
+
+    With momentum, ``rotated`` replaces that of x, whose small entries wait too long.
+    """
     of_y = of_y and rule.for_gossip(of_y)
-    method = _Method(plan, rule, of_x, of_y, mix, inner_steps, dual)
-    on_trees = _joined.algorithm(method.init, method.step, large=True)
+    method = _Method(plan, rule, of_x, of_y, mix, inner_steps, dual, momentum, rotated)
+    on_trees = _joined.algorithm(
+        method.init, method.step, large=True, fitted=gossip_state.fitted
+    )
     solution = solution_of(rule.oracle)
-    made = states.checking(*on_trees, _RuleState).with_solution(solution)
+    made = states.checking(*on_trees, _RuleState | WithVelocity).with_solution(solution)
     return solving(made, LowerLevel(bounds=plan.bounds), rule.problem)
 
 
@@ -144,6 +164,8 @@ class _Method:
     mix: Mix
     inner_steps: int
     dual: Any
+    momentum: Any
+    rotated: Compressor | None
 
     def __post_init__(self) -> None:
         gossip(self.mix, self.of_y)  # rejects a graph that has no such channel
@@ -185,15 +207,33 @@ class _Method:
             power=zeros,
             dual=zeros,
         )
-        return _trees.copied(state._replace(memory=memory))
+        velocity = None
+        if not is_off(self.momentum):
+            velocity = nodes.zeros(_trees.wide(gossip_state.like_variables(state)))
+        return _trees.copied(
+            gossip_state.merged(state._replace(memory=memory), velocity)
+        )
 
     @_precision.highest_unless_set
     def step(
         self, key: jax.Array, state: BilevelState, batch: Tree
     ) -> tuple[BilevelState, Metrics]:
         _check.key(key)
-        state = states.checked(self.init, state, _RuleState)
+        state = states.checked(self.init, state, _RuleState | WithVelocity)
         check_batch(self.rule.problem, state, batch, self.inner_steps)
+        state, velocity = gossip_state.split(state)
+        if velocity is None or is_off(self.momentum):
+            plain = dataclasses.replace(self, momentum=0.0, rotated=None)
+            state, metrics = plain.four_parts(key, state, batch)
+            return gossip_state.merged(state, nodes.zeros(velocity)), metrics
+        state = gossip_state.into_channels(state, velocity)
+        state, metrics = self.four_parts(key, state, batch)
+        return gossip_state.merged(*gossip_state.out_of_channels(state)), metrics
+
+    def four_parts(
+        self, key: jax.Array, state: BilevelState, batch: Tree
+    ) -> tuple[BilevelState, Metrics]:
+        """Take a step; with momentum, the channels' states hold their velocities."""
         key_x, key_probe, key_norms, key_lower = numbered_keys(key, 4)
         memory, state = state.memory, self._for_oracle(state, state.memory)
         rounds = self._rounds_on(batch)
@@ -224,7 +264,8 @@ class _Method:
     def upper_round(self, state: BilevelState, memory: _RuleState) -> Phase:
         """Return the round of x, whose messages are in the units of its leaves."""
         plan, compressor, like = self.plan, self.of_x, nodes.one(state.x)
-        units = _joined.spread(_arrived(memory.numbers, like).units, like)
+        arrived = _arrived(memory.numbers, like)
+        units = _joined.spread(arrived.units, like)
         moves = jax.tree.map(lambda a: a > 0, units)
         units = jax.tree.map(lambda m, a: jnp.where(m, a, 1), moves, units)
         # Not the measured slopes: one near zero would amplify a rotation's noise.
@@ -234,15 +275,27 @@ class _Method:
         if compressor is not self._of_first_gamma:
             sample = jnp.zeros(min(_trees.size(like), 4096))
             gamma = jnp.minimum(gamma, consensus_step(self.mix, compressor, sample))
+        gamma = stable_gamma(gamma, self.momentum)
+        of_value = of_tracker = self.rotated or compressor
+        share = 1.0
+        if self.rotated and plan.optimizer:
+            # A user's Adam would turn a rotation's noise into steps of unused entries.
+            of_tracker, share = compressor, _UNROTATED
         value, tracker = (
-            gossip(self.mix, compressor and in_units(compressor, own), gamma)
-            for own in (units, slopes)
+            gossip(self.mix, own and in_units(own, unit), gamma)
+            for own, unit in ((of_value, units), (of_tracker, slopes))
         )
         value = only_where(moves, value) if plan.optimizer else value
+        value = accelerated(value, self.momentum)
+        tracker = accelerated(tracker, share * self.momentum)
         pace = memory.monitor.pace * self._speed(memory) ** 0.5
         extra = {"monitor": memory.monitor._replace(pace=pace), "done": state.step}
         move = gradient_tracking(value, upper.transform(plan), tracker)
         move = _given(move, **_each(state, extra))
+        if self.rotated and not plan.optimizer:
+            move = _linear_where_unused(
+                move, units, _joined.spread(arrived.slopes, like)
+            )
         if plan.bounds is not None:
             move = projected(move, _joined.marked(lambda x: plan.projected(x)))
         return Phase(x=move)
@@ -350,6 +403,7 @@ class _Method:
             value, tracker = (
                 preconditioned(plain, a, memory.channel) for a in (-0.5, 0.5)
             )
+        value, tracker = (accelerated(c, self.momentum) for c in (value, tracker))
         move = gradient_tracking(value, self.rule.transform(), tracker)
         # The common L is a step old, and may have grown tenfold since.
         largest = jnp.maximum(monitor.curvatures.largest, largest)
@@ -377,8 +431,8 @@ class _Method:
             common=(),
             solution=self.rule.oracle.solution,
         )
-        ends = sketch(state.strategies["x"].optimizer.origin), sketch(state.x)
-        origin, x = nodes.node_mean(pooled(ends))
+        ends = state.strategies["x"].optimizer.origin, state.x, state.y
+        origin, x, mean_y = nodes.node_mean(pooled(tuple(map(sketch, ends))))
         size = max(1, _trees.size(nodes.one(state.x)))
         # `progress` takes means over the entries, of which a sketch has fewer.
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
@@ -386,7 +440,8 @@ class _Method:
         progress = upper.progress(
             self.plan, state.memory.monitor, origin, x, spread, state.step, bend
         )
-        return metrics._replace(progress=progress)
+        drift = upper.drift(metrics.consensus.y, mean_y, len(self.mix.neighbours))
+        return metrics._replace(progress=progress._replace(drift=drift))
 
     def _rounds_on(self, batch: Tree) -> Callable:
         """Return ``(phase, key, state) -> (state, traffic, direction of x)``."""

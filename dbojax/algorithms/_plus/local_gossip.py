@@ -279,7 +279,7 @@ class _Method:
         origin, x = nodes.node_mean((origin, point[0]))
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
         spread = consensus.x / math.sqrt(n * size)
-        return state, self.walker.metrics(
+        metrics = self.walker.metrics(
             monitor,
             mean,
             nodes.node_mean(direction),
@@ -290,3 +290,5 @@ class _Method:
             spread=spread,
             done=state.step,
         )
+        drift = upper.drift(consensus.y, nodes.node_mean(point[1]), n)
+        return state, metrics._replace(progress=metrics.progress._replace(drift=drift))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from types import UnionType
 from typing import Any
 
 from dbojax._helpers import _check
@@ -11,7 +12,7 @@ from dbojax._helpers._traits import declare
 from dbojax.base import Algorithm, State
 
 
-def checked(init: Callable, state: State, memory: type) -> State:
+def checked(init: Callable, state: State, memory: type | UnionType) -> State:
     """Return a state whose ``memory`` has this type, or raise a ``ValueError``."""
     if isinstance(getattr(state, "memory", None), memory):
         return state
@@ -23,7 +24,7 @@ def checked(init: Callable, state: State, memory: type) -> State:
     return old.upgrade(state, init)
 
 
-def checking(init: Callable, step: Callable, memory: type) -> Algorithm:
+def checking(init: Callable, step: Callable, memory: type | UnionType) -> Algorithm:
     """Return a method whose state ``run`` checks before it scans the steps."""
     declare(step, upgraded=functools.partial(checked, init, memory=memory))
     return Algorithm(init, step)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from typing import Any, NamedTuple
 
@@ -284,11 +285,20 @@ def unit_effect(x: Tree, units: Tree, slopes: Tree) -> jax.Array:
     return sum(map(jnp.sum, jax.tree.leaves(each)), jnp.zeros(()))
 
 
+def _linear_step(
+    rate: jax.Array, step: jax.Array, mean: jax.Array, unit: jax.Array, scale: jax.Array
+) -> jax.Array:
+    """Replace Adam's step wherever a scale is given; the bound is beyond most noise."""
+    ratio = jnp.clip(mean / jnp.where(scale > 0, scale, 1), -4, 4)
+    return jnp.where(scale > 0, _trees.times(-rate * unit, ratio), step)
+
+
 def transform(plan: Plan) -> optax.GradientTransformationExtraArgs:
     """Return Adam, whose learning rate is scaled by the units of each leaf.
 
     The extra arguments are the monitor, and the number of steps so far. If the plan has
     an optimizer, that one takes the steps, and Adam's moments only scale the messages.
+    Otherwise the extra ``common`` may hold units and scales for `_linear_step`.
     """
     c, given = plan.constants, plan.optimizer and _joined.transform(plan.optimizer)
 
@@ -310,7 +320,12 @@ def transform(plan: Plan) -> optax.GradientTransformationExtraArgs:
         at_start = (monitor.pace == 0) & (monitor.age > 0)
         state = Upper(mean, square, optax.tree.where(at_start, x, state.origin))
         decay = jnp.clip(2 * (1 - jnp.asarray(done, float) / plan.steps), 0, 1) ** 2
-        return state.move(plan, x, plan.rate() * decay * monitor.pace), state
+        rate = plan.rate() * decay * monitor.pace
+        steps = state.move(plan, x, rate)
+        if "common" in extra:
+            linear = functools.partial(_linear_step, rate)
+            steps = jax.tree.map(linear, steps, mean, *extra["common"])
+        return steps, state
 
     return _joined.marked(optax.GradientTransformationExtraArgs(init, update))
 
@@ -343,3 +358,9 @@ def progress(
         overshoot=bend * monitor.pace,
         curvature=_ratio(monitor.curvatures.z, monitor.curvatures.largest),
     )
+
+
+def drift(consensus: jax.Array, mean: Tree, n: int) -> jax.Array:
+    """Return a typical node's distance from the mean of y, relative to its norm."""
+    norm = _rms(mean) * math.sqrt(_trees.size(mean))
+    return _ratio(consensus / math.sqrt(n), norm).astype(float)

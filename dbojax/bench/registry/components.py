@@ -117,9 +117,7 @@ def make(kind: str, known: Mapping[str, Callable], given: Any, *first: Any) -> A
 def mixer(graph: Any, n: int) -> Mix:
     """Return gossip over a named graph, a function of n, or a graph of any kind."""
     graph = make("graph", GRAPHS, "ring" if graph is None else graph, n)
-    if isinstance(graph, Mix):
-        return graph
-    return mixing.mixer(topology.metropolis(graph(n) if callable(graph) else graph))
+    return mixing.of_graph(graph(n) if callable(graph) else graph)
 
 
 def keywords_of(function: Callable, given: int = 0) -> dict[str, Any]:

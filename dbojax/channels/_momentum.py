@@ -1,0 +1,117 @@
+"""Accelerated gossip: Nesterov's momentum on the changes that a channel returns."""
+
+from __future__ import annotations
+
+import math
+import numbers
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import scipy
+from jax.core import Tracer
+
+from dbojax import _joined, nodes
+from dbojax._helpers import _check, _graphs, _trees
+from dbojax._helpers._staging import staged, stages
+from dbojax._tracing.constants import editable
+from dbojax.base import Channel, State, Tree
+from dbojax.mixing import Mix
+
+Momentum = float | Literal["auto"]
+
+# With any momentum below 1, gossip is stable for the eigenvalues of γ (I - W) up to
+# 4 / 3. Those of I - W are below 2.
+LARGEST_GAMMA = 0.6
+SLOW = 0.095  # a graph with a smaller spectral gap gains from momentum
+_MOST = 0.97
+
+
+class Accelerated(NamedTuple):
+    """State of a channel with momentum."""
+
+    channel: State
+    velocity: Tree  # (n, ...), with a sum of zero
+
+
+def is_off(momentum: Any) -> bool:
+    """Return whether a momentum is known to be zero."""
+    return not isinstance(momentum, Tracer) and momentum == 0
+
+
+def of_graph(mix: Mix, momentum: Momentum, gamma: Any = LARGEST_GAMMA) -> Any:
+    """Check the argument ``momentum``, and return it as a number."""
+    is_auto = isinstance(momentum, str) and momentum == "auto"
+    is_number = isinstance(momentum, numbers.Real | np.ndarray | jax.Array)
+    is_number = is_number and not np.ndim(momentum)
+    _check.that(
+        is_auto or (is_number and (isinstance(momentum, Tracer) or 0 <= momentum < 1)),  # pyright: ignore
+        f'`momentum` must be "auto" or a number in [0, 1), got {momentum!r}.',
+    )
+    if is_off(momentum):
+        return 0.0
+    is_suited = mix.is_fixed() and mix.is_symmetric()
+    if not is_auto:
+        _check.that(
+            is_suited,
+            "`momentum` needs a fixed, undirected graph that loses no messages; on "
+            "others it can make gossip diverge. Omit it.",
+        )
+        return momentum
+    if not is_suited or _trees.is_traced(mix[:2]) or (gap := _gap(mix)) >= SLOW:
+        return 0.0
+    known = 1 if isinstance(gamma, Tracer) else gamma
+    root = math.sqrt(gap * min(known, LARGEST_GAMMA))
+    # Half of the critical friction. Rounding gives all processes the same number.
+    return min(round((2 - root) / (2 + root), 3), _MOST)
+
+
+def _gap(mix: Mix) -> float:
+    w, table = np.asarray(mix.weights)[0], np.asarray(mix.neighbours)
+    rows, slots = np.nonzero(w)
+    entries = w[rows, slots].astype(float), (rows, table[rows, slots])
+    matrix = scipy.sparse.csr_array(entries, shape=(len(w), len(w)))
+    return _graphs.slowest_rate((matrix + matrix.T) / 2)
+
+
+def stable_gamma(gamma: Any, momentum: Any) -> Any:
+    """Return a consensus step, lowered to what a momentum tolerates."""
+    if is_off(momentum):
+        return gamma
+    least = jnp.minimum if isinstance(gamma, jax.Array) else min
+    return least(gamma, LARGEST_GAMMA)
+
+
+def accelerated(channel: Channel, momentum: Any) -> Channel:
+    """Return a channel whose change c becomes c + β m, after m ← c + β m."""
+    if is_off(momentum):
+        return channel
+
+    def init(known: Tree) -> Accelerated:
+        state = channel.init(known)
+        return Accelerated(state, nodes.zeros(_trees.wide(_trees.floating(known, "v"))))
+
+    @staged
+    def exchange(key: jax.Array, v: Tree, state: Accelerated) -> Any:
+        _check.that(
+            isinstance(state, Accelerated),
+            "`state` is of a channel without `momentum`. Start with a new `init`.",
+        )
+        change, own, sent = yield from stages(channel.exchange, key, v, state.channel)
+        beta = editable("momentum", momentum)
+        velocity = optax.tree.add(change, _trees.scaled(beta, state.velocity))
+        ahead = optax.tree.add(change, _trees.scaled(beta, velocity))
+        return optax.tree.cast_like(ahead, change), Accelerated(own, velocity), sent
+
+    return _joined.marked(Channel(init, exchange, channel.kind), channel)
+
+
+def has_velocity(state: State) -> bool:
+    """Return whether a state holds that of accelerated gossip, in any wrapper."""
+
+    def is_ours(part: Tree) -> bool:
+        return isinstance(part, Accelerated)
+
+    return any(map(is_ours, jax.tree.leaves(state, is_leaf=is_ours)))
