@@ -200,10 +200,13 @@ class Server(NamedTuple):
         for link in links:
             example = "dbo.compressors.int8()"
             _check.kind(link.compressor, Compressor, "compressor", example)
-        up, down = (
-            link._replace(compressor=direct.for_joined(link.compressor))
-            for link in links
-        )
+
+        def prepared(link: Link) -> Link:
+            own = link.compressor
+            own = direct.in_feedback(own) if link.residual else own
+            return link._replace(compressor=direct.for_joined(own))
+
+        up, down = map(prepared, links)
         return Server(up, down, **options)
 
     def init(self, known: Tree) -> ServerState:

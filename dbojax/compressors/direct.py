@@ -10,6 +10,7 @@ import jax.numpy as jnp
 
 from dbojax import _joined
 from dbojax._helpers import _check, _trees
+from dbojax._helpers._traits import declare, declared
 from dbojax.base import Compressor, Tree
 from dbojax.compressors._chunking import Chunked, Cut, wrapping
 
@@ -92,6 +93,18 @@ def message_bytes(compressor: Compressor, like: Tree) -> int:
     return _trees.nbytes(jax.eval_shape(compressor.compress, key, like))
 
 
+def in_feedback(compressor: Compressor) -> Compressor:
+    """Return the form of a compressor that error feedback uses; mostly itself."""
+    first, second = (declared(function).in_feedback for function in compressor[:2])
+    return first if first and first is second else compressor
+
+
+def pass_feedback(inner: Compressor, made: Compressor, wrap: Callable) -> None:
+    """Let error feedback replace a wrapper by ``wrap`` of the form of ``inner``."""
+    if (own := in_feedback(inner)) is not inner:
+        declare(made.compress, made.decompress, in_feedback=wrap(own))
+
+
 def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
     """Return a compressor of ``v / units``, for units that both ends of a link know."""
     compressor = for_joined(compressor)
@@ -122,6 +135,7 @@ def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
         )
 
     made = Compressor(compress, decompress, compressor.delta, compressor.omega)
+    pass_feedback(compressor, made, lambda own: in_units(own, units))
     return wrapping(compressor, derived(compressor, made, direct), chunked)
 
 

@@ -12,7 +12,7 @@ from dbojax import _joined
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._traits import declare
 from dbojax.base import Compressor, Tree
-from dbojax.compressors.direct import derived, roundtrip
+from dbojax.compressors.direct import derived, pass_feedback, roundtrip
 from dbojax.compressors.sparse import cached, from_vectors, on_vectors
 
 __all__ = ["composed", "multi_step", "per_leaf", "scaled"]
@@ -291,4 +291,5 @@ def per_leaf(compressor: Compressor, like: Tree | None = None) -> Compressor:
         omega=worst(compressor.omega, max, 0.0),
     )
     declare(compress, decompress, contracts=_check.suits_feedback(compressor))
+    pass_feedback(compressor, made, lambda own: per_leaf(own, like))
     return _joined.marked(derived(compressor, made, direct))
