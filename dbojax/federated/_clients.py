@@ -41,6 +41,7 @@ class Local(NamedTuple):
     # participants.
     by_coverage: bool = True
     rescale: Tree = False  # the order of the kernels' axes, as `federated` takes it
+    aligned: bool = True  # inner kernels get the square root of the factor
 
 
 class Client(NamedTuple):
@@ -235,7 +236,9 @@ def as_client(round_: Round, level: int, number, kept: Kept, data: Tree) -> Clie
         return samples
 
     fleet = round_.channel.fleet
-    values, steps = _rescaling.factors(fleet, fleet.levels[level], local.rescale)
+    values, steps = _rescaling.factors(
+        fleet, fleet.levels[level], local.rescale, local.aligned
+    )
     if round_.labels.z != layout.y:  # this oracle's z is no sub-model
         steps = steps._replace(z=None)
     problem = local.problem

@@ -92,7 +92,9 @@ def warn_of_vectors(labels: Tree, order: str | bool) -> None:
         )
 
 
-def _tempered(labels: Tree, rescale: Tree, capacities: np.ndarray) -> list[_Leaf]:
+def _tempered(
+    labels: Tree, rescale: Tree, capacities: np.ndarray, aligned: bool
+) -> list[_Leaf]:
     """Return the kernels between hidden layers, unless they tolerate the full factor.
 
     That factor preserves the mean of a sum, but multiplies its variance in every layer.
@@ -103,29 +105,33 @@ def _tempered(labels: Tree, rescale: Tree, capacities: np.ndarray) -> list[_Leaf
         for leaf in _leaves(labels, rescale)
         if hidden.intersection(leaf.inputs) and hidden.intersection(leaf.outputs)
     ]
-    return [] if len(inner) == 1 and capacities.min() >= 1 / 2 else inner
+    tolerates = len(inner) == 1 and capacities.min() >= 1 / 2
+    return inner if aligned and not tolerates else []
 
 
 def default_rule(
-    labels: Tree, rescale: Tree, capacities: Sequence[float] | np.ndarray
+    labels: Tree,
+    rescale: Tree,
+    capacities: Sequence[float] | np.ndarray,
+    aligned: bool = True,
 ) -> rules.Rule | None:
     """Return the rule that selects the units, or None if nothing is rescaled."""
     if not (hidden := hidden_groups(labels, rescale)):
         return None
     capacities = np.asarray(capacities)
-    tempered = _tempered(labels, rescale, capacities)
+    tempered = _tempered(labels, rescale, capacities, aligned)
     linked = hidden.intersection(group for leaf in tempered for group in leaf.groups)
     return rules.aligned_tiles(linked, capacities)
 
 
-def factors(fleet: Fleet, level: Level, rescale: Tree) -> Factors:
+def factors(fleet: Fleet, level: Level, rescale: Tree, aligned: bool = True) -> Factors:
     """Return the factors of the clients of one capacity; z has those of y."""
     layout = fleet.layout
     labels = layout.x, layout.y
     cut = hidden_groups(labels, rescale) & level.kept.keys()
     if not cut:
         return Factors()
-    tempered = _tempered(labels, rescale, fleet.capacities)
+    tempered = _tempered(labels, rescale, fleet.capacities, aligned)
 
     def share(groups: tuple[str, ...]) -> float:
         return math.prod(level.kept[g] / layout.units[g] for g in groups if g in cut)

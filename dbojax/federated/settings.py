@@ -40,6 +40,7 @@ class _Options(TypedDict, total=False):
     error_feedback: bool
     downlink: Compressor | None
     rescale: Tree
+    aligned: bool
 
 
 class Rounds(_Options, total=False):

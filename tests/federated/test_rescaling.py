@@ -164,6 +164,49 @@ def test_the_default_trains_four_hidden_layers():
     assert np.mean(logits.argmax(1) == digits[400:]) > 0.65
 
 
+@pytest.mark.slow
+def test_many_small_clients_train_two_hidden_layers_with_independent_windows():
+    def draw(seed, *shape):
+        u = np.random.default_rng(seed).uniform(size=(*shape, 8)).astype("f4")
+        t = 10 * np.sin(np.pi * u[..., 0] * u[..., 1]) + 20 * (u[..., 2] - 0.5) ** 2
+        return 3.46 * (u - 0.5), (t + 10 * u[..., 3] + 5 * u[..., 4] - 14.4) / 4.9
+
+    def upper(x, y, rows):
+        return jnp.mean((model.apply(y, rows[0])[:, 0] - rows[1]) ** 2)
+
+    def lower(x, y, rows):
+        return upper(x, y, rows) + 1e-5 * jnp.exp(x) * optax.tree.vdot(y, y)
+
+    def error(aligned):
+        method = F.rafbo_plus(
+            dbo.Problem(upper, lower),
+            capacities=[1.0] + [0.25] * 39,
+            participants=4,
+            labels=(None, model.labels()),
+            upper_step=1e-4,
+            lower_step=0.1,
+            aligned=aligned,
+        )
+        state = method.init(*dbo.replicate((jnp.array(0.0), model.params), 1))
+        state, _ = dbo.run(method, jax.random.key(1), state, draw(2, 40, 32), 3000)
+        return upper(None, dbo.node_mean(state.y), draw(0, 1000))
+
+    with jax.enable_x64(False):
+        model = dbo.models.from_flax(dbo.models.MLP((32, 32), 1), jnp.ones((1, 8)))
+        assert error(aligned=False) < 0.1 < error(aligned=True)
+
+
+def test_without_alignment_all_kernels_get_the_full_factor_and_all_tiles_meet():
+    y = [jnp.ones(shape) for shape in ((2, 8), (8, 8), (8, 1))]
+    labels, capacities = (None, ["_ a", "a b", "b _"]), [1, 0.25]
+    rule = _rescaling.default_rule(labels, True, capacities, aligned=False)
+    fleet = F.fleet(F.layout((), y, labels), capacities, rule)
+    values, steps = _rescaling.factors(fleet, fleet.levels[1], True, aligned=False)
+    assert (values.y, steps.y) == ([1, 4, 4], [1 / 4, 1 / 16, 1 / 4])
+    _, masks = jax.vmap(lambda q: F.mask(fleet, q, 1, (), y))(jnp.arange(96))
+    assert masks[1].any(0).all()
+
+
 def test_a_deep_sub_model_starts_with_the_variance_of_the_whole():
     rng, labels = np.random.default_rng(0), ["_ a", "a b", "b c", "c d", "d e", "e _"]
     kernels = list(rng.normal(size=(6, 400, 400)) / 20)
