@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 
 from dbojax._helpers import _check
-from dbojax.data import _directories, _spellings, _table_paths, table_files
+from dbojax.data import _directories, _repeats, _spellings, _table_paths, table_files
 from dbojax.data._cells import clean
 from dbojax.data._contents import listed
 from dbojax.data._directories import TEST, TRAIN, VALIDATION
@@ -45,14 +45,11 @@ def read(
         names = [name for name in files if (path / name).resolve() not in excluded]
     stems = _stems(names)
     _check.that(stems, f"{path} has no tables. Leave out `label` for images.")
-    _check_no_copies(stems)
     notes = _directories.skipped(names - stems.keys(), "that are no data tables")
     table_at = functools.cache(lambda file: table_files.read(path / file, label))
-
-    def repeats(file: PurePosixPath, other: PurePosixPath) -> bool:
-        return _has_most_rows(table_at(file), table_at(other), ignore)
-
-    places = _table_paths.places(stems, column != table_files.CLIENT, repeats, notes)
+    compared = _repeats.Tables(table_at, ignore)
+    _check_no_copies(stems, compared)
+    places = _table_paths.places(stems, column != table_files.CLIENT, compared, notes)
     has_training = any(place.part != TEST for place in places.values())
     _check.that(has_training, f"{path} has only test tables.")
     tables = list(map(table_at, places))
@@ -77,35 +74,18 @@ def _stems(names: Collection[PurePosixPath]) -> Stems:
     return {}
 
 
-def _check_no_copies(stems: Stems) -> None:
-    """Check that no a.csv has an a.parquet or a.csv.bak; a.csv.1 is a shard."""
-    seen: dict[tuple[str, ...], PurePosixPath] = {}
+def _check_no_copies(stems: Stems, tables: _repeats.Tables) -> None:
+    """Check that no a.parquet or a.csv.bak copies an a.csv; a.csv.1 is a shard."""
+    seen: dict[tuple[str, ...], list[PurePosixPath]] = defaultdict(list)
     for file, names in stems.items():
-        numbers = re.findall(r"\.(?:part)?(\d+)", file.name)
-        first = seen.setdefault((*names, *numbers), file)
-        _check.that(
-            first == file,
-            f"{first} and {file} name the same table, whose rows would count twice. "
-            "Move one out of the directory, or rename it if its rows differ.",
-        )
-
-
-def _has_most_rows(table: Table, other: Table, ignore: Sequence[str]) -> bool:
-    """Compare the rows in the columns that both tables have, and numbers by value."""
-    ours, theirs = ({name.casefold() for name in t.columns} for t in (table, other))
-    names = sorted((ours & theirs) - {clean(name).casefold() for name in ignore})
-
-    def value(cell: str) -> str:
-        try:
-            return f"{float(cell):.7g}"
-        except ValueError:
-            return cell
-
-    def rows(of: Table) -> Counter:
-        columns = (map(value, of.columns[of.name_of(name)]) for name in names)
-        return Counter(zip(*columns, strict=True))
-
-    return 2 * (rows(table) & rows(other)).total() > len(other.lines)
+        namesakes = seen[*names, *re.findall(r"\.(?:part)?(\d+)", file.name)]
+        for other in namesakes:
+            _check.that(
+                not tables.are_copies(other, file),
+                f"{other} and {file} hold the same table, whose rows would count "
+                "twice. Move one out of the directory.",
+            )
+        namesakes.append(file)
 
 
 def _described(places: Places) -> Iterator[str]:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from dbojax._helpers import _check
 from dbojax.data._contents import listed
 from dbojax.data._directories import PARTS, TEST, TRAIN, VALIDATION, part_of
+from dbojax.data._repeats import Files, Tables
 
 # A word ends at a separator, a digit, or a capital as in siteATrain.
 _EDGE = r"(?:[\W_]+|^|$|(?<=\d)|(?=\d)|(?<=[a-z])(?=[A-Z])|(?=[A-Z][a-z]))"
@@ -20,6 +22,7 @@ _SHARD = re.compile(
     r"(?i)-\d{5}-of-\d{5}(?:-[\da-f]+$)?"
     r"|\.(?:(?:19|20)\d\d(?:[-_.]?\d\d){0,2}|part[-_]?\d+)(?=\.|$)"
 )
+_NUMBER = re.compile(r"\.\d+(?=\.|$)")
 _FOLD = re.compile(rf"{_EDGE}(?i:k?fold|cv|split)[\W_]?(\d+)")
 
 Stems = Mapping[PurePosixPath, Sequence[str]]  # the names in a path, without suffix
@@ -33,26 +36,21 @@ class Place(NamedTuple):
 
 
 Places = dict[PurePosixPath, Place]
-# Whether the first table has most rows of the second.
-Repeats = Callable[[PurePosixPath, PurePosixPath], bool]
 
 
-def places(stems: Stems, by_column: bool, repeats: Repeats, notes: list[str]) -> Places:
+def places(stems: Stems, by_column: bool, tables: Tables, notes: list[str]) -> Places:
     """Return the place of each table that is read.
 
     With ``by_column``, the rows name their clients, and the paths only give the parts.
     """
-    names = {
-        file: [*directories, _SHARD.sub("", stem)]
-        for file, (*directories, stem) in _without_split_keys(stems).items()
-    }
+    names, shards = _without_shards(_without_split_keys(stems))
     candidates = _candidates(names)
-    _check_no_whole_table(candidates, by_column, repeats)
-    _check_no_folds(candidates, repeats)
+    _check_no_whole_table(candidates, by_column, tables)
+    _check_no_folds(candidates, tables)
     found = _confirmed(candidates, names, notes)
     if by_column:
         return {file: place._replace(client="") for file, place in found.items()}
-    found = _with_shards(found, stems, notes)
+    found = _with_shards(found, shards, notes)
     for file, place in list(found.items()):
         _check.that(
             place != Place(TRAIN, ""),
@@ -78,6 +76,31 @@ def _without_split_keys(stems: Stems) -> Stems:
         if key in keys and part_of(value, False) is not None
     }
     return {file: [short.get(n, n) for n in names] for file, names in stems.items()}
+
+
+def _without_shards(stems: Stems) -> tuple[Stems, dict[PurePosixPath, str]]:
+    """Return the names without dates and shards' numbers, and these for each file.
+
+    Beside store.1850, whose number is no year, store.1901 is a name as well.
+    """
+    numbered = {
+        stem[: number.start()]
+        for *_, stem in stems.values()
+        for number in _NUMBER.finditer(stem)
+        if not _SHARD.match(stem, number.start())
+    }
+
+    def is_name(match: re.Match[str]) -> bool:
+        before = match.string[: match.start()]
+        return before in numbered and bool(_NUMBER.fullmatch(match[0]))
+
+    names, shards = {}, {}
+    for file, (*directories, stem) in stems.items():
+        names[file] = [*directories, _SHARD.sub(lambda m: m[0] * is_name(m), stem)]
+        shard = "".join(m[0] for m in _SHARD.finditer(stem) if not is_name(m))
+        if shard and None not in map(part_of, directories):
+            shards[file] = shard
+    return names, shards
 
 
 def _candidates(stems: Stems) -> Places:
@@ -147,13 +170,10 @@ def _confirmed(candidates: Places, stems: Stems, notes: list[str]) -> Places:
     return {file: decided(file, place) for file, place in candidates.items()}
 
 
-def _with_shards(found: Places, stems: Stems, notes: list[str]) -> Places:
+def _with_shards(
+    found: Places, shards: Mapping[PurePosixPath, str], notes: list[str]
+) -> Places:
     """Note the merged shards; if a single client would remain, each is a client."""
-    shards = {
-        file: "".join(_SHARD.findall(stem))
-        for file, (*directories, stem) in stems.items()
-        if _SHARD.search(stem) and None not in map(part_of, directories)
-    }
     if len({c.casefold() for part, c in found.values() if part in (None, TRAIN)}) > 1:
         if shards:
             notes.append(f"Merged without their dates or numbers: {listed(shards, 4)}.")
@@ -165,31 +185,43 @@ def _with_shards(found: Places, stems: Stems, notes: list[str]) -> Places:
     }
 
 
-def _check_no_whole_table(found: Places, by_column: bool, repeats: Repeats) -> None:
+def _check_no_whole_table(found: Places, by_column: bool, tables: Tables) -> None:
     """Check that no a/data.csv beside a/train.csv repeats the rows of a/test.csv."""
     if by_column or Place(TRAIN, "") in found.values():  # one split for all clients
         found = {file: place._replace(client="all") for file, place in found.items()}
     split = _in_several_parts(p for p in found.values() if p.part is not None)
     owners = {file: place.client.casefold() for file, place in found.items()}
     suspects = [f for f in found if found[f].part is None and owners[f] in split]
+    groups = _grouped({f: (owners[f], found[f].part is None) for f in found})
     for file, other in itertools.product(suspects, _held_out(found)):
         _check.that(
-            owners[file] != owners[other] or not repeats(file, other),
+            owners[file] != owners[other]
+            or not tables.repeats(file, other, groups[file], groups[other]),
             f"{file} repeats the held-out rows of {other}. Move it elsewhere.",
         )
 
 
-def _check_no_folds(found: Places, repeats: Repeats) -> None:
+def _check_no_folds(found: Places, tables: Tables) -> None:
     """Check that no fold of a cross-validation trains on the test rows of another."""
-    folds = {file: _FOLD.findall(str(file)) for file in found}
+    folds = {file: tuple(_FOLD.findall(str(file))) for file in found}
     found = {file: place for file, place in found.items() if folds[file]}
     training = [file for file, place in found.items() if place.part == TRAIN]
+    groups = _grouped(folds)
     for file, other in itertools.product(training, _held_out(found)):
         _check.that(
-            folds[file] == folds[other] or not repeats(file, other),
+            folds[file] == folds[other]
+            or not tables.repeats(file, other, groups[file], groups[other]),
             f"{file} repeats the held-out rows of {other}, which is of another fold. "
             "Keep one fold in the directory.",
         )
+
+
+def _grouped(keys: Mapping[PurePosixPath, tuple]) -> dict[PurePosixPath, Files]:
+    """Return for each file all those with its key."""
+    groups = defaultdict(list)
+    for file, key in keys.items():
+        groups[key].append(file)
+    return {file: groups[key] for file, key in keys.items()}
 
 
 def _held_out(found: Places) -> list[PurePosixPath]:

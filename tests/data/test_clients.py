@@ -1,11 +1,13 @@
 """Natural clients: from a column, from directories, or from LIBSVM's qid."""
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 from dbojax import data
+from dbojax.data import _repeats
 
 SITES = np.repeat(["b", "a", "c", "d"], [40, 10, 3, 2])
 ROWS = data.Dataset(np.arange(55.0)[:, None], np.arange(55) % 2, 2, "rows")
@@ -120,6 +122,10 @@ LAYOUTS = {
     "bus car train": "bus car train",
     "a.2023 a.2024 b.2023 b.2024": "a a b b",
     "s1.part1 s1.part2 s2.2023-01 s2.2024.test": "s1 s1 s2 ?s2",
+    "s.1850 s.1901 s.2001 s.2150": "s.1850 s.1901 s.2001 s.2150",
+    "s.7.train s.1901.train s.2001.train s.2001.test": "s.7 s.1901 s.2001 ?s.2001",
+    "s.7 s.2001.part1 s.2001.part2 t.2001 t.2002": "s.7 s.2001 s.2001 t t",
+    "s.1.2023 s.1.2024 s.2.2023.01.15": "s.1 s.1 s.2",
     "a.2023 a.2024 test": "a.2023 a.2024 ?*",
     "a.2023/rows a.2024/rows b/rows": "a.2023 a.2024 b",
     "site=BCN/p site=MAD/p site=VAL/p": "site=BCN site=MAD site=VAL",
@@ -160,8 +166,6 @@ def test_a_readme_is_no_table(tmp_path):
         ("a.csv b.csv global_test.csv", "global_test.csv may be a client or test data"),
         ("train.csv test.csv", "train.csv names no client"),
         ("a/test.csv b/test.csv", "only test tables"),
-        ("a.csv a.parquet b.csv", "a.csv and a.parquet name the same table"),
-        ("a.csv a.csv.bak b.csv", "a.csv and a.csv.bak name the same table"),
     ],
 )
 def test_an_unclear_layout_is_refused(tmp_path, names, message):
@@ -185,6 +189,82 @@ def test_a_table_that_repeats_held_out_rows_is_refused(tmp_path, names):
     (numbered(tmp_path, files) / whole).write_text("Y,x\na,0.5\nb,1.0\na,1.0\n")
     with pytest.raises(ValueError, match=f"{whole} repeats .* of {held_out}"):
         read(tmp_path)
+
+
+def drawn(rng, rows, answers=0):
+    """Return a table of real numbers, or of so many answers of yes or no."""
+    cells = rng.integers(0, 2, (rows, answers)) if answers else rng.random((rows, 30))
+    return pd.DataFrame(cells).add_prefix("x").assign(y=rng.integers(0, 2, rows))
+
+
+def written(path, tables):
+    for name, table in tables.items():
+        (file := path / name).parent.mkdir(exist_ok=True)
+        (table.to_parquet if "parquet" in name else table.to_csv)(file, index=False)
+    return path
+
+
+@pytest.mark.parametrize("answers", [0, 1, 4, 8, 10])
+@pytest.mark.parametrize(
+    "names",
+    [
+        "a.csv a.parquet b.csv",
+        "a.csv.2024-01 a.csv.2024-02 b.csv.2024-01",
+        "a/extra.csv a/train.csv a/test.csv b/train.csv",
+        "split_0/train.csv split_0/test.csv split_1/train.csv split_1/test.csv",
+    ],
+)
+def test_independent_tables_are_read_although_rows_meet(tmp_path, names, answers):
+    rng = np.random.default_rng(0)
+    tables = {
+        n: drawn(rng, 200 if "test" in n else 1000, answers) for n in names.split()
+    }
+    found = read(written(tmp_path, tables))
+    assert len(set(found.clients)) == 2
+    assert len(found.clients) == 1000 * sum("test" not in name for name in tables)
+
+
+@pytest.mark.parametrize("answers", [0, 1, 4, 8, 10])
+@pytest.mark.parametrize("layout", ["whole", "test", "folds", "copy"])
+def test_a_leak_is_refused_among_few_distinct_rows_too(tmp_path, layout, answers):
+    rng = np.random.default_rng(0)
+    rows = drawn(rng, 600, answers)
+    mixed = rows.sample(frac=1, random_state=0)
+    parts = {"a0/train.csv": mixed[200:], "a0/test.csv": mixed[:200]}
+    tables = {
+        "whole": parts | {"a0/data.csv": rows},
+        "test": parts | {"a0/extra.csv": mixed[:200]},
+        "folds": {name.replace("a0", "fold0"): own for name, own in parts.items()}
+        | {"fold1/train.csv": mixed[:400], "fold1/test.csv": mixed[400:]},
+        "copy": {"a.csv": rows, "a.parquet": mixed},
+    }[layout]
+    with pytest.raises(ValueError, match=r"repeats the held-out|hold the same table"):
+        read(written(tmp_path, tables))
+
+
+@pytest.mark.parametrize("kind", ["earlier", "single precision", "dates"])
+def test_an_inexact_copy_is_refused(tmp_path, kind):
+    rng = np.random.default_rng(0)
+    rows = drawn(rng, 50).assign(day=pd.date_range("2020-01-13", periods=50))
+    name, copy = {
+        "earlier": ("a.csv.bak", rows[:10]),
+        "single precision": (
+            "a.parquet",
+            rows.astype(dict.fromkeys(rows.columns[:30], "f4")),
+        ),
+        "dates": ("a.csv.old", rows.assign(day=rows.day.dt.strftime("%d.%m.%Y"))),
+    }[kind]
+    tables = {"a.csv": rows, "a.csv.a": drawn(rng, 50), name: copy}
+    with pytest.raises(ValueError, match=f"a.csv and {name} hold the same table"):
+        read(written(tmp_path, tables))
+
+
+def test_clients_named_like_folds_parse_each_cell_once(tmp_path, monkeypatch):
+    names = [f"split_{i}/{part}.csv" for i in range(16) for part in ("train", "test")]
+    parsed = []
+    monkeypatch.setattr(_repeats, "_value", lambda cell: parsed.append(cell) or cell)
+    assert len(set(read(numbered(tmp_path, names)).clients)) == 16
+    assert len(parsed) == 4 * len(names)
 
 
 def test_the_report_lists_the_files_of_each_client_and_part(tmp_path):
