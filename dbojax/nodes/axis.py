@@ -231,7 +231,14 @@ def repeated(like: Tree, *, value: Tree) -> Tree:
 
 def count(tree: Tree) -> int:
     """Return the number of nodes on all devices, even inside `shard_map`."""
-    rows, axis = len(jax.tree.leaves(tree)[0]), _inside()
+    leaves = jax.tree.leaves(tree)
+    _check.that(
+        leaves,
+        "A variable that the nodes exchange needs at least one array, got an empty "
+        "tree. For a problem without x, pass `jnp.zeros((n, 0))` for n nodes, or use "
+        "`dbo.algorithms.single_level`.",
+    )
+    rows, axis = len(leaves[0]), _inside()
     return rows * jax.lax.axis_size(axis) if axis else rows
 
 
