@@ -46,7 +46,10 @@ SOURCES = {
         f"{_CRAN}/mlbench/mlbench_2.1-3.tar.gz",
         sha256="b1f92be633243185ab86e880a1e1ac5a4dd3c535d01ebd187a4872d0a8c6f194",
     ),
-    "ggplot2": Remote(f"{_CRAN}/ggplot2/ggplot2_3.4.1.tar.gz"),
+    "ggplot2": Remote(
+        f"{_CRAN}/ggplot2/ggplot2_3.4.2.tar.gz",
+        sha256="70230aa70a2c6f844fc41dd93e5f62af6859dfed390026ae58f223637e5283ca",
+    ),
 }
 _TABLES = {  # the R package, its table, and the column to predict
     "letter": ("mlbench", "LetterRecognition", "lettr"),

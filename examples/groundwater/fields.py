@@ -3,12 +3,20 @@
 import codecs
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
 from aquifer import SHAPE
 from scipy import ndimage
+
+_FLAGS = re.MULTILINE | re.IGNORECASE | re.DOTALL
+# A keyword whose records change arrays, up to the slash that ends them.
+_EDIT = re.compile(
+    r"^\s*(ADD(?:REG)?|COPY(?:BOX|REG)?|EQUAL(?:S|REG)|MULTI(?:PLY|REG)|M(?:IN|AX)VALUE"
+    r"|OPERATER?)\s(.*?)(?:^\s*/|\Z)",
+    _FLAGS,
+)
 
 
 def generated() -> np.ndarray:
@@ -23,14 +31,29 @@ def generated() -> np.ndarray:
     return 2 * river - 2 * clay + noise
 
 
+def _edits(text: str) -> Iterator[str]:
+    """Yield the keywords that change PERMX in the text after its values."""
+    for keyword, records in _EDIT.findall(text):
+        source = r"\S+[ \t]+" if keyword.upper() in ("COPY", "COPYREG") else ""
+        if re.search(rf"^[ \t]*{source}['\"]?PERMX\b", records, _FLAGS):
+            yield keyword.upper()
+    if re.search(r"^\s*PERMX\s", _EDIT.sub("", text), _FLAGS):
+        yield "a second PERMX, as in a BOX"
+
+
 def _permeabilities(path: Path, cells: int) -> np.ndarray:
     raw = path.read_bytes()
     is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     text = raw.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
     text = "\n".join(line.partition("--")[0] for line in text.splitlines())
-    record = re.search(r"^\s*PERMX\s([^/]*)/", text, re.MULTILINE | re.IGNORECASE)
+    record = re.search(r"^\s*PERMX\s([^/]*)/", text, _FLAGS)
     if not record:
         raise ValueError(f"{path} has no keyword PERMX whose values end with a slash.")
+    if edit := next(_edits(text[record.end() :]), None):
+        raise ValueError(
+            f"{path} changes PERMX by {edit}, which is not applied here. Export the "
+            "final PERMX of the whole grid."
+        )
     counts, values = [], []
     for word in record[1].split():
         count, _, value = word.rpartition("*")  # 3*0.5 repeats a value

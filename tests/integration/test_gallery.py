@@ -12,6 +12,7 @@ import pytest
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ECLIPSE = "-- PERMX, m²/s\nPORO\n6*0.2 /\nPERMX -- mD\n1 2*2.5\n4 5 6D0 /\n"
+ECLIPSE += "COPY\nPERMX PERMZ /\n/\nMULTIPLY\n'PERMZ' 0.1 /\n/\n"  # they leave PERMX
 RING = "".join(f"{a} {a % 6 + 1} 100 1 3 2.4 4 0 0 1 ;\n" for a in range(1, 7))
 TNTP = {
     "net": f"<NUMBER OF LINKS> 6\n<FIRST THRU NODE> 1\n~ a comment\n{RING}",
@@ -114,7 +115,11 @@ def test_files_are_read_however_they_were_saved(encoding, newline):
     ("old", "new", "flags", "message"),
     [
         ("", "", "absent", "No such file"),
-        ("6D0 /", "", "field", "no keyword PERMX"),
+        (ECLIPSE[ECLIPSE.index("6D0") :], "", "field", "no keyword PERMX"),
+        ("'PERMZ'", "'PERMX'", "field", "changes PERMX by MULTIPLY"),
+        ("PERMX PERMZ", "PERMZ PERMX", "field", "changes PERMX by COPY"),
+        ("COPY", "equals\nPORO 1 /\npermx 1 /\n/\nCOPY", "field", "PERMX by EQUALS"),
+        ("COPY", "BOX\n1 1 1 1 1 1 /\nPERMX\n1 /\nENDBOX\nCOPY", "field", "in a BOX"),
         ("2.5", "2,5", "field", "'2*2,5' in PERMX is not a number"),
         ("4 5", "4", "field", "5 values, but `--grid` has 6"),
         ("4 5", "4 0", "field", "must be positive"),
