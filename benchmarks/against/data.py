@@ -1,4 +1,4 @@
-"""Small data sets at six sites. NumPy draws them, so all versions get the same rows."""
+"""Small data sets at a few sites. NumPy draws them, so all versions get equal rows."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -22,12 +22,13 @@ def _dealt(
     targets: np.ndarray,
     skew: float,
     class_weights: np.ndarray | None = None,
+    n: int = SITES,
 ) -> Data:
     """Deal the share ``skew`` of the rows by their targets, and the rest at random."""
     rng, count = np.random.default_rng(0), len(targets)
     keys = np.where(rng.random(count) < skew, targets, rng.permutation(targets))
-    order = np.lexsort((rng.random(count), keys))[: count - count % SITES]
-    sites = rng.permuted(order.reshape(SITES, -1), axis=1)
+    order = np.lexsort((rng.random(count), keys))[: count - count % n]
+    sites = rng.permuted(order.reshape(n, -1), axis=1)
     quarter = sites.shape[1] // 4
     upper, held, lower = (
         (inputs[rows].astype("float32"), targets[rows])
@@ -53,13 +54,14 @@ def _standardized(values: np.ndarray) -> np.ndarray:
     return ((values - values.mean()) / values.std()).astype("float32")
 
 
-def regression() -> Data:
+def regression(n: int = SITES, count: int = 2400) -> Data:
     """Return targets that a linear model explains poorly."""
     rng = np.random.default_rng(2)
-    inputs = rng.normal(size=(2400, 12))
+    inputs = rng.normal(size=(count, 12))
     hidden = inputs @ rng.normal(size=(12, 4))
     targets = _standardized((abs(hidden) + 0.3 * hidden) @ rng.normal(size=4))
-    return _dealt(inputs, _standardized(targets + 0.2 * rng.normal(size=2400)), 0.3)
+    targets = _standardized(targets + 0.2 * rng.normal(size=count))
+    return _dealt(inputs, targets, 0.3, n=n)
 
 
 def ill_conditioned() -> Data:
@@ -75,5 +77,6 @@ SETS: dict[str, Callable[[], Data]] = {
     "skewed digits": lambda: digits(0.8),
     "rare class": rare_class,
     "regression": regression,
+    "regression at 40 sites": lambda: regression(40, 2560),
     "ill-conditioned": ill_conditioned,
 }

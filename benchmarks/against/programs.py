@@ -41,6 +41,15 @@ PROGRAMS = (
     rafbo("digits", "decay", 5, "residual", rate=0.03),
     rafbo("digits", "decay", 6, fleet="halves"),
     rafbo("rare class", "weights", 3, "residual normalized", rate=0.03),
+    rafbo(
+        "regression at 40 sites",
+        "decay",
+        2,
+        steps=2000,
+        rate=0.03,
+        participants=4,
+        fleet="one of 40",
+    ),
     fg2u(SKEWED, "prior"),
     fg2u("rare class", "weights", steps=200, compressor="signs"),
     fg2u("regression", "features", 2, rate=0.01, compressor=SPARSE),
@@ -54,4 +63,7 @@ PROGRAMS = (
     personal("regression", "features", 3, "normalized", compressor=SPARSE),
     personal("ill-conditioned", "prior", steps=300, participants=2),
     personal("rare class", "prior", rate=0.03, compressor="signs", graph="ring"),
+    personal(
+        "two hyperparameters", steps=300, rate=0.04, compressor="both ways", plain=True
+    ),
 )

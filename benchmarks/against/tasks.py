@@ -10,9 +10,14 @@ import numpy as np
 import optax
 
 import dbojax as dbo
-from benchmarks.against.data import SETS, SITES, Rows
+from benchmarks.against.data import SETS, Rows
 
 WIDTH, BATCH = 32, 16
+QUADRATICS = {
+    "quadratic": {"dx": 20},
+    # With equal Hessians, a personal y leads to the same x.
+    "two hyperparameters": {"dx": 2, "equal": True},
+}
 
 
 class Task(NamedTuple):
@@ -54,8 +59,8 @@ def _initial(network: Network, inputs: np.ndarray, seed: int) -> Any:
 
 
 def _minibatch(key: jax.Array, rows: Rows) -> Rows:
-    chosen = jax.random.randint(key, (SITES, BATCH), 0, rows[0].shape[1])
-    sites = np.arange(SITES)[:, None]
+    n, count = rows[0].shape[:2]
+    chosen, sites = jax.random.randint(key, (n, BATCH), 0, count), np.arange(n)[:, None]
     return jax.tree.map(lambda a: jnp.asarray(a)[sites, chosen], rows)
 
 
@@ -108,12 +113,13 @@ def learning(name: str, role: str, depth: int, style: str) -> Task:
         own = model.labels()
         return dbo.models.split(own, "head") if role == "features" else (None, own)
 
-    return Task(dbo.Problem(upper, lower), SITES, start, sampler, loss, labels)
+    sites = len(data.lower[0])
+    return Task(dbo.Problem(upper, lower), sites, start, sampler, loss, labels)
 
 
-def quadratic() -> Task:
+def quadratic(name: str) -> Task:
     """Return a task without noise, whose loss is the share of the gap that remains."""
-    task = dbo.tasks.quadratic(n=8, dx=20, dy=40)
+    task = dbo.tasks.quadratic(n=8, dy=40, **QUADRATICS[name])
 
     def gap(x):
         return task.exact.value(x) - task.exact.value(task.exact.x_star)

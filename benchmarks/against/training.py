@@ -17,6 +17,7 @@ C = dbo.compressors
 COMPRESSORS = {
     "dense": None,
     "blockwise": C.blockwise(),
+    "both ways": "blockwise",
     "signs": C.sign(),
     "top 10 %": C.top_k(0.1),
     "top 20 %": C.top_k(0.2),
@@ -26,6 +27,7 @@ FLEETS = {
     "quarters": [1] + [0.25] * 5,
     "halves": [1] * 2 + [0.5] * 4,
     "ladder": [1, 0.5, 0.5, 0.3, 0.3, 0.125],
+    "one of 40": [1] + [0.25] * 39,
 }
 TUNING_SEEDS = 100, 101
 
@@ -34,7 +36,7 @@ class Program(NamedTuple):
     """A user's program. An option that is None keeps the method's default."""
 
     system: str
-    data: str  # "quadratic", or one of `data.SETS`
+    data: str  # one of `tasks.QUADRATICS` or `data.SETS`
     x: str | None = None  # its role in `tasks.learning`
     depth: int = 0
     style: str = ""
@@ -45,6 +47,7 @@ class Program(NamedTuple):
     participants: int | None = None
     graph: str | None = None
     fleet: str | None = None
+    plain: bool = False  # a constant gradient step in place of Adam with a decay
 
     @property
     def name(self) -> str:
@@ -62,10 +65,11 @@ def _method(p: Program, task: tasks.Task, rate: jax.Array) -> dbo.Algorithm:
         options["graph"] = getattr(dbo.topology, p.graph)(task.sites)
     updates = p.steps * (p.local_steps or 1)
     adam = optax.adam(lambda count: rate * (1 - count / updates))
+    optimizer = optax.sgd(rate) if p.plain else adam
     match p.system:
         case "c2dfb_plus" | "ef_soba_plus":
             make = getattr(dbo.algorithms, p.system)
-            lower_step = adam if p.rate else None
+            lower_step = optimizer if p.rate else None
             return make(task.problem, p.steps, lower_step=lower_step, **options)
         case "rafbo_plus":
             return dbo.federated.rafbo_plus(
@@ -79,15 +83,15 @@ def _method(p: Program, task: tasks.Task, rate: jax.Array) -> dbo.Algorithm:
             )
         case "fg2u_plus":
             return dbo.algorithms.fg2u_plus(
-                task.problem, upper_step=adam, lower_step=0.05, **options
+                task.problem, upper_step=optimizer, lower_step=0.05, **options
             )
         case "cd_adam_plus":
-            optimizer = dbo.optim.cd_adam_plus(adam, nodes=task.sites, **options)
-            return dbo.algorithms.single_level(task.problem, optimizer)
-    channel = _channel(options.pop("graph", None), options.pop("compressor", None))
-    return dbo.algorithms.personal(
-        task.problem, channel=channel, upper_step=adam, **options
-    )
+            compressed = dbo.optim.cd_adam_plus(optimizer, nodes=task.sites, **options)
+            return dbo.algorithms.single_level(task.problem, compressed)
+    if p.compressor != "both ways":
+        given = options.pop("graph", None), options.pop("compressor", None)
+        options["channel"] = _channel(*given)
+    return dbo.algorithms.personal(task.problem, upper_step=optimizer, **options)
 
 
 def _channel(graph: Any, compressor: dbo.Compressor | None) -> dbo.Channel:
@@ -101,8 +105,8 @@ def _channel(graph: Any, compressor: dbo.Compressor | None) -> dbo.Channel:
 
 def _trainer(p: Program) -> Callable[[float, int], list[float]]:
     """Return ``(rate, seed) -> [first loss, last loss]``, which compiles once."""
-    if p.data == "quadratic":
-        task = tasks.quadratic()
+    if p.data in tasks.QUADRATICS:
+        task = tasks.quadratic(p.data)
     else:
         task = tasks.learning(p.data, p.x or "decay", p.depth, p.style)
     has_submodels, sampler = p.system == "rafbo_plus", task.sampler
