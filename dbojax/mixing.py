@@ -388,8 +388,8 @@ def pull(
     r"""Return :math:`\gamma \sum_j w_{ij} (\hat v_j - \hat v_i)`, the change of v.
 
     The result has the dtypes of ``like``. With symmetric weights it sums to zero over
-    the nodes. ``weights`` replaces those of the first exchange. It is an array ``(n, K)``
-    or a function like ``lambda slots: mix.at(key, step, slots)``.
+    the nodes. ``weights`` replaces those of the first exchange. It is an array
+    ``(n, K)``, or a function like ``lambda slots: mix.at(key, step, slots)``.
     """
     given: Any = mix.weights[0] if weights is None else weights
     of_slots = given if callable(given) else given.__getitem__

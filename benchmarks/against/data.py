@@ -37,17 +37,18 @@ def _dealt(
     return Data(lower, upper, held, class_weights)
 
 
-def digits(skew: float) -> Data:
+def digits(skew: float, n: int = SITES) -> Data:
     images, labels = load_digits(return_X_y=True)
-    return _dealt((images - images.mean()) / images.std(), labels, skew, np.ones(10))
+    images = (images - images.mean()) / images.std()
+    return _dealt(images, labels, skew, np.ones(10), n)
 
 
-def rare_class() -> Data:
+def rare_class(n: int = SITES) -> Data:
     """Return two classes, of which one has 6 % of the rows and half of f."""
     rng, shares = np.random.default_rng(1), np.array([0.94, 0.06])
     labels = rng.choice(2, 3000, p=shares)
     inputs = rng.normal(size=(3000, 20)) + 0.5 * labels[:, None]
-    return _dealt(inputs, labels, 0.3, 0.5 / shares)
+    return _dealt(inputs, labels, 0.3, 0.5 / shares, n)
 
 
 def _standardized(values: np.ndarray) -> np.ndarray:
@@ -75,8 +76,11 @@ def ill_conditioned() -> Data:
 SETS: dict[str, Callable[[], Data]] = {
     "digits": lambda: digits(0.0),
     "skewed digits": lambda: digits(0.8),
+    "skewed digits at 16 sites": lambda: digits(0.8, 16),
     "rare class": rare_class,
+    "rare class at 16 sites": lambda: rare_class(16),
     "regression": regression,
+    "regression at 16 sites": lambda: regression(16),
     "regression at 40 sites": lambda: regression(40, 2560),
     "ill-conditioned": ill_conditioned,
 }

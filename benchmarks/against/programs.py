@@ -23,6 +23,13 @@ PROGRAMS = (
     c2dfb("rare class", "weights", steps=60),
     c2dfb("ill-conditioned", "decay", compressor="top 20 %", graph="complete"),
     c2dfb("regression", "features", 1, steps=100, graph="star"),
+    # With 16 sites, rings, stars and trees have a spectral gap below 0.095.
+    c2dfb("quadratic at 16 sites", bounds=0.3, graph="tree"),
+    c2dfb("regression at 16 sites", "features", 4, "residual", steps=200, graph="tree"),
+    c2dfb("skewed digits at 16 sites", "features", 2, steps=150, graph="star"),
+    c2dfb("skewed digits at 16 sites", "decay", steps=40),
+    c2dfb("rare class at 16 sites", "weights", compressor="dense", graph="star"),
+    c2dfb("regression at 16 sites", "features", 1, steps=200, upper_rate=0.01),
     ef_soba("quadratic", steps=1000, compressor=SPARSE),
     ef_soba("ill-conditioned", "decay", steps=1000),
     ef_soba("rare class", "weights", participants=3),

@@ -15,6 +15,7 @@ from benchmarks.against.data import SETS, Rows
 WIDTH, BATCH = 32, 16
 QUADRATICS = {
     "quadratic": {"dx": 20},
+    "quadratic at 16 sites": {"dx": 20, "n": 16},
     # With equal Hessians, a personal y leads to the same x.
     "two hyperparameters": {"dx": 2, "equal": True},
 }
@@ -119,7 +120,7 @@ def learning(name: str, role: str, depth: int, style: str) -> Task:
 
 def quadratic(name: str) -> Task:
     """Return a task without noise, whose loss is the share of the gap that remains."""
-    task = dbo.tasks.quadratic(n=8, dy=40, **QUADRATICS[name])
+    task = dbo.tasks.quadratic(**{"n": 8, "dy": 40} | QUADRATICS[name])
 
     def gap(x):
         return task.exact.value(x) - task.exact.value(task.exact.x_star)

@@ -48,6 +48,8 @@ class Program(NamedTuple):
     graph: str | None = None
     fleet: str | None = None
     plain: bool = False  # a constant gradient step in place of Adam with a decay
+    bounds: float | None = None  # of the magnitude of x's entries
+    upper_rate: float | None = None  # of Adam, in place of C²DFB+'s rule for x
 
     @property
     def name(self) -> str:
@@ -61,8 +63,17 @@ def _method(p: Program, task: tasks.Task, rate: jax.Array) -> dbo.Algorithm:
     options: dict[str, Any] = {name: value for name, value in given.items() if value}
     if p.compressor:
         options["compressor"] = COMPRESSORS[p.compressor]
-    if p.graph:
+    if p.graph == "tree":
+        options["graph"] = dbo.topology.from_edges(
+            [(node, (node - 1) // 2) for node in range(1, task.sites)]
+        )
+    elif p.graph:
         options["graph"] = getattr(dbo.topology, p.graph)(task.sites)
+    if p.bounds:
+        options["bounds"] = -p.bounds, p.bounds
+    if p.upper_rate:
+        schedule = optax.warmup_cosine_decay_schedule(0, p.upper_rate, 30, p.steps)
+        options["upper_step"] = optax.adam(schedule)
     updates = p.steps * (p.local_steps or 1)
     adam = optax.adam(lambda count: rate * (1 - count / updates))
     optimizer = optax.sgd(rate) if p.plain else adam

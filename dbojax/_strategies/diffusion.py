@@ -23,7 +23,7 @@ from dbojax._strategies.parts import (
     optimizer_states,
 )
 from dbojax.base import Channel, State, Strategy, Tree
-from dbojax.channels._momentum import has_velocity
+from dbojax.channels import _momentum
 
 
 @_printing.as_call
@@ -286,13 +286,7 @@ def nids(
 
 
 def _start_dual(channel, optimizer, v):
-    memory = channel.init(v)
-    _check.that(
-        not has_velocity(memory),
-        "EXTRA, exact diffusion and NIDS integrate the changes of their channel, which "
-        "oscillates and can diverge with `momentum`. Omit it, or use "
-        "`dbo.strategies.gradient_tracking`.",
-    )
+    memory = _momentum.refuse(channel.init(v), "EXTRA, exact diffusion or NIDS")
     return _Dual(nodes.zeros(v), memory, optimizer_states(optimizer, v))
 
 

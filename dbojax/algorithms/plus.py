@@ -230,9 +230,17 @@ def c2dfb_plus(
         penalty: lambda of these directions, as in :func:`ef_soba_plus`.
         local_steps: K, the number of steps that each node takes alone, as in
             :func:`ef_soba_plus`. A step of the method is then one round of gossip, in
-            which control variates replace gradient tracking.
+            which control variates replace gradient tracking. They need a graph that
+            mixes fast, with a spectral gap of about 0.1 or more.
         tie: keeps the two copies together, as in :func:`ef_soba_plus`. Without
             ``local_steps``, the default is 0.02 in place of 0.05.
+        momentum: accelerates the gossip of x, y, z and their trackers, as in
+            :func:`~dbojax.channels.choco`, for no further message. The default is
+            ``"auto"``, which acts on fixed, undirected graphs with a spectral gap below
+            0.095. With ``lower_step`` or a compressor of your own, the default is 0.
+            ``local_steps`` take no momentum. With momentum, the state also holds
+            velocities, and x's default messages are rotated. A state without
+            velocities continues without momentum.
 
     Returns:
         An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes
@@ -241,7 +249,8 @@ def c2dfb_plus(
     Raises:
         ValueError: if a directed graph loses messages, or changes over time and has a
             compressor. If ``local_steps`` comes with ``inner_steps`` or with a directed
-            graph.
+            graph. If a number as ``momentum`` comes with ``local_steps``, or with a
+            graph that is directed, changes or loses messages.
 
     Examples:
         >>> task = dbo.tasks.quadratic(n=4, dx=3, dy=5)
@@ -258,7 +267,7 @@ def c2dfb_plus(
             "With `local_steps`, a step is one exchange. Omit `inner_steps`.",
         )
         _check.that(
-            momentum is None or _momentum.is_off(momentum),
+            momentum in (None, "auto", 0),
             "`local_steps` integrate the changes of gossip, which oscillates with "
             "`momentum`. On a slow graph, omit `local_steps`, or pass them to "
             "`ef_soba_plus(graph=...)`.",
@@ -302,7 +311,7 @@ def c2dfb_plus(
         of_y,
         mix,
         inner_steps,
-        momentum=_momentum.of_graph(mix, momentum),
+        momentum=_momentum.chosen(momentum, mix, of_y),
         rotated=compressors.blockwise() if compressor == "blockwise" else None,
     )
 

@@ -14,10 +14,11 @@ import scipy
 from jax.core import Tracer
 
 from dbojax import _joined, nodes
-from dbojax._helpers import _check, _graphs, _trees
+from dbojax._helpers import _check, _graphs, _trees, _warnings
 from dbojax._helpers._staging import staged, stages
+from dbojax._helpers._traits import declared
 from dbojax._tracing.constants import editable
-from dbojax.base import Channel, State, Tree
+from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.mixing import Mix
 
 Momentum = float | Literal["auto"]
@@ -26,7 +27,9 @@ Momentum = float | Literal["auto"]
 # 4 / 3. Those of I - W are below 2.
 LARGEST_GAMMA = 0.6
 SLOW = 0.095  # a graph with a smaller spectral gap gains from momentum
-_MOST = 0.97
+_MOST = 0.98
+# A compressor that sends some entries late acts like a delay, which momentum amplifies.
+_MOST_IF_LATE = 0.3
 
 
 class Accelerated(NamedTuple):
@@ -41,31 +44,51 @@ def is_off(momentum: Any) -> bool:
     return not isinstance(momentum, Tracer) and momentum == 0
 
 
-def of_graph(mix: Mix, momentum: Momentum, gamma: Any = LARGEST_GAMMA) -> Any:
+def chosen(
+    momentum: Momentum,
+    mix: Mix,
+    compressor: Compressor | None,
+    gamma: Any = LARGEST_GAMMA,
+) -> Any:
     """Check the argument ``momentum``, and return it as a number."""
-    is_auto = isinstance(momentum, str) and momentum == "auto"
-    is_number = isinstance(momentum, numbers.Real | np.ndarray | jax.Array)
-    is_number = is_number and not np.ndim(momentum)
-    _check.that(
-        is_auto or (is_number and (isinstance(momentum, Tracer) or 0 <= momentum < 1)),  # pyright: ignore
-        f'`momentum` must be "auto" or a number in [0, 1), got {momentum!r}.',
-    )
-    if is_off(momentum):
+    if isinstance(momentum, numbers.Real) and momentum == 0:
         return 0.0
     is_suited = mix.is_fixed() and mix.is_symmetric()
-    if not is_auto:
-        _check.that(
-            is_suited,
-            "`momentum` needs a fixed, undirected graph that loses no messages; on "
-            "others it can make gossip diverge. Omit it.",
+    if isinstance(momentum, str) and momentum == "auto":
+        if not is_suited or _trees.is_traced(mix[:2]) or (gap := _gap(mix)) >= SLOW:
+            return 0.0
+        known = 1 if isinstance(gamma, Tracer) else gamma
+        root = math.sqrt(gap * min(known, LARGEST_GAMMA))
+        # Half of the critical friction. Rounding gives all processes the same number.
+        beta = round((2 - root) / (2 + root), 3)
+        return min(beta, _MOST_IF_LATE if _is_late(compressor) else _MOST)
+    is_number = isinstance(momentum, numbers.Real | np.ndarray | jax.Array)
+    value: Any = 0 if isinstance(momentum, Tracer) else momentum
+    _check.that(
+        is_number and not np.ndim(momentum) and 0 <= value < 1,
+        f'`momentum` must be "auto" or a number in [0, 1), got {momentum!r}.',
+    )
+    _check.that(
+        is_suited or is_off(momentum),
+        "`momentum` needs a fixed, undirected graph that loses no messages; on others "
+        "it can make gossip diverge. Omit it.",
+    )
+    if value > _MOST_IF_LATE and _is_late(compressor):
+        _warnings.warn(
+            f"With this compressor, a `momentum` above {_MOST_IF_LATE} can make gossip "
+            "diverge, because it sends some entries late. Lower `momentum`, or use "
+            "`dbo.compressors.blockwise()`, which tolerates any."
         )
-        return momentum
-    if not is_suited or _trees.is_traced(mix[:2]) or (gap := _gap(mix)) >= SLOW:
-        return 0.0
-    known = 1 if isinstance(gamma, Tracer) else gamma
-    root = math.sqrt(gap * min(known, LARGEST_GAMMA))
-    # Half of the critical friction. Rounding gives all processes the same number.
-    return min(round((2 - root) / (2 + root), 3), _MOST)
+    return momentum
+
+
+def _is_late(compressor: Compressor | None) -> bool:
+    """Return whether a compressor declares nothing that rules out a long delay."""
+    if compressor is None or all(declared(f).prompt for f in compressor[:2]):
+        return False
+    delta: Any = compressor.delta
+    # Short vectors come first, since the bound of `per_leaf` takes a linear time.
+    return any(delta(size) < 0.9 for size in (2**8, 2**20))
 
 
 def _gap(mix: Mix) -> float:
@@ -108,10 +131,15 @@ def accelerated(channel: Channel, momentum: Any) -> Channel:
     return _joined.marked(Channel(init, exchange, channel.kind), channel)
 
 
-def has_velocity(state: State) -> bool:
-    """Return whether a state holds that of accelerated gossip, in any wrapper."""
+def refuse(state: State, name: str) -> State:
+    """Return a channel's first state, unless it has a velocity in any wrapper."""
 
     def is_ours(part: Tree) -> bool:
         return isinstance(part, Accelerated)
 
-    return any(map(is_ours, jax.tree.leaves(state, is_leaf=is_ours)))
+    _check.that(
+        not any(map(is_ours, jax.tree.leaves(state, is_leaf=is_ours))),
+        f"{name} can diverge over a channel with `momentum`, since both accumulate its "
+        "changes. Omit `momentum`, or use `dbo.strategies.gradient_tracking`.",
+    )
+    return state

@@ -60,9 +60,26 @@ def exact(mix: Mix, gamma: float = 1.0, momentum: Momentum = 0.0) -> Channel:
 
     .. math:: v_i \leftarrow v_i + \gamma \sum_j w_{ij}(t) (v_j - v_i)
 
+    With a ``momentum`` :math:`\beta`, each node adds this change c to a velocity, and
+    looks ahead as in Nesterov's method. Nothing more is sent.
+
+    .. math::
+        m_i \leftarrow c_i + \beta m_i, \qquad v_i \leftarrow v_i + c_i + \beta m_i
+
+    On a graph with the spectral gap :math:`\rho`, the nodes then agree in about
+    :math:`1 / \sqrt\rho` exchanges in place of :math:`1 / \rho`. Gradient tracking and
+    diffusion take such a channel; EXTRA, exact diffusion, NIDS and ``local_updates``
+    refuse it.
+
     Args:
         mix: mixing weights, ``dbo.mixing.mixer(w)``.
-        gamma: consensus step in (0, 1]; 1 gives ``W v``.
+        gamma: consensus step in (0, 1]; 1 gives ``W v``. With momentum, a step above 0.6
+            counts as 0.6, which is stable on every graph.
+        momentum: a number in [0, 1), for a fixed, undirected graph without losses.
+            ``"auto"`` takes :math:`(2 - r) / (2 + r)` with :math:`r = \sqrt{\gamma
+            \rho}`, at most 0.98. It takes 0 if the gap is 0.095 or more, if the weights
+            are traced, and on all other kinds of graphs. With a momentum other than 0,
+            the channel's state also holds the velocity.
 
     Returns:
         A channel whose message is the value of one node. The mean over the nodes does
@@ -70,7 +87,8 @@ def exact(mix: Mix, gamma: float = 1.0, momentum: Momentum = 0.0) -> Channel:
 
     Raises:
         ValueError: if ``gamma`` is not in (0, 1], rows of the weights do not sum to
-            one, or a directed graph loses messages.
+            one, or a directed graph loses messages. If a number as ``momentum`` comes
+            with a graph that is directed, changes or loses messages.
 
     Examples:
         >>> w = dbo.topology.metropolis(dbo.topology.ring(4))
@@ -84,7 +102,7 @@ def exact(mix: Mix, gamma: float = 1.0, momentum: Momentum = 0.0) -> Channel:
     _check.positive(gamma, "gamma", 1)
     symmetric = mix.is_symmetric()
     _check.symmetric(mix.up is None or symmetric, "exact")
-    momentum = _momentum.of_graph(mix, momentum, gamma)
+    momentum = _momentum.chosen(momentum, mix, None, gamma)
     gamma = _momentum.stable_gamma(gamma, momentum)
 
     def init(known):
@@ -117,6 +135,11 @@ def choco(
         compressor: a contraction (it declares ``delta``).
         gamma: consensus step in (0, 1]. Start with 0.3, or with 1.5 times the fraction
             that a sparsifier sends if that is less. Halve it if the nodes diverge.
+        momentum: accelerates gossip on a slow graph, as in :func:`exact`. Use it with
+            ``blockwise()`` and ``gamma=0.6``, or with a compressor whose ``delta`` is
+            at least 0.9. Others, such as top-k and signs, send some entries so late
+            that momentum can make the nodes diverge. With them, ``"auto"`` takes at
+            most 0.3, and a larger number gives a warning.
 
     Returns:
         A channel whose message is the compressor's payload. The mean over the nodes
@@ -139,14 +162,14 @@ def choco(
         writes omega for the contraction that is called delta here.
     """
     _check_gossip(mix, compressor, gamma, "choco")
-    compressor = direct.for_joined(compressor)
     if not mix.is_fixed():
         raise ValueError(
             "`choco` needs a fixed graph, since copies would differ after a lost "
             "message. Use `dbo.channels.choco_links`."
         )
-    momentum = _momentum.of_graph(mix, momentum, gamma)
+    momentum = _momentum.chosen(momentum, mix, compressor, gamma)
     gamma = _momentum.stable_gamma(gamma, momentum)
+    compressor = direct.for_joined(compressor)
 
     def refresh(key, given, copy):
         v, units = given

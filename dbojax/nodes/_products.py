@@ -1,8 +1,8 @@
 """The product of mixing weights and stacked values, on one device.
 
 A table ``(n, K)`` lists each node, and then its neighbors. Its rows are as long as the
-largest degree requires, and unused slots repeat the node. No sum depends on the order in
-which an accelerator's threads finish.
+largest degree requires, and unused slots repeat the node. No sum depends on the order
+in which an accelerator's threads finish.
 """
 
 from __future__ import annotations

@@ -22,8 +22,9 @@ _SLOWER = (
 )
 _SLOW_GRAPH = (
     "Gossip is too slow on this graph. If it is fixed and undirected, use "
-    '`ef_soba_plus(graph=...)` with the same options, or `momentum="auto"` with the '
-    "default compressor and no `local_steps`. Otherwise add links, or take more `steps`."
+    "`ef_soba_plus(graph=...)`, which takes more rounds. Or use `c2dfb_plus` without "
+    "`local_steps`, `lower_step` and `compressor`, which has `momentum`. Otherwise add "
+    "links, or take more `steps`."
 )
 _MESSAGES = {
     "overrun": "x did not move in the last {:.0f} steps, beyond the method's `steps`. "
@@ -44,10 +45,10 @@ _MESSAGES = {
     "`steps`.",
     "disagreement": "The nodes disagree: their distance from the mean of x is {:.2g} "
     f"times its distance from the start. {_SLOW_GRAPH}",
-    "apart": "The nodes disagreed in the middle of the run: their distance from the mean "
-    f"of x was {{:.2g}} times its distance from the start. {_SLOW_GRAPH}",
-    "drift": "The nodes disagree: their distance from the mean of y is {:.2g} times its "
-    f"norm, so x follows a wrong hypergradient. {_SLOW_GRAPH}",
+    "apart": "The nodes disagreed in the middle of the run: their distance from the "
+    f"mean of x was {{:.2g}} times its distance from the start. {_SLOW_GRAPH}",
+    "drift": "The nodes disagree: their distance from the mean of y is {:.2g} times "
+    f"its norm, so x follows a wrong hypergradient. {_SLOW_GRAPH}",
     "waiting": "x is at its start, since it was still waiting for y and z.",
 }
 
