@@ -101,6 +101,7 @@ GATE = (
     # The methods: their contract, their options, and one device against eight.
     "tests/algorithms/test_contract.py",
     "tests/algorithms/test_signatures.py",
+    "tests/algorithms/test_slow_graphs.py",
     *_in(
         "distributed/test_deployed.py",
         "each_site_ends_with_the_solution_of_the_simulation[CD-Adam+ for x alone]",

@@ -139,7 +139,7 @@ def refuse(state: State, name: str) -> State:
 
     _check.that(
         not any(map(is_ours, jax.tree.leaves(state, is_leaf=is_ours))),
-        f"{name} can diverge over a channel with `momentum`, since both accumulate its "
-        "changes. Omit `momentum`, or use `dbo.strategies.gradient_tracking`.",
+        f"{name} cannot use a channel with `momentum`, over which it may oscillate or "
+        "diverge. Omit `momentum`, or use `dbo.strategies.gradient_tracking`.",
     )
     return state

@@ -10,6 +10,7 @@ import numpy as np
 
 from dbojax import mixing, nodes
 from dbojax._helpers import _check
+from dbojax._tracing import cache as programs
 from dbojax.base import State, Tree
 from dbojax.channels.gossip import _LinkCopies
 
@@ -25,7 +26,7 @@ def check_links(state: State, tables: Sequence[np.ndarray]) -> None:
     if not (parts and tables):
         return
 
-    @jax.jit
+    @programs.initializer
     def is_wrong(parts: list) -> jax.Array:
         each = [[_differs(part, table) for table in tables] for part in parts]
         return jnp.array(each).all(1).any()

@@ -73,8 +73,8 @@ def exact(mix: Mix, gamma: float = 1.0, momentum: Momentum = 0.0) -> Channel:
 
     Args:
         mix: mixing weights, ``dbo.mixing.mixer(w)``.
-        gamma: consensus step in (0, 1]; 1 gives ``W v``. With momentum, a step above 0.6
-            counts as 0.6, which is stable on every graph.
+        gamma: consensus step in (0, 1]; 1 gives ``W v``. With momentum, a step above
+            0.6 counts as 0.6, which is stable on every graph.
         momentum: a number in [0, 1), for a fixed, undirected graph without losses.
             ``"auto"`` takes :math:`(2 - r) / (2 + r)` with :math:`r = \sqrt{\gamma
             \rho}`, at most 0.98. It takes 0 if the gap is 0.095 or more, if the weights

@@ -18,7 +18,7 @@ from dbojax._helpers._traits import declared
 from dbojax._strategies.parts import optimizer_states
 from dbojax._tracing import cache as programs
 from dbojax.base import BiasWarning, Channel, Traffic, Tree
-from dbojax.channels import _corrections
+from dbojax.channels import _corrections, _momentum
 from dbojax.channels.server import ErrorFeedback
 from dbojax.optim import _exchanges
 from dbojax.optim._corrections import like_params, unforced
@@ -294,7 +294,7 @@ def _start(inner, rule, key, parts, params):
         values = part.take(known)
         corrections = _corrections.first(values) if rule.corrects else None
         values = _corrections.message(corrections, values) if corrections else values
-        memory = rule.channel.init(values)
+        memory = _momentum.refuse(rule.channel.init(values), "`local_updates`")
         sent = jax.eval_shape(rule.channel.exchange, key, values, memory)[2]
         _warn_of_losses(rule.channel, values, memory, sent)
         memories.append(corrections._replace(channel=memory) if corrections else memory)

@@ -100,7 +100,8 @@ OPTIONS = {
         "resume": [True],
     },
     "ef_soba_plus": _RULE | {"participants": [3], "graph": [RING], "chunks": [True]},
-    "c2dfb_plus": _RULE | {"graph": [dbo.topology.star(4)], "inner_steps": [4]},
+    "c2dfb_plus": _RULE
+    | {"graph": [dbo.topology.star(4)], "inner_steps": [4], "momentum": [0.3]},
     "fg2u_plus": _ALL
     | {
         "compressor": [OWN, "blockwise"],

@@ -219,20 +219,23 @@ def ef_soba_plus(nodes, x, y, leaves, signs, C=identity, delta=1):
 class Choco:
     """Gossip of public copies, whose changes are compressed in the units G."""
 
-    def __init__(self, W, C, gamma, V):
+    def __init__(self, W, C, gamma, V, beta=0):
         self.W, self.C, self.gamma, self.hat = W, C, gamma, V
+        self.beta, self.m = beta, 0
 
     def mix(self, V, G):
         self.hat = self.hat + G * np.array([self.C(row) for row in (V - self.hat) / G])
-        return gossip(self.W, V, self.hat, self.gamma)
+        c = gossip(self.W, 0 * V, self.hat, self.gamma)
+        self.m = c + self.beta * self.m
+        return V + c + self.beta * self.m
 
 
 class Tracking:
     """A variable V at all nodes, and the trackers T of its direction."""
 
-    def __init__(self, V, *link):
+    def __init__(self, V, *link, beta=0):
         self.V, self.T, self.D = V, 0 * V, 0 * V
-        self.of_V, self.of_T = Choco(*link, V), Choco(*link, 0 * V)
+        self.of_V, self.of_T = Choco(*link, V, beta), Choco(*link, 0 * V, beta)
 
     def track(self, D, G):
         self.T, self.D = self.of_T.mix(self.T, 1 / G) + D - self.D, D
@@ -241,13 +244,15 @@ class Tracking:
         self.V = self.of_V.mix(self.V, G) + moves
 
 
-def c2dfb_plus(nodes, x, y, leaves, signs, W, K, C=identity, delta=1):
+def c2dfb_plus(nodes, x, y, leaves, signs, W, K, C=identity, delta=1, beta=0):
     """Yield x, y, z and p of the last node; differences of a quadratic are exact."""
     c, N, n, d = GRAPH, len(signs), len(nodes), len(y)
     gamma = min(1, delta / max(1 - np.diag(W)))
     speed, delay = min(1, gamma / 0.6), math.ceil(n / (K + 1))
-    X = Tracking(copies(x, n), W, C, gamma)
-    Y, Z = (Tracking(copies(v, n), W, C, min(gamma, 0.6)) for v in (y, 0 * y))
+    X = Tracking(copies(x, n), W, C, min(gamma, 0.6) if beta else gamma, beta=beta)
+    Y, Z = (
+        Tracking(copies(v, n), W, C, min(gamma, 0.6), beta=beta) for v in (y, 0 * y)
+    )
     adam = [Adam(x, leaves) for _ in nodes]
     lower = [[Nesterov(c, d) for _ in nodes] for _ in "yz"]
     ell, psi, pi, change = np.zeros((4, n, d))

@@ -101,6 +101,15 @@ def test_c2dfb_plus(delta, key):
     assert_same(method, plus.c2dfb_plus, key, 1, W=weights, K=2, **twin)
 
 
+@pytest.mark.slow
+def test_c2dfb_plus_with_momentum(key):
+    (compressor, twin), star = lossy(0.92), dbo.topology.star(N)
+    options = {"compressor": compressor, "inner_steps": 2, "momentum": 0.7}
+    method = dbo.algorithms.c2dfb_plus(PROBLEM, STEPS, graph=star, **options)
+    weights = dbo.topology.metropolis(star)
+    assert_same(method, plus.c2dfb_plus, key, 1, W=weights, K=2, beta=0.7, **twin)
+
+
 @pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
 def test_the_penalty_and_the_trial_steps_of_x(form, weight, key):
