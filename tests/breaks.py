@@ -171,7 +171,7 @@ OTHERS = [
         "distributed/test_fleets.py::test_departures_and_returns_equal_a_numpy_loop",
     ),
     Break(
-        "distributed/_client.py",
+        "distributed/_replay.py",
         "updated(replica, broadcast, seed)",
         "updated(replica, broadcast, None)",
         "distributed/test_fleets.py::test_replay_changes_no_bit_and_its_log_is_bounded",

@@ -115,7 +115,7 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
 
     state = method.init(*dbo.replicate((X, Y), 3))
     traffic = jax.eval_shape(method.step, KEY, state, np.zeros((3, 8)))[1].traffic
-    some, last = declared(method.step).server_step.participants, np.zeros(3, int)
+    some, last = 2 * declared(method.step).common, np.zeros(3, int)
     whole = nbytes(protocol.shapes(0, False)[0])
     errors, moves = [], []
     for t in range(ROUNDS):
