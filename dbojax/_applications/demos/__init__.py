@@ -1,1 +1,1 @@
-"""Demonstrations behind the commands ``dbojax influence`` and ``dbojax solve``."""
+"""Demonstrations behind the command ``dbojax influence``."""
