@@ -9,6 +9,7 @@ import pytest
 import dbojax as dbo
 from dbojax._tracing import kept
 from dbojax.distributed import rounds
+from tests.helpers.clients import one_round
 
 pytest.importorskip("flatbuffers")
 
@@ -36,9 +37,7 @@ def test_a_rebuilt_protocol_answers_alike_without_tracing(tmp_path):
         assert ours.finish({0: packet}).counted == (0,)
     assert traced == [(2, 4), (3, 4)]
     for _ in range(5):
-        plain.finish(
-            {0: rounds.reply(lasting, load, 0, tmp_path, plain.requests([0])[0])}
-        )
+        one_round(plain, load)
     chex.assert_trees_all_close(ours.model, plain.model, rtol=1e-12)
 
 

@@ -10,6 +10,7 @@ import pytest
 import dbojax as dbo
 from dbojax.algorithms import Phase, compose
 from dbojax.distributed import rounds
+from tests.helpers.clients import one_round
 
 N, KEY, RNG = 8, jax.random.key(0), np.random.default_rng(0)
 H, C = DATA = RNG.uniform(0.5, 2, (N, 3)), RNG.normal(size=(N, 3))
@@ -94,13 +95,7 @@ def test_real_clients_equal_the_simulation(tmp_path):
         return H[client], C[client]
 
     for _ in range(2):
-        requests = server.requests(range(N)).items()
-        server.finish(
-            {
-                c: rounds.reply(protocol, load, c, tmp_path / str(c), r)
-                for c, r in requests
-            }
-        )
+        one_round(server, load)
     simulated = dbo.node_mean(run(method, 2)[0].y)
     chex.assert_trees_all_close(server.model.y, simulated)
 

@@ -12,10 +12,10 @@ import pytest
 
 import dbojax as dbo
 from benchmarks.common.clients import in_memory
-from dbojax._helpers._traits import declared
 from dbojax._helpers._trees import nbytes
 from dbojax.distributed import rounds
 from dbojax.nodes import _participants
+from tests.helpers.clients import exchanged
 
 A, C, CH, F = dbo.algorithms, dbo.compressors, dbo.channels, dbo.federated
 KEY, ROUNDS, CLIENTS = jax.random.key(3), 50, range(3)
@@ -115,27 +115,21 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
 
     state = method.init(*dbo.replicate((X, Y), 3))
     traffic = jax.eval_shape(method.step, KEY, state, np.zeros((3, 8)))[1].traffic
-    some, last = 2 * declared(method.step).common, np.zeros(3, int)
+    some, last = None if name in ("c_soba", "ef_soba") else 2, np.zeros(3, int)
     whole = nbytes(protocol.shapes(0, False)[0])
     errors, moves = [], []
     for t in range(ROUNDS):
         late = rng.integers(3) if t % 4 == 2 else None
-        requests = server.requests(CLIENTS)
-        replies = {
-            c: rounds.reply(protocol, load, c, ".", r) for c, r in requests.items()
-        }
-        report = server.finish({c: r for c, r in replies.items() if c != late})
+        report, packets = exchanged(server, load, late=[late])
         key = jax.random.fold_in(jax.random.split(KEY)[0], t)
         batch = np.stack([load(client, t) for client in CLIENTS])
         state, counted = step(key, state, batch, np.arange(3) != late)
         assert report.counted == tuple(np.flatnonzero(counted))
-        assert report.absent.keys() == {late} & requests.keys()
-        up, down = (
-            [len(p.data) for p in side.values()] for side in (replies, requests)
-        )
+        assert report.absent.keys() == {late} & packets.keys()
+        down, up = ([len(p[side].data) for p in packets.values()] for side in (0, 1))
         assert up == [traffic.message] * (some or 3)
         if "replicas" in name:
-            missed = {c: (t - last[c]) * traffic.down for c in requests}
+            missed = {c: (t - last[c]) * traffic.down for c in packets}
             assert down == [min(size, whole) for size in missed.values()]
         else:
             assert traffic == (max(up), sum(up) + sum(down), 2, max(down))

@@ -20,6 +20,7 @@ import dbojax as dbo
 from benchmarks.common import rows
 from benchmarks.common.report import ROOT
 from dbojax.distributed import rounds
+from tests.helpers import clients
 
 A, C, F = dbo.algorithms, dbo.compressors, dbo.federated
 KEY, SITES, RNG = jax.random.key(3), range(3), np.random.default_rng(0)
@@ -105,10 +106,9 @@ def carried(packet):
 
 
 def replies_to(packets, protocol, home):
-    return {
-        site: carried(rounds.reply(protocol, load, site, home, carried(packet)))
-        for site, packet in packets.items()
-    }
+    requests = {site: carried(packet) for site, packet in packets.items()}
+    replies = clients.replies_to(requests, protocol, load, home)
+    return {site: carried(packet) for site, packet in replies.items()}
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ import pytest
 import dbojax as dbo
 from benchmarks.common.clients import in_memory, size
 from dbojax.distributed import _identity, _ledger, rounds
+from tests.helpers.clients import exchanged, one_round
 
 A, C, CH, F = dbo.algorithms, dbo.compressors, dbo.channels, dbo.federated
 BLOCKS, ADAM = C.blockwise(unbiased=True), optax.adam(0.01)
@@ -36,17 +37,6 @@ def loss(w, target):
 
 def load(client, t, directory):
     return TARGETS[client]
-
-
-def one_round(server, connected, late=(), own=None, load=load):
-    """Return the report, and the packets of each client that was asked."""
-    own, requests = own or {}, server.requests(connected)
-    replies = {
-        c: rounds.reply(own.get(c, server.protocol), load, c, server.checkpoint, sent)
-        for c, sent in requests.items()
-    }
-    report = server.finish({c: replies[c] for c in replies.keys() - late})
-    return report, {c: [requests[c], replies[c]] for c in requests}
 
 
 def optimizer(channel, tx=ADAM, start=None, **options):
@@ -84,7 +74,7 @@ def one_of_six():
 def test_the_share_of_float32_with_first_downloads(build, connected, most, tmp_path):
     server, sent, answers = rounds.Server(build(), tmp_path), 0, 0
     for t in range(16):
-        report, packets = one_round(server, connected(t))
+        report, packets = exchanged(server, load, connected(t))
         assert packets.keys() == set(report.counted)
         sent, answers = sent + sum(map(size, packets.values())), answers + len(packets)
     assert sent < most * answers * 8 * 10_000
@@ -111,9 +101,11 @@ def test_replay_changes_no_bit_and_its_log_is_bounded(name, tmp_path):
         late = [rng.integers(6)]
         if t % 6 == 5:  # it is killed before it saves this round
             server.save()
-            one_round(server, connected)
+            one_round(server, load, connected)
             server = begin()
-        ours, theirs = (one_round(s, connected, late)[0] for s in (server, plain))
+        ours, theirs = (
+            one_round(s, load, connected, late=late) for s in (server, plain)
+        )
         assert ours.counted == theirs.counted == tuple(sorted({*connected} - {*late}))
         chex.assert_trees_all_equal(server._ledger.state, plain._ledger.state)
         sizes |= {(ours.down[c], theirs.down[c]) for c in connected}
@@ -132,12 +124,12 @@ def test_a_client_with_another_start_gets_the_servers(views, tmp_path):
     )
     equal, mixed = (rounds.Server(ours, tmp_path / name) for name in "ab")
     own = {1: other, 2: other}
-    report, _ = one_round(mixed, [0, 1], own=own)
+    report = one_round(mixed, load, [0, 1], own=own)
     assert (mixed.round, report.counted) == (0, ())
     assert "another start" in report.absent[1]
     for connected in [0, 1], [0, 2], [1, 2]:
-        assert max(one_round(equal, connected)[0].down.values()) < 80
-        assert one_round(mixed, connected, own=own)[0].down.get(0, 0) < 80
+        assert max(one_round(equal, load, connected).down.values()) < 80
+        assert one_round(mixed, load, connected, own=own).down.get(0, 0) < 80
         np.testing.assert_array_equal(mixed.model, equal.model)
     equal.save()  # a server that resumes with another start knows the first one
     stored = rounds.Server(other, tmp_path / "a")._ledger.log.start
@@ -159,7 +151,7 @@ def test_departures_and_returns_equal_a_numpy_loop(name, views, tmp_path):
             server = rounds.Server(protocol, tmp_path, gone_after=2 if t < 20 else None)
         gone += [t] * len(server.departed)
         members = sorted({0, 1, 2} - set(server.departed) | set(present))
-        one_round(server, present)
+        one_round(server, load, present)
         sent = w - TARGETS[present, :4] - variates[present]
         unbiased = variates[members].mean(0) + sent.mean(0)
         variates[present] += rate * sent
@@ -182,7 +174,7 @@ def test_cd_adam_plus_finds_the_solution_after_a_client_has_left(tmp_path):
     def error(**options):
         server = rounds.Server(protocol, tmp_path, **options)
         for t in range(100):
-            one_round(server, range(3 if t < 10 else 2), load=lambda c, *_: inputs[c])
+            one_round(server, lambda c, *_: inputs[c], range(3 if t < 10 else 2))
         return np.linalg.norm(server.model - truth) / np.linalg.norm(truth)
 
     assert error() < 0.03 < 0.1 < error(gone_after=None)
@@ -195,7 +187,7 @@ def test_local_steps_find_the_solution_of_the_clients_that_stay(tmp_path):
     def error(back, **options):
         server = rounds.Server(protocol, tmp_path, **options)
         for t in range(150):
-            one_round(server, range(2 if 10 <= t < back else 3))
+            one_round(server, load, range(2 if 10 <= t < back else 3))
         best = TARGETS[: 2 + (back < 150), :8].mean(0)
         return np.linalg.norm(server.model.x - best) / np.linalg.norm(best)
 
@@ -229,7 +221,7 @@ def test_the_server_draws_among_the_connected_clients(tmp_path):
         for _ in range(12):
             asked = tuple(server.requests(connected[::-1]))
             assert len(asked) == 2
-            assert one_round(server, connected)[0].counted == asked
+            assert one_round(server, load, connected).counted == asked
             draws |= set(asked)
         assert draws == set(connected)
     for name, value in ("participants", 7), ("participants", 0.5), ("gone_after", 0):
@@ -249,7 +241,7 @@ def test_a_users_own_functions_and_listeners_are_used(tmp_path):
     for protocol, is_current in (listening, True), (choosy, False):
         server = rounds.Server(protocol, tmp_path)
         for _ in range(2):
-            report, packets = one_round(server, range(3))
+            report, packets = exchanged(server, load, range(3))
             assert report.counted == (0,)
         assert packets[1][0].header["current"] == is_current
 
@@ -275,7 +267,7 @@ def test_views_have_one_size_keep_the_bounds_and_converge(name, count, error, tm
     protocol, sizes = bilevel(VIEWED[name](), 100, views=True), set()
     server = rounds.Server(protocol, tmp_path, participants=2, max_norm=1e9)
     for _ in range(count):
-        report, _ = one_round(server, range(3))
+        report = one_round(server, load, range(3))
         assert not report.absent
         sizes |= set(report.down.values())
     [sent] = sizes
@@ -289,7 +281,7 @@ def test_views_have_one_size_keep_the_bounds_and_converge(name, count, error, tm
     with pytest.raises(ValueError, match="views=True"):
         rounds.Server(plain := bilevel(VIEWED[name](), 100), tmp_path)
     with pytest.raises(ValueError, match="views"):
-        one_round(rounds.Server(protocol, tmp_path), [0], own={0: plain})
+        one_round(rounds.Server(protocol, tmp_path), load, [0], own={0: plain})
 
 
 def test_views_refuse_what_they_cannot_serve():
@@ -327,7 +319,7 @@ def test_personal_heads_may_differ_in_size(name, tmp_path):
     sites, x = [(normal((12, 3)), normal((12, k))) for k in (2, 5)], normal((3, 2))
     ours, larger = (F.protocol(method, x, np.zeros((2, k)), clients=2) for k in (2, 5))
     server = rounds.Server(ours, tmp_path)
-    report, _ = one_round(server, [0, 1], own={1: larger}, load=lambda c, *_: sites[c])
+    report = one_round(server, lambda c, *_: sites[c], own={1: larger})
     assert report.counted == (0, 1)
     rounds.reply(larger, load, 1, tmp_path, server.receipts([1], solution=True)[1])
     assert rounds.solution(larger, tmp_path, 1)[1].shape == (2, 5)

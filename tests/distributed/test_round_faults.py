@@ -15,9 +15,11 @@ import pytest
 import dbojax as dbo
 from dbojax.checkpoint import _orbax, store
 from dbojax.distributed import _identity, _tagged, rounds
+from tests.helpers.clients import one_round
 
 C, F = dbo.compressors, dbo.federated
 ZEROS, CLIENTS = np.zeros(8), range(3)
+BAD = {"NaN": np.where(np.arange(8) == 3, np.nan, 0), "huge": 1e200, "large": 1e9}
 PROBLEM = dbo.Problem(
     lambda x, y, b: jnp.sum((y - b) ** 2), lambda x, y, b: jnp.sum((y - x - b) ** 2)
 )
@@ -70,13 +72,12 @@ def damage(directory, step):
 
 def replied(protocol, client, disk, request, fault):
     """Return what reaches the server."""
-    bad = {"NaN": np.where(np.arange(8) == 3, np.nan, 0), "huge": 1e200, "large": 1e9}
     if fault == "unmounted" and request.header["counted"]:
         disk = disk / "empty mount point"
     elif fault in ("unmounted", "failing disk"):
         disk = disk / "file"
     try:
-        data = lambda *args: load(*args) + bad.get(fault, 0)  # noqa: E731
+        data = lambda *args: load(*args) + BAD.get(fault, 0)  # noqa: E731
         packet = rounds.reply(protocol, data, client, disk, request)
     except OSError as error:
         return str(error)
@@ -149,34 +150,32 @@ def test_random_histories_equal_the_simulation(system, tmp_path, monkeypatch):
         assert max(kept, default=0) <= server.keep + 2
 
 
-def one_round(server, disk, fault=""):
-    """Run a round in which client 1 has a fault."""
-    requests, faults = server.requests(CLIENTS).items(), ["", fault, ""]
-    protocol = server.protocol
-    return server.finish(
-        {c: replied(protocol, c, disk, r, faults[c]) for c, r in requests}
-    )
+def with_fault(fault):
+    """Return a `load` that spoils the batch of client 1."""
+    return lambda client, *given: load(client, *given) + (client == 1) * BAD[fault]
 
 
 @pytest.mark.slow
 def test_a_client_waits_for_its_state_then_takes_the_last_intact_one(tmp_path):
     protocol = personal()[0]
     server = rounds.Server(protocol, tmp_path / "server", patience=2)
-    one_round(server, tmp_path)
+    one_round(server, load, home=tmp_path)
     place = next(tmp_path.glob("dbojax-client-*-1"))
     first = rounds.client_state(protocol, place)
-    one_round(server, tmp_path)
+    one_round(server, load, home=tmp_path)
     with mock.patch.object(store, "_read", side_effect=OSError(errno.EIO, "I/O error")):
         for _ in range(3):
-            assert "I/O error" in one_round(server, tmp_path).absent[1]
+            requests = server.requests(CLIENTS).items()
+            failed = {c: replied(protocol, c, tmp_path, r, "") for c, r in requests}
+            assert "I/O error" in server.finish(failed).absent[1]
     damage(place, 2)
-    assert "restarts after 1 more" in one_round(server, tmp_path).absent[1]
-    assert one_round(server, tmp_path).counted == (0, 2)
-    assert one_round(server, tmp_path).counted == (0, 1, 2)
+    assert "restarts after 1 more" in one_round(server, load, home=tmp_path).absent[1]
+    assert one_round(server, load, home=tmp_path).counted == (0, 2)
+    assert one_round(server, load, home=tmp_path).counted == (0, 1, 2)
     template = _tagged.template(first)
     chex.assert_trees_all_equal(dbo.restore(place, template)[1].states[0], first)
     shutil.rmtree(place)
-    counted = [1 in one_round(server, tmp_path).counted for _ in range(4)]
+    counted = [1 in one_round(server, load, home=tmp_path).counted for _ in range(4)]
     assert counted == [False, False, True, True]
 
 
@@ -187,14 +186,16 @@ def test_an_answer_that_would_break_the_model_is_left_out_with_the_reason(tmp_pa
     server = rounds.Server(protocol, tmp_path / "server")
     with pytest.warns(UserWarning, match="holds no round, so the model is untrained"):
         np.testing.assert_array_equal(server.model, ZEROS)
-    report = one_round(server, tmp_path, "huge")  # the model would be 1e199
+    report = one_round(
+        server, with_fault("huge"), home=tmp_path
+    )  # the model would be 1e199
     assert (report.counted, "would make the model" in report.absent[1]) == (
         (0, 2),
         True,
     )
     np.testing.assert_allclose(server.model, 0.1 * (load(0, 0) + load(2, 0)))
     server.max_norm = 100
-    reason = one_round(server, tmp_path, "large").absent[1]
+    reason = one_round(server, with_fault("large"), home=tmp_path).absent[1]
     assert reason == "the answer's norm 5.66e+09 exceeds max_norm=100"
     method = F.rafbo(
         PROBLEM,
@@ -205,7 +206,7 @@ def test_an_answer_that_would_break_the_model_is_left_out_with_the_reason(tmp_pa
     )
     server = rounds.Server(F.protocol(method, ZEROS, ZEROS), tmp_path / "other")
     with pytest.raises(FloatingPointError, match="Without any answer, round 0"):
-        one_round(server, tmp_path)
+        one_round(server, load, home=tmp_path)
 
 
 def masked(seed):

@@ -12,6 +12,7 @@ import pytest
 import dbojax as dbo
 from dbojax._helpers._trees import nbytes
 from dbojax.distributed import rounds
+from tests.helpers.clients import one_round
 
 C, CH, F, OPT = dbo.compressors, dbo.channels, dbo.federated, dbo.optim
 KEY = jax.random.key(3)
@@ -45,15 +46,6 @@ THREE = {"nodes": 3, "axis_name": None}
 
 def mask_of(present):
     return dbo.Participation(jnp.isin(jnp.arange(3), jnp.array(present)), 3)
-
-
-def one_round(server, directory, present=range(3), load=load):
-    """All clients compute, but only the replies of some arrive."""
-    replies = {
-        client: rounds.reply(server.protocol, load, client, directory, request)
-        for client, request in server.requests(range(3)).items()
-    }
-    return server.finish({c: replies[c] for c in replies if c in present})
 
 
 def fleet(uplink=None, **options):
@@ -93,7 +85,7 @@ def test_submodels_equal_the_simulation(name, tmp_path):
     server = rounds.Server(protocol, tmp_path / "server", KEY)
     state, step = method.init(*dbo.replicate((X, Y), 1)), jax.jit(method.step)
     for t, present in enumerate(PRESENT):
-        report = one_round(server, tmp_path, present)
+        report = one_round(server, load, home=tmp_path, late={0, 1, 2} - {*present})
         key = jax.random.fold_in(jax.random.split(KEY)[0], t)
         state, metrics = step(key, state, stacked(t), mask=mask_of(present))
         assert set(report.counted) == set(present) & set(report.down)
@@ -150,7 +142,7 @@ def test_optimizers_equal_the_simulation(name, tmp_path):
     # The simulation forgets what an absent worker has kept in its parameters.
     for t, present in enumerate([(0, 1, 2)] * 4 if "keep" in name else PRESENT):
         server = rounds.Server(protocol, tmp_path / "server")  # as after a restart
-        report = one_round(server, tmp_path, present)
+        report = one_round(server, load, home=tmp_path, late={0, 1, 2} - {*present})
         server.save()
         for _ in range(every):
             params, state = step(params, state, stacked(t), mask_of(present))
@@ -179,7 +171,7 @@ def test_a_lost_error_feedback_state_leaves_no_bias(mean, tmp_path):
     for t in range(80):
         if t == 15:
             shutil.rmtree(next(tmp_path.glob("dbojax-client-*-0")))
-        report = one_round(server, tmp_path, load=target)
+        report = one_round(server, target, home=tmp_path)
         assert report.counted == ((1, 2) if 15 <= t < 18 else (0, 1, 2))
         assert t != 15 or "lost its state" in report.absent[0]
     np.testing.assert_allclose(server.model, 1, atol=0.01)
@@ -221,11 +213,11 @@ def test_faulty_replies_count_as_absent_and_change_nothing(mean, tmp_path):
 
 def test_a_round_that_the_server_did_not_save_is_repeated(mean, tmp_path):
     server = rounds.Server(mean, tmp_path / "server")
-    one_round(server, tmp_path, load=target)
+    one_round(server, target, home=tmp_path)
     server.save()
-    one_round(server, tmp_path, load=target)
+    one_round(server, target, home=tmp_path)
     restarted = rounds.Server(mean, tmp_path / "server")
-    report = one_round(restarted, tmp_path, load=target)
+    report = one_round(restarted, target, home=tmp_path)
     assert (report.round, report.counted) == (1, (0, 1, 2))
     np.testing.assert_array_equal(restarted.model, server.model)
 

@@ -12,6 +12,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax.distributed import rounds
+from tests.helpers.clients import one_round
 
 C, CLIENTS = dbo.compressors, range(3)
 PROBLEM = dbo.Problem(
@@ -37,13 +38,6 @@ def personal(views=False):
     )
     zeros = np.zeros(80)
     return dbo.federated.protocol(method, zeros, zeros, clients=3, views=views)
-
-
-def one_round(server, home, connected=CLIENTS):
-    asked = server.requests(connected).items()
-    return server.finish(
-        {c: rounds.reply(server.protocol, load, c, home, sent) for c, sent in asked}
-    )
 
 
 def states(protocol, home):
@@ -99,7 +93,7 @@ def test_a_troubled_run_equals_a_quiet_one_with_the_same_answers(seed, tmp_path)
 
     quiet = begin(calm / "server")
     for t in range(18):
-        one_round(quiet, calm, history[t])
+        one_round(quiet, load, history[t], home=calm)
     assert has_left
     chex.assert_trees_all_equal(server._ledger.state, quiet._ledger.state)
     chex.assert_trees_all_equal(states(protocol, home), states(protocol, calm))
@@ -118,10 +112,13 @@ def test_old_requests_and_a_clock_that_was_set_back(tmp_path, monkeypatch):
     other = rounds.reply(personal(), lambda *_: load(9, 9), 0, tmp_path, requests[6])
     assert "another answer" in other.header["fault"]
     time.sleep(0.01)
-    one_round(server, tmp_path, [0])
+    one_round(server, load, [0], home=tmp_path)
     monkeypatch.setattr(time, "time_ns", lambda: 0)
     server = rounds.Server(personal(), tmp_path / "server")
-    assert [one_round(server, tmp_path, [0]).counted for _ in range(2)] == [(), (0,)]
+    assert [one_round(server, load, [0], home=tmp_path).counted for _ in range(2)] == [
+        (),
+        (0,),
+    ]
 
 
 @pytest.mark.parametrize("gone_after", [10, None])
@@ -131,12 +128,12 @@ def test_a_lost_state_costs_the_others_no_personal_y(gone_after, tmp_path):
     for t in range(3):
         if t == 2:
             shutil.rmtree(next(tmp_path.glob("dbojax-client-*-1")))
-        report = one_round(server, tmp_path)
+        report = one_round(server, load, home=tmp_path)
     assert report.counted == (0, 2)
     server.save()
     server = rounds.Server(protocol, tmp_path / "s", gone_after=gone_after)
     x, y = server.model.x, protocol.carried(states(protocol, tmp_path)[0])[1].y
-    report = one_round(server, tmp_path)
+    report = one_round(server, load, home=tmp_path)
     assert report.counted == (0, 1, 2)
     assert (report.down[0] < report.down[1]) == bool(gone_after)  # else all restart
     found = protocol.carried(states(protocol, tmp_path)[0])[1].y

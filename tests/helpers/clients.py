@@ -1,0 +1,35 @@
+"""The driver of all tests of rounds: a server and its clients in one process."""
+
+from dbojax.distributed import rounds
+
+
+def replies_to(requests, protocol, load, home, own=None):
+    """Return each client's reply; ``own`` has the protocols of those that differ."""
+    return {
+        client: rounds.reply(
+            (own or {}).get(client, protocol), load, client, home, sent
+        )
+        for client, sent in requests.items()
+    }
+
+
+def exchanged(server, load, connected=None, *, home=None, late=(), own=None):
+    """Run a round, in which the replies of the ``late`` clients do not arrive.
+
+    By default all clients are connected, and save in the server's directory.
+
+    Returns:
+        The report, and the request and the reply of each client that was asked.
+    """
+    everybody = range(server.protocol.clients)
+    requests = server.requests(everybody if connected is None else connected)
+    replies = replies_to(
+        requests, server.protocol, load, home or server.checkpoint, own
+    )
+    report = server.finish({c: replies[c] for c in replies if c not in late})
+    return report, {c: [requests[c], replies[c]] for c in requests}
+
+
+def one_round(*arguments, **options):
+    """Return the report of `exchanged`."""
+    return exchanged(*arguments, **options)[0]
