@@ -3,7 +3,8 @@
     python -m benchmarks.deployment [PART ...] [--save]
 
 All parts take 50 CPU minutes. `processes` needs a network namespace, and so Linux.
-`views` downloads MNIST and Fashion-MNIST. `departures` and `server` need a git clone.
+`views` downloads MNIST and Fashion-MNIST. `departures`, `rhythms` and `server` need a
+git clone.
 """
 
 import argparse
@@ -129,7 +130,8 @@ PARTS = {
     "participation": traffic.participation,
     "views": quality.views,
     "least_squares": quality.least_squares,
-    "departures": releases.departures,
+    "departures": lambda: releases.compared("absences"),
+    "rhythms": lambda: releases.compared("rhythms"),
     "server": releases.server,
     "processes": processes,
     "compiled": compiled,

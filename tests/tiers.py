@@ -146,6 +146,10 @@ GATE = (
         "a_client_waits_for_its_state_then_takes_the_last_intact_one",
         "an_answer_that_would_break_the_model_is_left_out_with_the_reason",
     ),
+    *_in(
+        "distributed/test_unreliable_fleets.py",
+        "uncompressed_ef_soba_plus_gains_control_variates_if_the_server_draws",
+    ),
     "tests/distributed/test_identity.py",
     "tests/distributed/test_minimize_on_clients.py",
     *_in("checkpoint/test_per_host.py", "two_hosts_save_alone_and_restore_together"),

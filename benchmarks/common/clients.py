@@ -22,7 +22,7 @@ def in_memory() -> Any:
     kept = {}
 
     def add(place: Any, before: Any, after: Any, needed: Any) -> None:
-        kept[place] = dict([before, after])
+        kept[place] = dict([before[:2], after[:2]])
 
     def find(place: Any, like: Any, tags: list[int]) -> _tagged.Tagged:
         return _tagged.Tagged(tags[0], kept[place][tags[0]])

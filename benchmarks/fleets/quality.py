@@ -1,5 +1,6 @@
 """What views and departures do to the trained model."""
 
+import itertools
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from benchmarks.fleets.methods import AS_Y, FOUR, Setting
 
 SEEDS, RATES, SETS = (1, 2, 3), (0.003, 0.01, 0.03), ("fashion_mnist", "mnist")
 SAMPLED = Setting(clients=40, rounds=200, inputs=196, hidden=64)
+RHYTHMS = {"night": (120, 40), "weekend": (84, 24)}  # rounds of a period, and away
 
 
 class Scores(NamedTuple):
@@ -120,4 +122,25 @@ def absences() -> dict[str, list[float]]:
                 solution = sites.trained(protocol, load, schedule, seed)
                 accuracy = scores(name, solution, data).accuracy
                 found.setdefault(f"{name}: {title}", []).append(accuracy)
+    return found
+
+
+def rhythms() -> dict[str, list[float]]:
+    """Return the test accuracies at the end of each absence of a site that sleeps."""
+    data, found = sites.data("digits"), {}
+    labels = data.train[1]
+    own = [*np.array_split(np.flatnonzero(labels < 8), 3), np.flatnonzero(labels > 7)]
+    for name, (title, (period, away)), seed in itertools.product(
+        ("CD-Adam+", "EF-SOBA+"), RHYTHMS.items(), SEEDS
+    ):
+        protocol = methods.protocol(name, Setting(4, 480, 64, 32), "default")
+        load = sites.loader(data.train, own, seed)
+        with sites.serving(protocol, seed) as server:
+            for number, t in itertools.product((1, 2, 3), range(period)):
+                requests = server.requests(range(4 if t < period - away else 3))
+                assert not server.finish(sites.replies(server, load, requests)).absent
+                if t == period - 1:
+                    solution = protocol.ending.shared(server.model)
+                    accuracy = scores(name, solution, data).accuracy
+                    found.setdefault(f"{name}: {title} {number}", []).append(accuracy)
     return found

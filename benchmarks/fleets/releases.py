@@ -11,45 +11,64 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import optax
 
+import dbojax as dbo
 from benchmarks.common import versions
 from benchmarks.common.report import ROOT, spread
-from benchmarks.fleets import methods, quality, sites, traffic
+from benchmarks.fleets import quality, sites
 
 RELEASE = "80c7b083"
+FLEETS = (
+    {"clients": 10_000, "answering": 100, "size": 200},
+    {"clients": 40, "answering": 4, "size": 10**6},
+)
 
 
-def server_cost(clients: int, form: str, options: dict[str, Any]) -> dict[str, str]:
-    """Measure a server of CD-Adam+ whose clients take turns, a tenth in each round.
+def server_cost(
+    clients: int, answering: int, size: int, views: bool, options: dict[str, Any]
+) -> dict[str, str]:
+    """Measure 20 rounds of a server of CD-Adam+, after all clients have taken part.
 
     All repeat one real reply, so that this process holds no states of theirs.
     """
-    setting = traffic.SETTING._replace(clients=clients)
-    protocol, times = methods.protocol("CD-Adam+", setting, form), []
+    rng, times = np.random.default_rng(0), []
+    protocol = dbo.optim.protocol(
+        dbo.optim.cd_adam_plus(optax.adam(0.01), nodes=clients),
+        lambda w, target: ((w - target) ** 2).sum(),
+        np.zeros(size, "f4"),
+        **{"views": True} if views else {},  # which 0.10 lacks
+    )
     with sites.serving(protocol, **options) as server:
-        [reply] = sites.replies(server, traffic.noise, server.requests([0])).values()
-        for t in range(13):
-            begin = time.process_time()
-            server_replies = {
+        target = rng.standard_normal(size, "f4")
+        [reply] = sites.replies(
+            server, lambda *_: target, server.requests([0])
+        ).values()
+        for t in range(-10, 20):
+            drawn = rng.permutation(clients)[:answering].tolist()
+            begin = time.process_time(), time.perf_counter()
+            requests = server.requests(range(t + 10, clients, 10) if t < 0 else drawn)
+            replies = {
                 c: reply._replace(
                     header=reply.header | {"tag": request.header["tag"], "client": c}
                 )
-                for c, request in server.requests(range(t % 10, clients, 10)).items()
+                for c, request in requests.items()
             }
-            assert not server.finish(server_replies).absent
-            if t >= 10:  # all clients have taken part
-                ended = time.process_time()
+            assert not server.finish(replies).absent
+            ended = time.process_time()
+            if t >= -1:
                 server.save()
-                times.append([ended - begin, time.process_time() - ended])
-        files = Path(server.checkpoint).glob("dbojax-save-13-*/*")
-        stored = sum(file.stat().st_size for file in files)
-    of_round, of_save = np.median(times, 0)
+            saving, wall = time.process_time() - ended, time.perf_counter() - begin[1]
+            times.append([ended - begin[0], saving, wall])
+        stored = sum(file.stat().st_size for file in Path(server.checkpoint).rglob("*"))
+    of_round, of_save, wall = np.median(times[10:], 0)
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return {
         "peak memory, MB": f"{peak / 1e6:.0f}",
-        "checkpoint, MB": f"{stored / 1e6:.1f}",
-        "round, CPU s": f"{of_round:.2f}",
-        "saving it, CPU s": f"{of_save:.2f}",
+        "directory, MB": f"{stored / 1e6:.1f}",
+        "round, CPU s": f"{of_round:.3f}",
+        "saving it, CPU s": f"{of_save:.3f}",
+        "both, wall s": f"{wall:.3f}",
     }
 
 
@@ -63,23 +82,27 @@ def called(commit: str | None, name: str, **arguments: Any) -> Any:
 
 
 def server() -> Iterator[dict[str, Any]]:
-    for clients in 100, 1000:
-        for title, commit, form, options in (
-            ("0.10.0", RELEASE, "default", {}),
-            ("default", None, "default", {}),
-            ("`gone_after=None`", None, "default", {"gone_after": None}),
-            ("`views=True`", None, "views", {}),
+    for fleet in FLEETS:
+        for title, commit, views, options in (
+            ("0.10.0", RELEASE, False, {}),
+            ("default", None, False, {}),
+            ("`gone_after=None`", None, False, {"gone_after": None}),
+            ("`views=True`", None, True, {}),
         ):
-            cost = called(commit, "cost", clients=clients, form=form, options=options)
-            yield {"server": title, "clients": clients} | cost
+            cost = called(commit, "cost", **fleet, views=views, options=options)
+            yield {"server": title} | fleet | cost
 
 
-def departures() -> Iterator[dict[str, Any]]:
-    new, old = called(None, "absences"), called(RELEASE, "absences")
+def compared(measurement: str) -> Iterator[dict[str, Any]]:
+    new, old = called(None, measurement), called(RELEASE, measurement)
     for name, own in new.items():
         yield {"test accuracy": name, "now": spread(own), "0.10.0": spread(old[name])}
 
 
 if __name__ == "__main__":
-    measure = {"cost": server_cost, "absences": quality.absences}[sys.argv[1]]
-    print(json.dumps(measure(**json.loads(sys.argv[2]))))
+    known = {
+        "cost": server_cost,
+        "absences": quality.absences,
+        "rhythms": quality.rhythms,
+    }
+    print(json.dumps(known[sys.argv[1]](**json.loads(sys.argv[2]))))

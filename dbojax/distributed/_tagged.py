@@ -12,7 +12,7 @@ from etils import epath
 
 from dbojax.base import State
 from dbojax.checkpoint import listing, loading, save
-from dbojax.checkpoint.manifest import Entry
+from dbojax.checkpoint.manifest import Entry, Leaf
 from dbojax.federated._client_side import WithFeedback
 
 INITIAL = 0  # the tag of `protocol.init_client()`
@@ -24,6 +24,7 @@ class Tagged(NamedTuple):
 
     tag: int
     state: State
+    answer: tuple = ()  # the layout and the bytes of the reply that led to it, if known
 
 
 class _Kept(NamedTuple):
@@ -31,6 +32,7 @@ class _Kept(NamedTuple):
 
     tags: np.ndarray  # (2,)
     states: tuple[State, State]
+    answer: tuple = ()  # that of the second state; dbojax 0.11 saved none
 
 
 def template(like: State) -> _Kept:
@@ -38,8 +40,8 @@ def template(like: State) -> _Kept:
     return _Kept(np.full(2, INITIAL, np.int64), (like, like))
 
 
-def saves(place: epath.Path) -> list[tuple[Entry, np.ndarray]]:
-    """Return the checkpoints of a client or a server with their tags, latest first.
+def saves(place: epath.Path, name: str = ".tags") -> list[tuple[Entry, np.ndarray]]:
+    """Return the checkpoints of a client or a server with one leaf, latest first.
 
     Damaged ones are left out. A failing disk raises, since it may recover.
     """
@@ -48,7 +50,7 @@ def saves(place: epath.Path) -> list[tuple[Entry, np.ndarray]]:
         try:
             manifest, read = entry.open()
             names = [manifest.leaves[piece.leaf].name for piece in manifest.pieces]
-            found.append((entry, read([names.index(".tags")])[0]))
+            found.append((entry, read([names.index(name)])[0]))
         except Exception as error:  # damaged files raise all kinds
             if isinstance(error, OSError) and error.errno not in _OF_DAMAGE:
                 raise
@@ -61,8 +63,14 @@ def loaded(place: epath.Path, entries: Sequence[Entry], like: State) -> _Kept | 
         with contextlib.suppress(ValueError):  # the save has buffers
             if old := loaded(place, entries, like.own):
                 before, after = (like._replace(own=own) for own in old.states)
-                return _Kept(old.tags, (before, after))
-    found = loading.load(place, entries, template(like))
+                return old._replace(states=(before, after))
+
+    def with_answer(saved: Sequence[Leaf]) -> _Kept:
+        shapes = [leaf.shape for leaf in saved if leaf.name == ".answer[1]"]
+        answer = ("", np.empty(shapes[0], np.uint8)) if shapes else ()
+        return template(like)._replace(answer=answer)
+
+    found = loading.load(place, entries, template(like), template=with_answer)
     return found and found[1]
 
 
@@ -83,7 +91,10 @@ def find(place: epath.Path, like: State, tags: Sequence[int]) -> Tagged | None:
         for entry in (entry for entry, pair in listed if tag in pair):
             with contextlib.suppress(ValueError):  # another one may hold it, too
                 if kept := loaded(place, [entry], like):
-                    return Tagged(tag, kept.states[kept.tags.tolist().index(tag)])
+                    state = kept.states[kept.tags.tolist().index(tag)]
+                    return Tagged(
+                        tag, state, kept.answer if kept.tags[1] == tag else ()
+                    )
     return None
 
 
@@ -93,7 +104,8 @@ def add(
     """Save a client's states; keep the previous save, and one for each needed tag."""
     number = next_number(place)
     tags = np.array([before.tag, after.tag], np.int64)
-    save(place, number, _Kept(tags, (before.state, after.state)), keep=number)
+    kept = _Kept(tags, (before.state, after.state), after.answer)
+    save(place, number, kept, keep=number)
     missing, superseded = set(needed) - {INITIAL}, []
     for age, (entry, pair) in enumerate(saves(place)):
         if age >= 2 and missing.isdisjoint(pair.tolist()):

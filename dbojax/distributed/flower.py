@@ -7,6 +7,7 @@ authentication; :mod:`dbojax.distributed.rounds` keeps both sides consistent.
 from __future__ import annotations
 
 import contextlib
+import copy
 import gc
 import logging
 import math
@@ -60,8 +61,11 @@ def server_app(
 
     A round ends when all participants that are connected have replied, or after
     ``timeout``. A client counts as absent if it does not reply, raises an error, runs
-    another method, or if its answer would break the model or its own state. The run
-    fails if its last round, or five rounds in a row, have no usable answer.
+    another method, or if its answer would break the model or its own state. After a
+    timeout, no round waits for that client until it responds again.
+
+    The run fails if its last round, or five rounds in a row, have no usable answer.
+    With ``participants``, it first repeats that round with the other clients.
 
     Afterward, :func:`~dbojax.distributed.rounds.solution` reads the result. To repeat
     the run in the simulation, pass the clients that were counted as ``mask=`` to the
@@ -118,30 +122,41 @@ def server_app(
             serve(server, _Clients(grid, protocol.clients, timeout))
 
     def serve(server: Server, clients: _Clients) -> None:
-        first = server.round
+        first, most = server.round, max(_PATIENCE, patience + 1)
         failures = 0  # such rounds are not saved, so that a new run repeats them
+        failed: set[int] = set()  # in this round, if it was drawn again
         while server.round < rounds:
             connected = clients.wait_for(min_clients)
-            report = server.finish(clients.ask(server.requests(connected)))
-            _log(report, f" of {rounds}")
-            if report.round == server.round:  # it is repeated with the server's start
+            replies = clients.ask(server.requests(sorted(set(connected) - failed)))
+            if server._doubt_start(replies):
+                _LOG.info("A client has another start, so the round is repeated")
                 continue
+            before, report = copy.copy(server), server.finish(replies)
+            _log(report, f" of {rounds}")
+            failed |= report.absent.keys()
+            streak = 0 if report.counted else failures + bool(failed)
+            is_fatal = streak and (streak == most or server.round == rounds)
+            if is_fatal and participants and report.absent and set(connected) - failed:
+                server = before  # a new run would repeat the draw, and fail again
+                continue
+            failures, failed = streak, set()
             if server.departed:
                 _LOG.warning("Clients %s have left", list(server.departed))
             if offline := sorted(set(range(protocol.clients)) - set(connected)):
                 _LOG.warning("Clients %s are absent: not connected", offline)
             if callback is not None:
                 callback(server.model, report)
-            failures = 0 if report.counted else failures + bool(report.absent)
             if not failures:
                 server.save()
-            elif failures == max(_PATIENCE, patience + 1) or server.round == rounds:
+            elif is_fatal:
                 raise RuntimeError(
                     f"The last {failures} rounds had no usable answer. The reasons are "
                     "in the log; a new run repeats these rounds."
                 )
         if solution:
-            receipts = server.receipts(clients.wait_for(min_clients), solution=True)
+            receipts = server.receipts(
+                clients.wait_for(min_clients, is_last=True), solution=True
+            )
             replies = clients.ask(receipts)
             for client in range(protocol.clients):
                 packet = replies.get(client, "no reply")
@@ -149,7 +164,7 @@ def server_app(
                     why = packet if isinstance(packet, str) else "it has lost its state"
                     _LOG.warning("Client %d may lack the solution: %.500r", client, why)
         elif first < rounds and jax.tree.leaves(protocol.init_client()):
-            clients.ask(server.receipts(clients.wait_for(0)))
+            clients.ask(server.receipts(clients.wait_for(0, is_last=True)))
 
     return app
 
@@ -284,73 +299,101 @@ class _Clients:
     def __init__(self, grid: Any, count: int, timeout: float):
         self.grid, self.count, self.timeout = grid, count, timeout
         self.nodes: dict[int, int] = {}  # client -> node
-        self.refused: dict[int, float] = {}  # node -> when it is asked again
+        # node -> when it is asked again, or earlier if this other node goes offline
+        self.postponed: dict[int, tuple[float, int]] = {}
+        self.queries: dict[str, int] = {}  # message -> the node that has yet to reply
+        # A node handles one message at a time, so after a timeout it may stay busy.
+        self.silent: dict[int, float] = {}  # node -> since when
 
-    def wait_for(self, least: int) -> list[int]:
-        """Return the connected clients, once there are enough."""
-        self._refresh()
+    def wait_for(self, least: int, is_last: bool = False) -> list[int]:
+        """Return the connected clients, once there are enough.
+
+        Before the last message, also wait for those that were late just now.
+        """
+        self._refresh(grace=self.timeout if is_last else 0)
         if len(self.nodes) < least:
             _LOG.info("Waiting for %d clients; connected: %s", least, list(self.nodes))
         while len(self.nodes) < least:
             time.sleep(_POLL)
-            self._refresh()
+            self._refresh(grace=0)
         return sorted(self.nodes)
 
     def ask(self, requests: Mapping[int, Packet]) -> dict[int, Packet | str]:
         """Return the reply or the error of each client that replies in time."""
         by_node = {self.nodes[client]: packet for client, packet in requests.items()}
-        replies = self._exchange(by_node, "train")
+        replies = self._exchange(by_node, "train", {}, set(by_node))
         replies = {c: replies[n] for c, n in self.nodes.items() if n in replies}
-        for client, packet in replies.items():
-            if isinstance(packet, str):  # the node may be back with another number
-                del self.nodes[client]
+        for client in requests:
+            if not isinstance(replies.get(client), Packet):
+                del self.nodes[client]  # it may be back with another number
         return replies
 
-    def _refresh(self) -> None:
+    def _refresh(self, grace: float) -> None:
         """Forget the nodes that are offline, and ask new ones for their numbers."""
         online, now = set(self.grid.get_node_ids()), time.monotonic()
         self.nodes = {c: node for c, node in self.nodes.items() if node in online}
-        self.refused = {
-            n: t for n, t in self.refused.items() if n in online and now < t
+        unknown = online - set(self.nodes.values())
+        self.queries = {m: node for m, node in self.queries.items() if node in unknown}
+        self.postponed = {
+            node: (until, other)
+            for node, (until, other) in self.postponed.items()
+            if node in unknown and other in online and now < until
         }
-        new = sorted(online - set(self.nodes.values()) - self.refused.keys())
-        replies = self._exchange(dict.fromkeys(new, Packet({})), "query")
-        for node in new:
+        new = dict.fromkeys(sorted(unknown - self.postponed.keys()), Packet({}))
+        self.postponed |= {node: (now + self.timeout, node) for node in new}
+        asked = new.keys() | self.queries.values()
+        awaited = {n for n in asked if now - self.silent.get(n, math.inf) < grace}
+        replies = self._exchange(new, "query", self.queries, awaited)
+        for node in sorted(awaited | replies.keys()):
             packet = replies.get(node, "no reply in time")
             client: Any = (
                 packet if isinstance(packet, str) else packet.header.get("client")
             )
             if _is_client(client, self.count) and client not in self.nodes:
                 self.nodes[client] = node
+                del self.postponed[node]
                 continue
             reason = "its number is taken" if _is_client(client, self.count) else client
             _LOG.warning("Node %d is left out: %.500r", node, reason)
-            self.refused[node] = time.monotonic() + self.timeout
+            if _is_client(client, self.count):  # it may be the successor of that node
+                self.postponed[node] = now + self.timeout, self.nodes[client]
 
     def _exchange(
-        self, packets: Mapping[int, Packet], kind: str
+        self,
+        packets: Mapping[int, Packet],
+        kind: str,
+        waiting: dict[str, int],
+        awaited: set[int],
     ) -> dict[int, Packet | str]:
-        """Send a packet to each node, and collect the replies until the timeout."""
-        if not packets:
-            return {}
+        """Send a packet to each node, and collect replies until the awaited have come.
+
+        The messages without a reply, also earlier ones, remain in ``waiting``.
+        """
+        replies, deadline = {}, time.monotonic() + self.timeout
         messages = [
             _message(packet, dst_node_id=node, message_type=kind, ttl=self.timeout)
             for node, packet in packets.items()
         ]
         # The error for a node that is offline comes from the SuperLink, so replies are
         # matched by the message.
-        ids = zip(self.grid.push_messages(messages), packets, strict=False)
-        waiting = {message_id: node for message_id, node in ids if message_id}
-        replies, deadline = {}, time.monotonic() + self.timeout
-        while waiting and time.monotonic() < deadline:
-            time.sleep(_POLL)
-            for message in self.grid.pull_messages(list(waiting)):
+        ids = self.grid.push_messages(messages) if messages else ()
+        waiting |= {m: node for m, node in zip(ids, packets, strict=False) if m}
+        while waiting:
+            time.sleep(0 if awaited.isdisjoint(waiting.values()) else _POLL)
+            arrived = list(self.grid.pull_messages(list(waiting)))
+            is_over = time.monotonic() >= deadline
+            for message in arrived:
                 node = waiting.pop(message.metadata.reply_to_message_id, None)
-                if node is not None:
-                    failed = message.has_error()
-                    replies[node] = (
-                        message.error.reason or "" if failed else _packet(message)
-                    )
+                if node is not None and not message.has_error():
+                    replies[node] = _packet(message)
+                    self.silent.pop(node, None)
+                elif not (node is None or is_over or node in self.silent):  # or expired
+                    replies[node] = message.error.reason or ""
+            if is_over or (awaited - replies.keys()).isdisjoint(waiting.values()):
+                break
+        self.silent = (
+            dict.fromkeys(awaited - replies.keys(), time.monotonic()) | self.silent
+        )
         return replies
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import chex
 import pytest
 
+from dbojax.distributed import rounds
 from tests.compat import absent
 from tests.compat.test_serialized import assert_equal
 
@@ -21,8 +22,8 @@ def test_a_run_ends_where_the_release_ends(name, tmp_path):
     stored, end = pickle.loads((tmp_path / "ends").read_bytes())[name]
     kind, schedule, options = absent.RUNS[name]
 
-    def outcome(rounds):
-        given = protocol_of(kind), tmp_path / name, schedule[:rounds]
+    def outcome(count):
+        given = protocol_of(kind), tmp_path / name, schedule[:count]
         return absent.outcome(*absent.serve(*given, **options))
 
     model, departed, counted = outcome(absent.STORED)
@@ -32,4 +33,9 @@ def test_a_run_ends_where_the_release_ends(name, tmp_path):
 
     model, departed, counted = outcome(len(schedule))
     assert (departed, counted) == end[1:]
-    chex.assert_trees_all_close(model, end[0], rtol=1e-6, atol=1e-7)
+    if name == "uncompressed_drawn":  # it gains the control variates that it lacked
+        directory = tmp_path / name / "server"
+        assert rounds.Server(protocol_of(kind), directory)._ledger.shares.variates
+        chex.assert_tree_all_finite(model)
+    else:
+        chex.assert_trees_all_close(model, end[0], rtol=1e-6, atol=1e-7)

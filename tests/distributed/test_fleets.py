@@ -125,8 +125,9 @@ def test_a_client_with_another_start_gets_the_servers(views, tmp_path):
     equal, mixed = (rounds.Server(ours, tmp_path / name) for name in "ab")
     own = {1: other, 2: other}
     report = one_round(mixed, load, [0, 1], own=own)
-    assert (mixed.round, report.counted) == (0, ())
+    assert (mixed.round, report.counted) == (1, (0,))
     assert "another start" in report.absent[1]
+    one_round(equal, load, [0, 1], late=[1])
     for connected in [0, 1], [0, 2], [1, 2]:
         assert max(one_round(equal, load, connected).down.values()) < 80
         assert one_round(mixed, load, connected, own=own).down.get(0, 0) < 80
@@ -206,10 +207,40 @@ def test_a_client_leaves_relative_to_the_usual_wait():
 
     assert departures(5, lambda t: range(4 + (t < 99))) == {4: [*range(109, 300)]}
     assert not departures(5, lambda t: range(4 + (t % 5 == 0)))
-    assert max(departures(5, lambda t: range(4 + (t % 30 == 0)))[4]) == 89
-    assert 40 in departures(5, lambda t: range(4 + (t in (0, 26))))[4]
+    assert max(departures(5, lambda t: range(4 + (t % 30 == 0)))[4]) == 29
+    once = departures(5, lambda t: range(4 + (t in (0, 26))))[4]
+    assert once == [*range(13, 26), *range(79, 300)]
+    # A late start is no absence, so it delays no departure.
+    assert 170 in departures(5, lambda t: range(4 + (150 <= t < 160)))[4]
     assert not departures(100, lambda t: [t % 100])
     assert not departures(2, lambda t: [0], idle=lambda t: [1])
+
+
+def test_a_site_that_sleeps_counts_from_its_second_night_until_it_leaves(tmp_path):
+    protocol = optimizer(CH.ef21(C.identity()), optax.sgd(0.9), np.zeros(4))
+    server = rounds.Server(protocol, tmp_path)
+    for away, members in (25, 2), (25, 3), (30, 3), (80, 2):
+        for t in range(30 + away):
+            one_round(server, load, range(3 if t < 30 else 2))
+        best = TARGETS[:members, :4].mean(0)
+        np.testing.assert_allclose(server.model, best, atol=1e-6)
+        server.save()
+        server = rounds.Server(protocol, tmp_path)
+
+
+def test_a_ridge_within_the_weighted_mean_outlasts_a_departure(tmp_path):
+    tables = [TARGETS[site, :size, None] + 1 for site, size in enumerate((10, 20, 180))]
+    sites = dbo.unload(dbo.shards(tables, tables, by_size=True))
+    protocol = dbo.optim.protocol(
+        [dbo.communicate(CH.ef21(C.identity()), nodes=3), optax.sgd(0.9)],
+        lambda w, b: b.mean((w[0] - b.data[:, 0]) ** 2 + 0.2 * w[0] ** 2),
+        np.zeros(1),
+    )
+    server = rounds.Server(protocol, tmp_path, gone_after=2)
+    for t in range(40):
+        one_round(server, lambda site, *_: sites[site].lower, range(3 if t < 2 else 2))
+    best = np.concatenate(tables[:2]).mean() / 1.2
+    np.testing.assert_allclose(server.model, best, rtol=1e-5)
 
 
 def test_the_server_draws_among_the_connected_clients(tmp_path):

@@ -13,7 +13,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax.checkpoint import _orbax, store
+from dbojax.checkpoint import _orbax, listing, store
 from dbojax.distributed import _identity, _tagged, rounds
 from tests.helpers.clients import one_round
 
@@ -172,8 +172,8 @@ def test_a_client_waits_for_its_state_then_takes_the_last_intact_one(tmp_path):
     assert "restarts after 1 more" in one_round(server, load, home=tmp_path).absent[1]
     assert one_round(server, load, home=tmp_path).counted == (0, 2)
     assert one_round(server, load, home=tmp_path).counted == (0, 1, 2)
-    template = _tagged.template(first)
-    chex.assert_trees_all_equal(dbo.restore(place, template)[1].states[0], first)
+    kept = _tagged.loaded(place, listing.entries(place), first)
+    chex.assert_trees_all_equal(kept.states[0], first)
     shutil.rmtree(place)
     counted = [1 in one_round(server, load, home=tmp_path).counted for _ in range(4)]
     assert counted == [False, False, True, True]

@@ -11,6 +11,7 @@ import optax
 import pytest
 
 import dbojax as dbo
+from benchmarks.common.clients import in_memory
 from dbojax.distributed import rounds
 from tests.helpers.clients import one_round
 
@@ -107,10 +108,10 @@ def test_old_requests_and_a_clock_that_was_set_back(tmp_path, monkeypatch):
         for _ in range(2 * (t == 5)):
             assert "later request" in answer(requests[3]).header["fault"]
         requests.append(server.requests([0])[0])
-        assert server.finish({0: answer(requests[t])}).counted == (0,)
+        assert server.finish({0: (sent := answer(requests[t]))}).counted == (0,)
         server.save()
     other = rounds.reply(personal(), lambda *_: load(9, 9), 0, tmp_path, requests[6])
-    assert "another answer" in other.header["fault"]
+    assert other == sent  # although its minibatch is another
     time.sleep(0.01)
     one_round(server, load, [0], home=tmp_path)
     monkeypatch.setattr(time, "time_ns", lambda: 0)
@@ -139,3 +140,41 @@ def test_a_lost_state_costs_the_others_no_personal_y(gone_after, tmp_path):
     found = protocol.carried(states(protocol, tmp_path)[0])[1].y
     np.testing.assert_allclose(found, y - 0.1 * (y - x - load(0, 3)), atol=1e-12)
     assert_the_server_has_the_mean(server, tmp_path)
+
+
+@pytest.mark.slow
+def test_uncompressed_ef_soba_plus_gains_control_variates_if_the_server_draws(tmp_path):
+    rng, n, steps = np.random.default_rng(0), 10, 200
+    (a, b), h = 2 * rng.normal(size=(2, n, 6)) + 1, rng.uniform(0.5, 2, (n, 6))
+    problem = dbo.Problem(
+        lambda x, y, own: jnp.sum((y - own[1]) ** 2) / 2,
+        lambda x, y, own: jnp.sum(own[2] * (y - x - own[0]) ** 2) / 2,
+    )
+    method = dbo.algorithms.ef_soba_plus(problem, steps, compressor=None)
+    protocol = dbo.federated.protocol(method, np.zeros(6), np.zeros(6), clients=n)
+
+    def served(name, count, **options):
+        server = rounds.Server(protocol, tmp_path / name, **options)
+        while server.round < count:
+            report = one_round(
+                server,
+                lambda c, *_: (a[c], b[c], h[c]),
+                own=dict.fromkeys(range(n), protocol),
+            )
+            assert not report.absent
+        server.save()
+        return server
+
+    with in_memory():
+        assert not served("later", 3, participants=n)._ledger.shares.variates
+        for name in "later", "at once":
+            served(name, 20, participants=2)
+            served(name, 22)  # the run keeps its variates
+            served(name, steps, participants=2)
+            best = b.mean(0) - (h * a).sum(0) / h.sum(0)
+            error = rounds.solution(protocol, tmp_path / name)[0] - best
+            assert np.linalg.norm(error) < 0.1 * np.linalg.norm(best)
+    served("on the disk", 1)
+    served("on the disk", 3, participants=9)
+    assert_the_server_has_the_mean(served("on the disk", 4), tmp_path / "on the disk")
+    assert len(states(protocol, tmp_path / "on the disk")) == n

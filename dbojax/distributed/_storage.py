@@ -1,0 +1,124 @@
+"""A server's ledger on the disk. The vectors of its clients lie in a `Pool`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+
+import jax
+import numpy as np
+from etils import epath
+
+from dbojax._helpers import _check, _warnings
+from dbojax._rounds.replicas import for_sampling
+from dbojax._rounds.views import views_of
+from dbojax.base import RoundProtocol
+from dbojax.checkpoint import listing, loading, save, trees
+from dbojax.checkpoint._pool import Pool
+from dbojax.checkpoint.manifest import Leaf
+from dbojax.distributed import _replay, _tagged
+from dbojax.distributed._ledger import Ledger, begun
+
+
+def write(place: epath.Path, pool: Pool, step: int, ledger: Ledger, keep: int) -> None:
+    """Save a ledger, with only those variates and views that have changed."""
+    lists = [list(map(ledger.shares.variates.get, range(len(ledger.tags))))]
+    if views := views_of(ledger.state):
+        lists.append(views)
+    save(place, step, _with_index(ledger, pool.write(lists)), keep=keep)
+    pool.keep_only(index for _, index in _tagged.saves(place, ".index"))
+
+
+def _with_index(ledger: Ledger, index: np.ndarray) -> Ledger:
+    state = ledger.state._replace(views=()) if len(index) > 1 else ledger.state
+    return ledger._replace(
+        state=state, shares=ledger.shares._replace(variates={}), index=index
+    )
+
+
+def first_ledger(protocol: RoundProtocol, key: jax.Array) -> Ledger:
+    """Return the ledger before the first round."""
+    return begun(protocol.init_server(), key, protocol.clients, _replay.start(protocol))
+
+
+def restored(
+    place: epath.Path, protocol: RoundProtocol, key: jax.Array
+) -> tuple[RoundProtocol, int, Ledger]:
+    """Return the latest usable save, still with its index; else the first ledger.
+
+    The protocol is the given one, or its form for sampling if the run has used that.
+    """
+    used, n = protocol, protocol.clients
+    first = plain = first_ledger(protocol, key)
+
+    def template(saved: Sequence[Leaf]) -> Ledger:
+        nonlocal used, first
+        leaves = {str(leaf.name): leaf for leaf in saved}
+        before = leaves.get(".tags", first.tags).shape[0]
+        _check.that(
+            before == n,
+            f"{place} belongs to a run with {before} clients, not {n}. Reserve numbers "
+            "for later clients from the start; they need not be connected.",
+        )
+        index = np.empty(leaves[".index"].shape if ".index" in leaves else 0, np.int64)
+        had_views = ".state.views[0]" in leaves or len(index) > 1
+        _check.that(
+            had_views == bool(views_of(first.state)),
+            f"{place} belongs to a run with `views={had_views}`, which cannot change.",
+        )
+        has_more = _variates_in(leaves) > _variates_in(dict(trees.named(plain)))
+        used = for_sampling(protocol) if has_more else protocol
+        first = plain if used is protocol else first_ledger(used, key)
+        if ".log.entries" not in leaves:  # dbojax 0.10 or earlier
+            return first._replace(attendance=(), log=(), shares=(), restarting=())
+        entries = np.empty(leaves[".log.entries"].shape, np.uint8)
+        like = first._replace(log=first.log._replace(entries=entries))
+        if len(index):
+            return _with_index(like, index)
+        variates = {  # dbojax 0.11 saved them as leaves
+            int(match[1]): np.empty(leaf.shape, leaf.dtype)
+            for name, leaf in leaves.items()
+            if (match := re.fullmatch(r"\.shares\.variates\[(\d+)\]", name))
+        }
+        return like._replace(
+            attendance=first.attendance._replace(longest=()),
+            shares=first.shares._replace(variates=variates),
+        )
+
+    found = loading.load(place, listing.entries(place), first, template=template)
+    step, ledger = found or (0, first)
+    if not ledger.log:
+        log, shares = first.log.without(True), first.shares.forgotten()
+        ledger = Ledger(*ledger[:5], first.attendance, log, shares, first.restarting)
+    if not len(ledger.attendance.longest):
+        attendance = ledger.attendance._replace(longest=first.attendance.longest)
+        ledger = ledger._replace(attendance=attendance)
+    return used, step, ledger
+
+
+def _variates_in(names: Iterable[str]) -> int:
+    return sum(name.startswith(".state.channel.server") for name in names)
+
+
+def with_vectors(pool: Pool, protocol: RoundProtocol, ledger: Ledger) -> Ledger:
+    """Replace the index by its variates and views; the run can do without lost ones."""
+    if not len(ledger.index):
+        return ledger
+    variates, *views = map(pool.read, ledger.index)
+    lost = [[c for c, v in own.items() if v is None] for own in (variates, *views)]
+    if any(lost):
+        _warnings.warn(
+            f"Files of {pool.directory} are missing or damaged, but the run continues. "
+            "A client whose view is lost downloads a new one. If a control variate is "
+            "lost, all restart from zero when a client leaves or loses its state."
+        )
+    shares = ledger.shares._replace(variates=variates)
+    ledger = ledger._replace(shares=shares.forgotten() if lost[0] else shares, index=())
+    if not views:
+        return ledger
+    own = views[0] | dict.fromkeys(lost[1], protocol.init_server().views[0])
+    return ledger._replace(
+        state=ledger.state._replace(views=[own[c] for c in sorted(own)]),
+        current=ledger.current & ~ledger.mask(lost[1]),
+        log=ledger.log.without(ledger.mask(lost[1])),
+    )
