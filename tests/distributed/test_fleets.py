@@ -211,7 +211,7 @@ def test_a_client_leaves_relative_to_the_usual_wait():
     once = departures(5, lambda t: range(4 + (t in (0, 26))))[4]
     assert once == [*range(13, 26), *range(79, 300)]
     # A late start is no absence, so it delays no departure.
-    assert 170 in departures(5, lambda t: range(4 + (150 <= t < 160)))[4]
+    assert 175 in departures(5, lambda t: range(4 + (150 <= t < 160)))[4]
     assert not departures(100, lambda t: [t % 100])
     assert not departures(2, lambda t: [0], idle=lambda t: [1])
 
