@@ -22,7 +22,7 @@ from dbojax.distributed._ledger import Ledger, begun
 
 def write(place: epath.Path, pool: Pool, step: int, ledger: Ledger, keep: int) -> None:
     """Save a ledger, with only those variates and views that have changed."""
-    lists = [list(map(ledger.shares.variates.get, range(len(ledger.tags))))]
+    lists: list[list] = [list(map(ledger.shares.variates.get, range(len(ledger.tags))))]
     if views := views_of(ledger.state):
         lists.append(views)
     save(place, step, _with_index(ledger, pool.write(lists)), keep=keep)
@@ -88,8 +88,12 @@ def restored(
     found = loading.load(place, listing.entries(place), first, template=template)
     step, ledger = found or (0, first)
     if not ledger.log:
-        log, shares = first.log.without(True), first.shares.forgotten()
-        ledger = Ledger(*ledger[:5], first.attendance, log, shares, first.restarting)
+        ledger = ledger._replace(
+            attendance=first.attendance,
+            log=first.log.without(True),
+            shares=first.shares.forgotten(),
+            restarting=first.restarting,
+        )
     if not len(ledger.attendance.longest):
         attendance = ledger.attendance._replace(longest=first.attendance.longest)
         ledger = ledger._replace(attendance=attendance)
