@@ -11,7 +11,9 @@ import optax
 import pytest
 
 import dbojax as dbo
+from benchmarks.common.clients import in_memory
 from dbojax.distributed import rounds
+from tests.helpers.clients import one_round
 
 C, CLIENTS = dbo.compressors, range(3)
 PROBLEM = dbo.Problem(
@@ -37,13 +39,6 @@ def personal(views=False):
     )
     zeros = np.zeros(80)
     return dbo.federated.protocol(method, zeros, zeros, clients=3, views=views)
-
-
-def one_round(server, home, connected=CLIENTS):
-    asked = server.requests(connected).items()
-    return server.finish(
-        {c: rounds.reply(server.protocol, load, c, home, sent) for c, sent in asked}
-    )
 
 
 def states(protocol, home):
@@ -99,7 +94,7 @@ def test_a_troubled_run_equals_a_quiet_one_with_the_same_answers(seed, tmp_path)
 
     quiet = begin(calm / "server")
     for t in range(18):
-        one_round(quiet, calm, history[t])
+        one_round(quiet, load, history[t], home=calm)
     assert has_left
     chex.assert_trees_all_equal(server._ledger.state, quiet._ledger.state)
     chex.assert_trees_all_equal(states(protocol, home), states(protocol, calm))
@@ -113,15 +108,18 @@ def test_old_requests_and_a_clock_that_was_set_back(tmp_path, monkeypatch):
         for _ in range(2 * (t == 5)):
             assert "later request" in answer(requests[3]).header["fault"]
         requests.append(server.requests([0])[0])
-        assert server.finish({0: answer(requests[t])}).counted == (0,)
+        assert server.finish({0: (sent := answer(requests[t]))}).counted == (0,)
         server.save()
     other = rounds.reply(personal(), lambda *_: load(9, 9), 0, tmp_path, requests[6])
-    assert "another answer" in other.header["fault"]
+    assert other == sent  # although its minibatch is another
     time.sleep(0.01)
-    one_round(server, tmp_path, [0])
+    one_round(server, load, [0], home=tmp_path)
     monkeypatch.setattr(time, "time_ns", lambda: 0)
     server = rounds.Server(personal(), tmp_path / "server")
-    assert [one_round(server, tmp_path, [0]).counted for _ in range(2)] == [(), (0,)]
+    assert [one_round(server, load, [0], home=tmp_path).counted for _ in range(2)] == [
+        (),
+        (0,),
+    ]
 
 
 @pytest.mark.parametrize("gone_after", [10, None])
@@ -131,14 +129,52 @@ def test_a_lost_state_costs_the_others_no_personal_y(gone_after, tmp_path):
     for t in range(3):
         if t == 2:
             shutil.rmtree(next(tmp_path.glob("dbojax-client-*-1")))
-        report = one_round(server, tmp_path)
+        report = one_round(server, load, home=tmp_path)
     assert report.counted == (0, 2)
     server.save()
     server = rounds.Server(protocol, tmp_path / "s", gone_after=gone_after)
     x, y = server.model.x, protocol.carried(states(protocol, tmp_path)[0])[1].y
-    report = one_round(server, tmp_path)
+    report = one_round(server, load, home=tmp_path)
     assert report.counted == (0, 1, 2)
     assert (report.down[0] < report.down[1]) == bool(gone_after)  # else all restart
     found = protocol.carried(states(protocol, tmp_path)[0])[1].y
     np.testing.assert_allclose(found, y - 0.1 * (y - x - load(0, 3)), atol=1e-12)
     assert_the_server_has_the_mean(server, tmp_path)
+
+
+@pytest.mark.slow
+def test_uncompressed_ef_soba_plus_gains_control_variates_if_the_server_draws(tmp_path):
+    rng, n, steps = np.random.default_rng(0), 10, 200
+    (a, b), h = 2 * rng.normal(size=(2, n, 6)) + 1, rng.uniform(0.5, 2, (n, 6))
+    problem = dbo.Problem(
+        lambda x, y, own: jnp.sum((y - own[1]) ** 2) / 2,
+        lambda x, y, own: jnp.sum(own[2] * (y - x - own[0]) ** 2) / 2,
+    )
+    method = dbo.algorithms.ef_soba_plus(problem, steps, compressor=None)
+    protocol = dbo.federated.protocol(method, np.zeros(6), np.zeros(6), clients=n)
+
+    def served(name, count, **options):
+        server = rounds.Server(protocol, tmp_path / name, **options)
+        while server.round < count:
+            report = one_round(
+                server,
+                lambda c, *_: (a[c], b[c], h[c]),
+                own=dict.fromkeys(range(n), protocol),
+            )
+            assert not report.absent
+        server.save()
+        return server
+
+    with in_memory():
+        assert not served("later", 3, participants=n)._ledger.shares.variates
+        for name in "later", "at once":
+            served(name, 20, participants=2)
+            served(name, 22)  # the run keeps its variates
+            served(name, steps, participants=2)
+            best = b.mean(0) - (h * a).sum(0) / h.sum(0)
+            error = rounds.solution(protocol, tmp_path / name)[0] - best
+            assert np.linalg.norm(error) < 0.1 * np.linalg.norm(best)
+    served("on the disk", 1)
+    served("on the disk", 3, participants=9)
+    assert_the_server_has_the_mean(served("on the disk", 4), tmp_path / "on the disk")
+    assert len(states(protocol, tmp_path / "on the disk")) == n
