@@ -64,7 +64,10 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.problems.local_steps --save
 	$(RUN) benchmarks.problems.draws --save
 	$(RUN) benchmarks.problems.sizes --save
-	$(RUN) benchmarks.tree --save
+	$(RUN) benchmarks.topologies --save
+	for task in network weights; do $(RUN) benchmarks.topologies --save --task $$task --methods default \
+		--graphs complete star ring barbell tree || exit 1; done
+	$(RUN) benchmarks.performance.hubs --save
 	$(RUN) benchmarks.networks --save
 	$(RUN) benchmarks.networks.small --save
 	$(RUN) benchmarks.problems.generated --save

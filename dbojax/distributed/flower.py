@@ -128,11 +128,10 @@ def server_app(
         while server.round < rounds:
             connected = clients.wait_for(min_clients)
             replies = clients.ask(server.requests(sorted(set(connected) - failed)))
-            if server._doubt_start(replies):
-                _LOG.info("A client has another start, so the round is repeated")
-                continue
             before, report = copy.copy(server), server.finish(replies)
             _log(report, f" of {rounds}")
+            if report.round == server.round:  # it is repeated with the server's start
+                continue
             failed |= report.absent.keys()
             streak = 0 if report.counted else failures + bool(failed)
             is_fatal = streak and (streak == most or server.round == rounds)

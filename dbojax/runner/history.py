@@ -163,8 +163,8 @@ class History(Mapping[str, np.ndarray]):
         those whose data and first gradients are far above the others' come last.
 
         C²DFB+ and EF-SOBA+ also report steps of x that were too large for f, a z that
-        diverges, the residuals of y and z, the nodes' disagreement, an upper loss above
-        its start, and steps beyond their ``steps``.
+        diverges, the residuals of y and z, the nodes' disagreement about x or y, an
+        upper loss above its start, and steps beyond their ``steps``.
 
         Silence is no proof. A history cannot show whether x is optimal, or was only
         too slow: :func:`minimize` measures that. It sees neither overfitting, nor

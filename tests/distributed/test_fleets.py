@@ -125,9 +125,8 @@ def test_a_client_with_another_start_gets_the_servers(views, tmp_path):
     equal, mixed = (rounds.Server(ours, tmp_path / name) for name in "ab")
     own = {1: other, 2: other}
     report = one_round(mixed, load, [0, 1], own=own)
-    assert (mixed.round, report.counted) == (1, (0,))
+    assert (mixed.round, report.counted) == (0, ())
     assert "another start" in report.absent[1]
-    one_round(equal, load, [0, 1], late=[1])
     for connected in [0, 1], [0, 2], [1, 2]:
         assert max(one_round(equal, load, connected).down.values()) < 80
         assert one_round(mixed, load, connected, own=own).down.get(0, 0) < 80
