@@ -116,11 +116,12 @@ def by_segments(v: jax.Array, segments: Segments) -> jax.Array:
     """Return `weighted_differences` of a whole table, for any shape of v."""
     flat = v.reshape(len(v), -1)
 
-    def summed(table: jax.Array, weights: jax.Array, own: jax.Array) -> jax.Array:
+    def summed(part: list, own: jax.Array) -> jax.Array:
+        table, weights = part
         return weighted_differences(flat, table, weights.astype(v.dtype), own)
 
-    sums = summed(*segments.tails, flat[segments.tails[0][:, 0]])
+    sums = summed(segments.tails, flat[segments.tails[0][:, 0]])
     for first, second in segments.pairs:
         sums = sums.at[first].add(sums[second], unique_indices=True)
     rest = sums.at[segments.totals].get(mode="fill", fill_value=0)
-    return (summed(*segments.heads, flat) + rest).reshape(v.shape)
+    return (summed(segments.heads, flat) + rest).reshape(v.shape)

@@ -279,7 +279,7 @@ class _Method:
         origin, x = nodes.node_mean((origin, point[0]))
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
         spread = consensus.x / math.sqrt(n * size)
-        metrics = self.walker.metrics(
+        metrics: Any = self.walker.metrics(
             monitor,
             mean,
             nodes.node_mean(direction),
