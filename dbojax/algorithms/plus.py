@@ -268,8 +268,8 @@ def c2dfb_plus(
         )
         _check.that(
             momentum in (None, "auto", 0),
-            "`local_steps` integrate the changes of gossip, which oscillates with "
-            "`momentum`. On a slow graph, omit `local_steps`, or pass them to "
+            "`local_steps` take no `momentum`, with which their corrections would "
+            "oscillate. On a slow graph, omit `local_steps`, or pass them to "
             "`ef_soba_plus(graph=...)`.",
         )
         constants = upper.SERVER if lower_step is None else upper.PENALIZED

@@ -75,9 +75,9 @@ def chosen(
     )
     if value > _MOST_IF_LATE and _is_late(compressor):
         _warnings.warn(
-            f"With this compressor, a `momentum` above {_MOST_IF_LATE} can make gossip "
-            "diverge, because it sends some entries late. Lower `momentum`, or use "
-            "`dbo.compressors.blockwise()`, which tolerates any."
+            f"A `momentum` above {_MOST_IF_LATE} can make gossip diverge, because "
+            "these messages send some entries late. Lower `momentum`, or pass the "
+            "compressor `dbo.compressors.blockwise()`, which rotates them."
         )
     return momentum
 

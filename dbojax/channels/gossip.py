@@ -139,7 +139,8 @@ def choco(
             ``blockwise()`` and ``gamma=0.6``, or with a compressor whose ``delta`` is
             at least 0.9. Others, such as top-k and signs, send some entries so late
             that momentum can make the nodes diverge. With them, ``"auto"`` takes at
-            most 0.3, and a larger number gives a warning.
+            most 0.3, and a larger number gives a warning. If a method diverges all the
+            same, as can happen with a few entries, lower ``momentum`` or ``gamma``.
 
     Returns:
         A channel whose message is the compressor's payload. The mean over the nodes

@@ -40,6 +40,18 @@ def test_the_default_reaches_the_solution_and_leaves_unused_entries(graph, key):
 
 
 @pytest.mark.slow
+def test_a_leaf_that_no_node_uses_stays(key):
+    task, idle = dbo.tasks.quadratic(n=16, dx=4, dy=6), jnp.full(3, 100.0)
+    problem = dbo.Problem(*(lambda x, y, b, f=f: f(x[0], y, b) for f in task.problem))
+    method = A.c2dfb_plus(problem, 200, graph=T.ring(16))
+    state = method.init(*dbo.replicate(((task.x0, idle), task.y0), 16))
+    state, history = dbo.run(method, key, state, task.batch, 200)
+    np.testing.assert_allclose(state.x[1].mean(0), idle, 1e-9)
+    np.testing.assert_allclose(state.x[0].mean(0), task.exact.x_star, atol=0.02)
+    assert history.problems() == []
+
+
+@pytest.mark.slow
 def test_local_steps_that_end_short_are_named(key):
     graph = nx.davis_southern_women_graph()
     method = A.c2dfb_plus(PROBLEM, 300, graph=graph, local_steps=10)
@@ -82,7 +94,7 @@ def test_only_slow_graphs_and_dense_messages_get_velocities(key):
     for step, old in (method.step, plain[1]), (plain[0].step, state):
         new, _ = jax.eval_shape(step, key, old, TASK.batch)
         assert jax.tree.structure(new) == jax.tree.structure(old)
-    with pytest.raises(ValueError, match="`local_steps` integrate"):
+    with pytest.raises(ValueError, match="`local_steps` take no"):
         shapes(star, momentum=0.5, local_steps=3)
 
 

@@ -99,10 +99,12 @@ def _linear_where_unused(strategy: Strategy, units: Tree, slopes: Tree) -> Strat
 
     If no node has a direction, the trackers hold only the noise of their messages. It
     sums to zero, and so do steps that are proportional to it, unlike those of Adam.
+    A leaf that no node uses has a slope of zero, and takes no steps.
     """
 
     def scale_of(direction: jax.Array, slope: jax.Array) -> jax.Array:
-        return jnp.where(direction == 0, 2 * abs(slope), 0)
+        scale = jnp.where(slope == 0, jnp.inf, 2 * abs(slope))
+        return jnp.where(direction == 0, scale, 0)
 
     @staged
     def update(key: jax.Array, v: Tree, direction: Tree, state: State) -> Any:
@@ -173,6 +175,11 @@ class _Method:
     @property
     def _has_preconditioner(self) -> bool:
         return "probe" in self.rule.signals
+
+    @property
+    def _has_noisy_tracker(self) -> bool:
+        """Whether a rotation adds noise to entries of x that have no direction."""
+        return bool(self.rotated and not self.plan.optimizer)
 
     @property
     def _of_first_gamma(self) -> Compressor | None:
@@ -292,7 +299,7 @@ class _Method:
         extra = {"monitor": memory.monitor._replace(pace=pace), "done": state.step}
         move = gradient_tracking(value, upper.transform(plan), tracker)
         move = _given(move, **_each(state, extra))
-        if self.rotated and not plan.optimizer:
+        if self._has_noisy_tracker:
             move = _linear_where_unused(
                 move, units, _joined.spread(arrived.slopes, like)
             )
@@ -364,6 +371,10 @@ class _Method:
         change = optax.tree.sub(found.probe, node.dual)
         log_norms = measurements.equilibrated(node.log_norms, change)
         units, slopes = adam.units(plan, x), adam.slopes(plan.constants)
+        if self._has_noisy_tracker:  # a field of its own would cost 1 % of small steps
+            direction = node.strategies["x"].direction
+            signs = _joined.map_leaves(lambda a: jnp.where(a.any(), 1, -1), direction)
+            units = jax.tree.map(jnp.multiply, units, signs)
         curvatures, values = Numbers(found.curvatures, found.values, bend).packed(age)
         return _Numbers(curvatures, values, units, slopes), log_norms, found.power
 
@@ -376,6 +387,11 @@ class _Method:
         """
         rows = nodes.gather(jax.vmap(_trees.ravel)(_joined.in_order(own)))
         newest = rows.mean(0).at[0].set(rows[:, 0].max())
+        if self._has_noisy_tracker:  # a negative unit says that a node has no direction
+            count = _joined.count(like)
+            signed = rows[:, -2 * count : -count]
+            slopes = newest[-count:] * (signed > 0).any(0)
+            newest = jnp.hstack([newest[: -2 * count], abs(signed).mean(0), slopes])
         queue = delayed(memory.numbers, newest, memory.monitor.age)
         sent, values, units, slopes = _arrived(queue, like)
         then = jnp.maximum(memory.monitor.age - (len(queue) - 1), 0)
