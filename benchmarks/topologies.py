@@ -1,6 +1,6 @@
 """Run C²DFB+ on graphs of many shapes, and draw each graph beside its results.
 
-    python -m benchmarks.topologies                      # a quadratic; 8 CPU minutes
+    python -m benchmarks.topologies                      # a quadratic; 10 CPU minutes
     python -m benchmarks.topologies --task network --graphs complete star
     python -m benchmarks.topologies --graphs ring map.gml    # your graph, as GML
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Literal
+from typing import Any, Literal
 
+import jax.numpy as jnp
 import numpy as np
 import optax
 
 from dbojax import compressors, oracles
-from dbojax._helpers import _check, _printing
+from dbojax._helpers import _check, _printing, _trees
 from dbojax.algorithms import _tie
 from dbojax.algorithms._plus import (
     automatic,
@@ -237,7 +238,8 @@ def c2dfb_plus(
         momentum: accelerates the gossip of x, y, z and their trackers, as in
             :func:`~dbojax.channels.choco`, for no further message. The default is
             ``"auto"``, which acts on fixed, undirected graphs with a spectral gap below
-            0.095. With ``lower_step`` or a compressor of your own, the default is 0.
+            0.095, and takes less in runs of under 300 steps. With ``lower_step`` or a
+            compressor of your own, the default is 0.
             ``local_steps`` take no momentum. With momentum, the state also holds
             velocities, and x's default messages are rotated. A state without
             velocities continues without momentum.
@@ -304,6 +306,9 @@ def c2dfb_plus(
     if momentum is None:
         is_dense = compressor is None or compressor == "blockwise"
         momentum = "auto" if is_dense and lower_step is None else 0.0
+    beta = _momentum.chosen(momentum, mix, of_y)
+    if isinstance(momentum, str) and beta:
+        beta = _for_length(beta, steps)
     return gossip.on_graph(
         plan,
         rule,
@@ -311,9 +316,17 @@ def c2dfb_plus(
         of_y,
         mix,
         inner_steps,
-        momentum=_momentum.chosen(momentum, mix, of_y),
+        momentum=beta,
         rotated=compressors.blockwise() if compressor == "blockwise" else None,
     )
+
+
+def _for_length(momentum: float, steps: Any) -> Any:
+    """Lower the momentum of a short run, since x waits longer for an accelerated y."""
+    most = 1 - (50 / steps) ** 2
+    if _trees.is_traced(steps):
+        return jnp.minimum(momentum, jnp.maximum(most, 0.5))
+    return min(momentum, max(float(most), 0.5))
 
 
 def _plan(
