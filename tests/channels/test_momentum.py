@@ -105,7 +105,7 @@ def test_pairings_that_cannot_work():
         with pytest.raises(ValueError, match="needs a fixed, undirected graph"):
             C.exact(mix, momentum=0.5)
     parts = [rule(fast, sgd) for rule in (S.extra, S.exact_diffusion, S.nids)]
-    parts.append(dbo.optim.local_updates(sgd, sgd, fast, 2))
+    parts.append(dbo.optim.local_updates(sgd, sgd, fast, 2, nodes=N))
     for part in parts:
         with pytest.raises(ValueError, match="cannot use a channel with `momentum`"):
             part.init(0 * v)
