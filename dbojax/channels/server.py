@@ -110,7 +110,7 @@ def ef14(
     A contraction shrinks each message, and delivers the rest later. That lag makes an
     optimizer with momentum oscillate. ``blockwise(unbiased=True)`` has the same bytes
     as ``blockwise()``, and no lag. It has no worst-case bound, but its rotation keeps e
-    near the size of v. Blocks of at most 8 entries have too few rotations for two
+    near the size of v. Blocks of at most 7 entries have too few rotations for two
     levels, so these are sent as by the contraction ``blockwise(2)``.
 
     Args:

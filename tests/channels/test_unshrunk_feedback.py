@@ -100,8 +100,8 @@ def test_a_plain_step_finds_a_short_solution(name, size):
 @pytest.mark.parametrize(
     ("compressor", "size", "sent_by"),
     [
-        (SIGNS, 8, C.blockwise(2)),
-        (SIGNS, 9, SIGNS),
+        (SIGNS, 7, C.blockwise(2)),
+        (SIGNS, 8, SIGNS),
         (C.blockwise(2, 4, unbiased=True), 12, C.blockwise(2, 4)),
         (C.blockwise(3, unbiased=True), 4, C.blockwise(3, unbiased=True)),
         (C.per_leaf(SIGNS), 4, C.per_leaf(C.blockwise(2))),
