@@ -129,6 +129,7 @@ OPTIONS = {
     | {
         "compressor": [OWN, "blockwise"],
         "capacities": [[1, 1, 1, 0.7]],
+        "aligned": [False],
         "labels": [None],
         "lower_step": [lambda count: 0.15],
         "linear_step": [0.1],
