@@ -188,7 +188,7 @@ def _discord(
     has_stayed = consensus_y[-1] > 0.03 * consensus_y.max()
     kinds = (
         ("disagreement", of_x[-1], 0.2),
-        ("drift", _tail(of_y).min() * has_stayed, 0.25),
+        ("drift", _tail(of_y).min() * has_stayed, 0.2),
         ("apart", min(middle, default=0), 0.4),
     )
     return next((kind for kind in kinds if kind[1] > kind[2]), kinds[0])

@@ -65,6 +65,30 @@ def test_local_steps_that_end_short_are_named(key):
     assert "`ef_soba_plus(graph=...)`" in finding
 
 
+@pytest.mark.slow
+def test_local_steps_that_end_short_on_the_karate_club_are_named(key):
+    n, rng = 34, np.random.default_rng(0)
+    m = rng.normal(size=(n, 10, 5))
+    a = np.einsum("nki,nkj->nij", m, m) / 10 + 0.2 * np.eye(5)
+    b, c, t = (
+        rng.normal(size=s) + rng.normal(size=(n, *s)) for s in [(5, 3), (5,), (5,)]
+    )
+    problem = dbo.Problem(
+        lambda x, y, d: jnp.sum((y - d[3]) ** 2) / 2 + 0.05 * x @ x,
+        lambda x, y, d: y @ d[0] @ y / 2 - y @ (d[1] @ x + d[2]),
+    )
+    slope, offset = (np.linalg.solve(a.mean(0), v.mean(0)) for v in (b, c))
+    best = np.linalg.solve(
+        slope.T @ slope + 0.1 * np.eye(3), slope.T @ (t.mean(0) - offset)
+    )
+    method = A.c2dfb_plus(problem, 1000, graph=nx.karate_club_graph(), local_steps=10)
+    state = method.init(jnp.zeros((n, 3), "f4"), jnp.zeros((n, 5), "f4"))
+    data = tuple(v.astype("f4") for v in (a, b, c, t))
+    state, history = dbo.run(method, key, state, data, 1000)
+    assert np.linalg.norm(state.x.mean(0) - best) > 0.05 * np.linalg.norm(best)
+    assert any("mean of y" in text for text in history.problems())
+
+
 def test_the_findings_on_disagreement():
     def found(of_x=0.01, of_y=0.01, consensus=1.0):
         names = "progress_disagreement", "progress_drift", "consensus_y"
