@@ -80,7 +80,8 @@ def transform(tx: optax.GradientTransformation) -> Any:
         return tx.init(split(params))
 
     def update(updates: Tree, state: State, params: Tree = None, **extra: Any) -> Any:
-        steps, state = tx.update(split(updates), state, split(params), **extra)
+        own = optax.with_extra_args_support(tx)
+        steps, state = own.update(split(updates), state, split(params), **extra)
         return _like_at_node(updates, steps), state
 
     if accepted(tx):

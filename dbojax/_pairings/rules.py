@@ -24,6 +24,7 @@ _EXACT = probes.Errors(0.0, 0.0, 0.0)
 _ALLREDUCE = (
     "With a server, use `dbo.strategies.allreduce`, e.g. over `dbo.channels.ef21`."
 )
+_TRACKING = "`dbo.communicate(dbo.strategies.gradient_tracking(channel, optimizer))`"
 ROUNDED_SOLVER = (
     "The solver compresses values that depend on x. The derivative treats the rounded "
     "codes as constants, so it misses whatever x does by changing them. Pass it "
@@ -155,7 +156,20 @@ def of_updates(channel: Channel, like: Tree, n: int) -> str | None:
     return (
         "`communicate` over gossip mixes the updates, but not the parameters. On "
         "non-IID data, the nodes never agree on the solution. Use "
-        "`dbo.channels.relay(graph)`, or `dbo.strategies.gradient_tracking`."
+        f"{_TRACKING} as the whole transform, or `dbo.channels.relay(graph)`."
+    )
+
+
+def of_local_updates(
+    channel: Channel, tx: optax.GradientTransformation, like: Tree, n: int
+) -> str | None:
+    """Judge the inner optimizer of workers that gossip their parameters."""
+    if channel.kind == "server" or not of_local_step("", channel, tx, like, n):
+        return None
+    return (
+        "`local_updates` over gossip gives each node's own gradient to an optimizer "
+        "that is not linear, like Adam or active clipping. On non-IID data, the nodes "
+        f"then agree on a wrong point. Use {_TRACKING}."
     )
 
 

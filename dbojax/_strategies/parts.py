@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 
@@ -107,12 +108,9 @@ def optimizer_states(optimizer, v):
 
 def local_step(optimizer, direction, state, v, **extra):
     """Apply the optax transform at each node; return the step and the new state."""
-
-    def update(direction, state, v, extra):
-        return optimizer.update(direction, state, v, **extra)
-
-    state = repeat_numbers(state, len(jax.tree.leaves(v)[0]))
-    return nodes.vmap(update)(direction, state, v, extra)
+    n = len(jax.tree.leaves(v)[0])
+    update, rows = split_extra(optimizer.update, extra, n)
+    return nodes.vmap(update)(rows, direction, repeat_numbers(state, n), v)
 
 
 def added(v, change):
@@ -124,3 +122,44 @@ def checked_parts(channel: Channel, optimizer: Any) -> Any:
     """Check the types of two parts; return the optimizer for joined variables."""
     _check.kind(channel, Channel, "channel", "dbo.channels.exact(mix)")
     return _joined.transform(_check.optimizer(optimizer))
+
+
+def split_extra(
+    update: Callable[..., tuple[Tree, State]], extra: dict[str, Any], n: int | None
+) -> tuple[Callable[..., tuple[Tree, State]], list[jax.Array]]:
+    """Split the extra arguments of an optax transform over ``n`` workers.
+
+    Arrays with n rows are split. Numbers, functions and other arrays are shared; with
+    ``n=None`` everything is.
+
+    Returns:
+        The function ``(rows, updates, state, params) -> (updates, state)`` of one
+        worker, and the stacked ``rows`` of all workers.
+    """
+    leaves, structure = jax.tree.flatten(extra)
+    if n is None:
+        split = []
+    else:
+        _check_value(extra.get("value"), n)
+        split = [i for i, leaf in enumerate(leaves) if _has_rows(leaf, n)]
+
+    def update_one(rows, updates, state, params):
+        own = list(leaves)
+        for i, row in zip(split, rows, strict=True):
+            own[i] = row
+        return update(updates, state, params, **structure.unflatten(own))
+
+    return update_one, [jnp.asarray(leaves[i]) for i in split]
+
+
+def _has_rows(leaf, n):
+    return isinstance(leaf, jax.Array | np.ndarray) and leaf.shape[:1] == (n,)
+
+
+def _check_value(value, n):
+    """Check that there is one loss, or one for each worker."""
+    shape = np.shape(value)  # () for None
+    _check.that(
+        shape in ((), (n,)),
+        f"`value` needs one loss per worker, ({n},), or one number; got {shape}.",
+    )

@@ -59,6 +59,7 @@ def moving_average(
     _check.positive(weight, "weight", 1)
 
     def init(v):
+        nodes.count(v)  # refuses an empty tree
         started = jnp.full(len(jax.tree.leaves(v)[0]), not from_first)
         return _Average(nodes.zeros(_trees.wide(v)), strategy.init(v), started)
 
@@ -71,7 +72,7 @@ def moving_average(
     def update(key, v, direction, state, **mask):
         average = averaged(direction, state)
         started = jnp.ones_like(state.started)
-        if mask:  # absent nodes keep their average
+        if "mask" in mask:  # absent nodes keep their average
             present = nodes.present(mask["mask"].mask, v)
             average = _trees.where(present, average, state.average)
             started = state.started | present

@@ -71,9 +71,7 @@ class Program:
 
     def uses(self, arguments: int) -> np.ndarray:
         """Return which results depend on the last arguments: (results, arguments)."""
-        results = np.eye(self.results.num_leaves, dtype=bool).tolist()
-        used = [dce_jaxpr(self.jaxpr, result)[1][-arguments:] for result in results]
-        return np.reshape(used, (-1, arguments)).astype(bool)
+        return jaxprs.uses(self.jaxpr, range(self.results.num_leaves))[:, -arguments:]
 
     def reads_last(self) -> bool:
         """Return whether any result depends on the last argument."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import jax
+import numpy as np
 from jax.core import Tracer
 from jax.extend import source_info_util
 from jax.extend.core import (
@@ -164,3 +165,16 @@ def operations(program: Jaxpr) -> float:
 
     needed, _ = dce_jaxpr(program, [True] * len(program.outvars))
     return sum(map(of, needed.eqns))
+
+
+def uses(program: Jaxpr, results: range) -> np.ndarray:
+    """Return which of these results depend on which arguments: (results, arguments)."""
+    wanted = [number in results for number in range(len(program.outvars))]
+    part, read = dce_jaxpr(program, wanted)
+    table, numbers = np.zeros((len(results), len(read)), bool), range(len(results))
+    if half := len(results) // 2:  # each half searches only its part of the program
+        halves = numbers[:half], numbers[half:]
+        table[:, np.array(read, bool)] = np.vstack([uses(part, own) for own in halves])
+    else:
+        table[:] = read
+    return table

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from dbojax._tracing.jaxprs import contains, equations
+from dbojax._tracing.jaxprs import contains, equations, uses
 from dbojax.base import Tree
 
 _ROUNDING = "dbojax_rounding"
@@ -89,6 +89,26 @@ def read_leaves(f: Callable, v: Tree, *others: Tree) -> list[bool]:
     program = jax.make_jaxpr(f)(v, *others).jaxpr
     _, used = dce_jaxpr(program, [True] * len(program.outvars))
     return used[: len(jax.tree.leaves(v))]
+
+
+def unreached(f: Callable, state: Tree, *others: Tree) -> list[bool]:
+    """Return for each leaf of a result whether the arguments never reach it.
+
+    Args:
+        f: ``(state, *others) -> (result, new state)``, which is called repeatedly.
+        state: the first state, which does not count as an argument.
+        others: the arguments.
+    """
+    program, (result, _) = jax.make_jaxpr(f, return_shape=True)(state, *others)
+    count, kept = len(jax.tree.leaves(result)), len(jax.tree.leaves(state))
+    reached = uses(program.jaxpr, range(count))[:, kept:].any(1)
+    if reached.all() or len(program.out_avals) != count + kept:
+        return [False] * count
+    table = uses(program.jaxpr, range(count + kept))
+    reached = table[:, kept:].any(1)
+    while (more := table[:, :kept] @ reached[count:] & ~reached).any():
+        reached |= more
+    return (~reached[:count]).tolist()
 
 
 def _holds_python(program: Jaxpr) -> bool:

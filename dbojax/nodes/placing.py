@@ -485,7 +485,7 @@ def _empty(length: int, like: np.ndarray) -> np.ndarray:
 
 
 def _checked_mesh(mesh: jax.sharding.Mesh, n: int) -> jax.sharding.Mesh:
-    """Return the mesh with Auto instead of Explicit axes, on the same devices."""
+    """Return the mesh on which n nodes are placed."""
     _check.kind(mesh, jax.sharding.Mesh, "mesh", "dbo.mesh(n)")
     length = mesh.shape.get("nodes")
     if not length or n % length:
@@ -495,7 +495,12 @@ def _checked_mesh(mesh: jax.sharding.Mesh, n: int) -> jax.sharding.Mesh:
             f"if {n} is not the number of nodes."
         )
     # Under `jax.set_mesh`, all arrays must have the axis types of that mesh.
-    if not mesh.explicit_axes or jax.sharding.get_abstract_mesh().explicit_axes:
+    return mesh if jax.sharding.get_abstract_mesh().explicit_axes else automatic(mesh)
+
+
+def automatic(mesh: Any) -> Any:
+    """Return a mesh with Auto instead of Explicit axes, on the same devices."""
+    if not mesh.explicit_axes:
         return mesh
     return mesh.update(axis_types=(jax.sharding.AxisType.Auto,) * len(mesh.shape))
 

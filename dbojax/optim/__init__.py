@@ -1,6 +1,7 @@
 """Optax transforms that communicate, and optimizers with compressed messages.
 
-- :func:`communicate` exchanges the updates in a chain of optax transforms.
+- :func:`communicate` exchanges the updates in a chain of optax transforms. With a
+  strategy such as gradient tracking, it trains over a graph.
 - :func:`local_updates` trains a copy of the parameters on each worker, and communicates
   every few steps.
 - The other optimizers take one gradient per worker, ``(n, ...)``, and shared

@@ -8,11 +8,11 @@ from typing import Any
 import optax
 
 from dbojax import nodes
+from dbojax._strategies.parts import split_extra
 from dbojax.base import Channel, State, Tree
 from dbojax.channels import _drift
 from dbojax.channels._corrections import Corrections, _Worker  # pickles name both here
 from dbojax.optim._states import memory_like, state_like
-from dbojax.optim.per_node import split_extra
 
 
 def like_params(channel: Channel, placeholder: Any) -> Corrections:

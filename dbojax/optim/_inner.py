@@ -13,9 +13,10 @@ from jax.core import Tracer
 
 from dbojax import nodes as node_axis
 from dbojax._helpers import _trees
+from dbojax._strategies.parts import split_extra
 from dbojax._tracing.in_place import if_likely, if_unlikely
 from dbojax.base import Tree
-from dbojax.optim.per_node import repeat_numbers, split_extra
+from dbojax.optim.per_node import repeat_numbers
 
 
 def inner_steps(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
+from zlib import crc32
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +15,8 @@ from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Participation, Traffic, Tree
 from dbojax.channels import server
+from dbojax.nodes.placing import automatic
+from dbojax.optim._conventions import differentiated
 
 
 def find_mesh(
@@ -38,9 +41,7 @@ def find_mesh(
         meshes = [*(jax.typeof(leaf).sharding.mesh for leaf in leaves), context]
     for mesh in meshes:
         if axis in mesh.axis_names:
-            auto = jax.sharding.AxisType.Explicit not in mesh.axis_types
-            _check.that(auto, "The mesh needs axes of type Auto: write `dbo.mesh(n)`.")
-            return mesh
+            return automatic(mesh)  # as the axes are within `as_in_optax`
     if names := next(filter(None, (mesh.axis_names for mesh in meshes)), None):
         raise ValueError(
             f"The updates lie on a mesh with axes {names}. Name the workers' axis: "
@@ -60,6 +61,7 @@ def entrywise(
     """Compute a transform that treats all entries alike on joined vectors."""
 
     def update(updates: Tree, state: Any, params: Tree = None, **extra: Any) -> Any:
+        params = differentiated(params, updates)
         with node_axis.along(place.get("axis_name", "nodes"), place.get("mesh")):
             updates = _joined.join(updates, large=True)
         if _joined.is_joined(updates):
@@ -115,3 +117,28 @@ def dense_mean(rows: Tree, mask: Participation | None = None) -> tuple[Tree, Tra
         jax.random.key(0), rows, channel.init(rows), mask=mask
     )
     return _trees.first(mean), traffic
+
+
+def own_key(seed: int | jax.Array, params: Tree) -> jax.Array:
+    """Return a random key that differs between the groups of `optax.partition`."""
+    paths = [path for path, _ in jax.tree_util.tree_leaves_with_path(params)]
+    names = [jax.tree_util.keystr(path) for path in paths]
+    return jax.random.fold_in(jax.random.key(seed), crc32(str(names).encode()))
+
+
+def check_copies(transform: str, tree: Tree, n: int | None = None) -> None:
+    """Check that all leaves have one row per worker."""
+    shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(tree)]
+    lengths = {shape[:1] for shape in shapes}
+    if n is None:
+        good = len(lengths) == 1 and () not in lengths
+        name, got = "n", ", ".join(map(str, shapes))
+    else:
+        good = lengths == {(n,)}
+        name = n
+        got = next((str(shape) for shape in shapes if shape[:1] != (n,)), "no arrays")
+    _check.that(
+        good,
+        f"{transform} acts on one copy of the parameters per worker, ({name}, ...)"
+        f"; got {got}. Write `dbo.replicate(params, {name})`.",
+    )

@@ -201,7 +201,7 @@ def scale_by_amsgrad(
 
 def moments(params: Tree) -> Tree:
     """Return zeros like the parameters, in at least float32."""
-    return jax.tree.map(jnp.zeros_like, _trees.wide_shapes(params))
+    return jax.tree.map(lambda a: jnp.zeros_like(a, _trees.wide_dtype(a)), params)
 
 
 def _corrected(moment, weight):

@@ -6,7 +6,6 @@ import functools
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypedDict
-from zlib import crc32
 
 import jax
 import jax.numpy as jnp
@@ -19,9 +18,11 @@ from dbojax._helpers._memory import needs_buckets
 from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import checked
 from dbojax._tracing import cache as programs
-from dbojax.base import Channel, State, Traffic, Tree
+from dbojax.base import Channel, State, Strategy, Traffic, Tree
 from dbojax.channels import ServerState
-from dbojax.optim._places import find_mesh, is_apart, leave_out
+from dbojax.nodes.axis import is_mapped
+from dbojax.optim._conventions import as_in_optax, row_specs
+from dbojax.optim._places import find_mesh, is_apart, leave_out, own_key
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
     for_nnx,
@@ -30,10 +31,16 @@ from dbojax.optim._states import (
     register_with_flax,
     state_like,
 )
+from dbojax.optim._strategy import moving
+from dbojax.optim.meter import is_stacked
 from dbojax.optim.per_node import per_node as per_node
 
 __all__ = ["Place", "communicate", "frozen", "over_workers", "specs"]
 
+_IN_PMAP = (
+    "With `jax.pmap`, call `init` inside it. The state differs between devices, so map "
+    "it in and out, and save that of all devices."
+)
 _IN_A_METHOD = (
     "In a bilevel method, pass a plain optimizer instead. With "
     "`dbo.strategies.allreduce`, as in `personal` and `fg2u_plus`, it may also be "
@@ -52,7 +59,7 @@ class _CommunicateState(NamedTuple):
 
 @_printing.as_call
 def communicate(
-    channel: Channel,
+    channel: Channel | Strategy,
     *,
     nodes: int | None = None,
     mesh: jax.sharding.Mesh | None = None,
@@ -63,15 +70,23 @@ def communicate(
     """Exchange updates over a channel, as one transform in an optax chain.
 
     With a server channel, all workers share the parameters. ``update`` takes one update
-    per worker, ``(n, ...)``, and returns their mean. Over a graph, each node has its
-    own parameters, and ``update`` returns one mixed update per node. Then wrap the
-    transforms that follow in :func:`per_node`. Nothing mixes these parameters, so on
+    per worker, ``(n, ...)``, and returns their mean.
+
+    For decentralized training, pass a strategy in place of the channel, such as
+    :func:`~dbojax.strategies.gradient_tracking` with any optax optimizer. Each node has
+    its own parameters, ``(n, ...)``, and the updates move them as the strategy does.
+    It is the whole optimizer, so chain other transforms inside the strategy's. Gradient
+    tracking passes further keywords of ``update`` to its optimizer, as :func:`per_node`
+    does; ``value`` is the only one that the optimizer may require.
+
+    Over a gossip channel, ``update`` returns one mixed update per node; wrap the
+    transforms that follow in :func:`per_node`. Nothing mixes the parameters, so on
     non-IID data they drift apart, and ``init`` gives a ``dbo.BiasWarning``.
 
     An update that is not finite is excluded from the mean, and ``skipped`` in the state
     counts it. The states of its worker do not change. If no update is finite, the
     mean is NaN: wrap the transforms that follow in ``optax.apply_if_finite`` to ignore
-    such steps. Over a graph, zeros are sent instead of values that are not finite.
+    such steps. Over a graph, and with a strategy, such an update counts as zero.
 
     Biased compressors, e.g. ``top_k`` and ``sign``, need error feedback: use the
     channels ``ef14`` or ``ef21``. Without it, ``init`` gives a ``dbo.BiasWarning``.
@@ -80,21 +95,31 @@ def communicate(
 
     - Clip the gradient of each worker with
       ``per_node(optax.clip_by_global_norm(1.0), nodes=n)`` before this transform.
+      Without ``per_node``, it would clip the gradients of all workers jointly.
     - In ``optax.partition`` and ``optax.masked``, freeze the other parameters with
       :func:`dbojax.optim.frozen`. Other transforms, also ``optax.set_to_zero``, would
       return the updates of all workers, and the parameters would get a worker axis.
     - ``optax.MultiSteps`` and ``optax.apply_if_finite`` around this transform are not
       supported. Average the gradients of several batches before ``update``.
+    - ``optax.tree.map_params`` also maps the workers' memories, which have one more
+      axis than the parameters, and no array of a strategy. For partition specs, use
+      :func:`dbojax.optim.specs`.
 
     Args:
-        channel: e.g. ``dbo.channels.ef21(compressor)``.
+        channel: a channel, e.g. ``dbo.channels.ef21(compressor)``, or a strategy.
         nodes: number of workers; required with a server channel.
-        mesh: ``dbo.mesh(n)``; required if the workers are on several devices.
+        mesh: from ``jax.make_mesh`` or ``dbo.mesh(n)``; required if the workers are on
+            several devices, unless ``jax.set_mesh`` has set it. On explicit axes,
+            ``update`` keeps the sharding of its state, so place a restored state like
+            a new one.
         seed: seed of random compressors.
         axis_name: mesh axis of the workers; None if every device holds all workers.
             Inside your own ``jax.shard_map`` over this axis, pass the updates of one
             worker, ``(...)``, and set ``check_vma=False``. :func:`dbojax.optim.specs`
-            returns the partition specs of the state.
+            returns the partition specs of the state. Inside ``jax.pmap``, also call
+            ``init`` there, and save the states of all devices: with copies of one, a
+            server's mean no longer matches its workers' memories, and training
+            converges to a wrong point without a warning.
         place: dictionary with ``nodes``, ``mesh``, ``seed`` and ``axis_name``; used by
             ``optax.inject_hyperparams``.
 
@@ -109,7 +134,25 @@ def communicate(
         >>> updates, state = tx.update(gradients, tx.init(params), params)
         >>> updates.shape, state[0].traffic.message, state[0].traffic.down
         ((3,), 12, 24)
+
+        Adam on a ring, where the nodes find the mean of their targets:
+
+        >>> ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
+        >>> adam = optax.adam(optax.cosine_decay_schedule(0.1, 300))
+        >>> gossip = dbo.channels.exact(ring)
+        >>> tx = communicate(dbo.strategies.gradient_tracking(gossip, adam))
+        >>> params, targets = jnp.zeros(4), jnp.arange(4.0)
+        >>> state, update = tx.init(params), jax.jit(tx.update)
+        >>> for _ in range(300):
+        ...     updates, state = update(params - targets, state, params)
+        ...     params = optax.apply_updates(params, updates)
+        >>> params.round(3).tolist()
+        [1.5, 1.5, 1.5, 1.5]
     """
+    if place is None:
+        place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
+    if isinstance(channel, Strategy):
+        return moving(channel, **place)
     _check.kind(channel, Channel, "communicate(channel)", "dbo.channels.server()")
     shared = channel.kind == "server"
 
@@ -124,8 +167,6 @@ def communicate(
         received, memory, _ = channel.send(key, rows, memory, **options)
         return _trees.first(received) if shared else received, memory
 
-    if place is None:
-        place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
     rule = functools.partial(pairings.of_updates, channel)
     return sending(channel._replace(init=checked(channel.init, rule)), send, place)
 
@@ -177,7 +218,7 @@ def _sides(channel: Channel, place: Place) -> Sides:
     """Return the sides of :func:`communicate`: a worker sends its gradient."""
 
     def key(params, t):  # what `step` draws after t earlier steps
-        first = _own_key(place.get("seed", 0), params)
+        first = own_key(place.get("seed", 0), params)
         now = jax.lax.fori_loop(0, t, lambda _, key: jax.random.split(key)[0], first)
         return jax.random.split(now)[1]
 
@@ -286,7 +327,7 @@ def _stacked(
             zeros = _zeros(
                 joined(params, 0 if shared or apart else 1), nodes, shared, apart
             )
-            state = start(_own_key(seed, params), zeros)
+            state = start(own_key(seed, params), zeros)
             # Computed from `zeros`, the counter lies on the mesh. A constant would not,
             # and `update` would be compiled a second time.
             finite = node_axis.vmap(_trees.finite)(zeros)
@@ -314,7 +355,7 @@ def _stacked(
             out = _trees.first(out) if apart and not shared else out
             return _joined.split((out, state))
 
-    return for_nnx(init, update)
+    return as_in_optax(for_nnx(init, update), axis_name, mesh, stacked=not shared)
 
 
 def _is_finite(update: Tree) -> jax.Array:
@@ -339,13 +380,6 @@ def _zeros(params, nodes, shared, apart):
     return node_axis.on_blocks(lambda rows: rows)(zeros)
 
 
-def _own_key(seed, params):
-    """Return a random key that differs between the groups of `optax.partition`."""
-    paths = [path for path, _ in jax.tree_util.tree_leaves_with_path(params)]
-    names = [jax.tree_util.keystr(path) for path in paths]
-    return jax.random.fold_in(jax.random.key(seed), crc32(str(names).encode()))
-
-
 def _check_updates(updates, params, state, shared, apart):
     """Check that there is one update for each worker of the state."""
     _check.that(state and _trees.size(updates), _misfit(state, updates))
@@ -358,7 +392,7 @@ def _check_updates(updates, params, state, shared, apart):
     _check.that(
         not apart or n == 1,
         f"Each device got the state of {n} workers. Give `jax.shard_map` the specs "
-        "`dbo.optim.specs(tx, params, axis_name)` for it.",
+        f"`dbo.optim.specs(tx, params, axis_name)` for it. {_IN_PMAP}",
     )
     if apart or not shared:
         return
@@ -384,6 +418,8 @@ def _fitting(state, start, rows, updates):
             "The state counts other bytes. If it is of another compressor, continue "
             f"with `dbo.migrate(state, tx.init(params))`. Otherwise: {advice}"
         )
+    if is_mapped():
+        advice = f"{_IN_PMAP} Otherwise: {advice}"
     _check.that(same and _joined.fits(wanted, state), advice)
     return wanted
 
@@ -418,14 +454,16 @@ def specs(
     of one worker, and a checkpoint would lack the states of the others.
 
     Args:
-        tx: a chain with :func:`communicate` over a server channel and ``nodes=n``.
-        params: the shared parameters; shapes and dtypes are enough. Between processes
+        tx: a chain with :func:`communicate` over a server channel or with a strategy,
+            or an optimizer of this module.
+        params: as ``init`` gets them; shapes and dtypes are enough. Between processes
             or with ``chunks=True``, ``tx`` then needs its ``mesh``.
         axis_name: mesh axis of the workers.
 
     Returns:
-        A tree like ``tx.init(params)``. Over a graph you need no specs: all arrays of
-        the state belong to one worker. Return
+        A tree like ``tx.init(params)``. If each worker has its own parameters, pass
+        them to ``update`` without their axis of length 1, and the state as it arrives.
+        With a gossip channel in :func:`communicate`, call ``init`` inside, and return
         ``jax.tree.map(lambda a: a[None], state)`` with ``jax.P(axis_name)``.
 
     Examples:
@@ -446,25 +484,8 @@ def specs(
         >>> shardings = jax.tree.map(lambda spec: jax.NamedSharding(mesh, spec), split)
         >>> like = jax.device_put(tx.init(params), shardings)
     """
-    shapes = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, a.dtype), params)
-    start_alone = jax.shard_map(
-        lambda params: tx.init(params),
-        mesh=jax.sharding.AbstractMesh((1,), (axis_name,)),
-        in_specs=jax.P(),
-        out_specs=jax.P(),
-        check_vma=False,
-    )
     all_workers = jax.eval_shape(tx.init, params)  # which may depend on their mesh
-    one_worker = jax.eval_shape(start_alone, shapes)
-
-    def spec(a, b):
-        """Return the spec of an array that has rows for the workers, or has not."""
-        return jax.P() if a.shape == b.shape else jax.P(axis_name)
-
-    leaves, structure = jax.tree.flatten(all_workers)
-    # The structures differ in the traffic, which depends on the number of workers.
-    pairs = zip(leaves, jax.tree.leaves(one_worker), strict=True)
-    return structure.unflatten(spec(a, b) for a, b in pairs)
+    return row_specs(tx.init, params, all_workers, axis_name, is_stacked(all_workers))
 
 
 def frozen() -> optax.GradientTransformation:

@@ -15,15 +15,17 @@ from jax.core import Tracer
 from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _printing, _trees, _warnings
 from dbojax._helpers._traits import declared
+from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import optimizer_states
 from dbojax._tracing import cache as programs
 from dbojax.base import BiasWarning, Channel, Traffic, Tree
 from dbojax.channels import _corrections, _momentum
 from dbojax.channels.server import ErrorFeedback
 from dbojax.optim import _exchanges
+from dbojax.optim._conventions import as_in_optax
 from dbojax.optim._corrections import like_params, unforced
 from dbojax.optim._inner import inner_step, inner_steps
-from dbojax.optim._places import dense_mean, find_mesh, is_apart
+from dbojax.optim._places import check_copies, dense_mean, find_mesh, is_apart
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
     is_placeholder,
@@ -40,6 +42,7 @@ __all__ = ["local_updates", "resize"]
 # Without error feedback, messages this many times shorter than the changes lose much:
 # those of one bit per number, and the largest few percent of the entries.
 _FORGETFUL = 25
+_NAME = "`local_updates`"
 
 
 @_printing.as_call
@@ -72,7 +75,9 @@ def local_updates(
         G = \mathrm{channel}(\varphi - \theta_i), \quad \theta_i \leftarrow \varphi
 
     Over a graph, each worker has its own anchor, and
-    :math:`G_i = \varphi_i - \mathrm{channel}(\theta)_i`.
+    :math:`G_i = \varphi_i - \mathrm{channel}(\theta)_i`. On non-IID data, an ``inner``
+    Adam then converges to a wrong point, and ``init`` gives a ``dbo.BiasWarning``.
+    :func:`communicate` with gradient tracking has no such bias.
 
     A worker skips steps in which its gradient is not finite; ``skipped`` in the state
     counts them.
@@ -124,6 +129,10 @@ def local_updates(
     Returns:
         An optax transform on stacked parameters, ``(n, ...)``. In its state, ``anchor``
         is the trained model, and ``traffic`` has the bytes of one exchange.
+
+        The updates are at least float32, so that workers with bfloat16 parameters all
+        round to the same anchor. ``optax.apply_updates`` keeps the dtype of the
+        parameters. ``equinox.apply_updates`` does not: cast its result back.
 
         ``update`` has these extra arguments:
 
@@ -184,6 +193,10 @@ def local_updates(
             channel=_corrections.channel_of(channel, "control_variates"), corrects=True
         )
 
+    judge = pairings.checker(
+        functools.partial(pairings.of_local_updates, channel, inner)
+    )
+
     def along(*trees):
         return node_axis.along(axis_name, find_mesh(axis_name, mesh, trees))
 
@@ -196,13 +209,14 @@ def local_updates(
             return _like(inner, rule, fragments, params)
         if not is_apart(axis_name):
             _check_start(params, nodes)
-        return begin(params)
+        return tx.init(params)
 
     @programs.initializer
     def begin(params):
         params = rows(_trees.floating(params, "params"))
         with along(params):
-            _check_copies(params)
+            check_copies(_NAME, params)
+            judge(node_axis.one(params), node_axis.count(params), True)
             parts = _exchanges.split(params, fragments)
             return _start(inner, rule, jax.random.key(seed), parts, params)
 
@@ -210,7 +224,7 @@ def local_updates(
         _check.that(params is not None, "Write `tx.update(gradients, state, params)`.")
         with along(params, updates, state):
             params, gradients = rows(params), rows(updates)
-            _check_copies((params, gradients), len(state.skipped))
+            check_copies(_NAME, (params, gradients), len(state.skipped))
             # Inside `shard_map`, the extra arguments are those of one worker.
             n = None if is_apart(axis_name) else len(state.skipped)
             step = functools.partial(inner_steps, inner, extra, n)
@@ -224,8 +238,9 @@ def local_updates(
             )
             return _trees.first(changes) if is_apart(axis_name) else changes, state
 
+    tx = as_in_optax(optax.GradientTransformation(begin, update), axis_name, mesh, True)
     sides = functools.partial(_sides, inner, rule, fragments, nodes, seed)
-    return with_sides(optax.GradientTransformationExtraArgs(init, update), sides)
+    return with_sides(tx._replace(init=init), sides)
 
 
 def _corrected(
@@ -345,32 +360,17 @@ def _like(inner, rule, fragments, placeholder) -> Any:
     )
 
 
-def _check_copies(tree, n=None):
-    """Check that all leaves have one row per worker."""
-    shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(tree)]
-    lengths = {shape[:1] for shape in shapes}
-    if n is None:
-        good = len(lengths) == 1 and () not in lengths
-        name, got = "n", ", ".join(map(str, shapes))
-    else:
-        good = lengths == {(n,)}
-        name = n
-        got = next((str(shape) for shape in shapes if shape[:1] != (n,)), "no arrays")
-    _check.that(
-        good,
-        f"`local_updates` acts on one copy of the parameters per worker, ({name}, ...)"
-        f"; got {got}. Write `dbo.replicate(params, {name})`.",
-    )
-
-
 def _check_start(params, n):
     """Check that the rows are copies of one model, and not its own rows."""
     leaves = jax.tree.leaves(params)
     if n is not None:
-        _check_copies(params, n)
-    if any(isinstance(leaf, Tracer) or not jnp.ndim(leaf) for leaf in leaves):
+        check_copies(_NAME, params, n)
+    unknown = Tracer | jax.ShapeDtypeStruct
+    if any(isinstance(leaf, unknown) or not np.ndim(leaf) for leaf in leaves):
         return
-    unequal = jax.jit(lambda leaves: jnp.array([(a != a[:1]).any() for a in leaves]))
+    unequal = jax.jit(
+        lambda leaves: jnp.array([(a.min(0) != a.max(0)).any() for a in leaves])
+    )
     with jax.ensure_compile_time_eval():  # `jit` may close over a concrete start
         differ, nonzero = bool(unequal(leaves).any()), any(map(jnp.any, leaves))
     _check.that(

@@ -10,9 +10,12 @@ from jax.core import Tracer
 
 from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
+from dbojax.optim._strategy import _StrategyState
 from dbojax.optim.local_updates import _LocalState
 
 __all__ = ["Sent", "sent"]
+
+_Stacked = _LocalState | _StrategyState  # each worker has its own parameters
 
 
 class Sent(NamedTuple):
@@ -38,12 +41,15 @@ def sent(
     the time on the link counts, not that of the computation.
 
     Args:
-        state: state of an optimizer with a server, also inside other states.
-        params: the parameters; with :func:`local_updates` stacked, ``(n, ...)``.
+        state: state of an optimizer with a server, of :func:`local_updates` or of a
+            strategy, also inside other states. Over a graph, the result is the mean of
+            the nodes, with the messages to and from all neighbors.
+        params: the parameters, as ``update`` gets them.
         every: steps from one exchange to the next.
         link: megabits per second, in each direction.
         steps: number of steps so far. By default it is the step of
-            :func:`local_updates`, or else the optimizer's ``count``, e.g. Adam's.
+            :func:`local_updates` or of a strategy, or else the optimizer's ``count``,
+            e.g. Adam's.
 
     Examples:
         >>> tx = dbo.optim.local_updates(
@@ -77,12 +83,12 @@ def sent(
     steps = steps if isinstance(steps, Tracer) else int(steps)
     exchanges = steps // every
     # Megabytes, since a number of bytes soon exceeds the integers of JAX.
-    rows = (
-        jax.tree.leaves(params)[0].shape[0] if isinstance(states[0], _LocalState) else 1
-    )
+    rows = len(jax.tree.leaves(params)[0]) if is_stacked(state) else 1
     own = _trees.nbytes(params) / rows / 1e6
     up = sum(each.traffic.message for each in states) / 1e6
     down = sum(each.traffic.down for each in states) / 1e6
+    if not down and is_stacked(state):  # the average node receives as much as it sends
+        up = down = sum(each.traffic.total for each in states) / rows / 1e6
     speed = link / 8 * 60  # megabytes per minute
     return Sent(
         megabytes=exchanges * (up + down),
@@ -92,9 +98,14 @@ def sent(
     )
 
 
+def is_stacked(state: Any) -> bool:
+    """Return whether an optimizer's state is one of parameters with a worker axis."""
+    return any(isinstance(own, _Stacked) for own in _trees.senders(state))
+
+
 def _steps(state: Any, sender: Any) -> jax.Array:
     """Return the optimizer's count; that inside `optax.MultiSteps` omits steps."""
-    if isinstance(sender, _LocalState):
+    if isinstance(sender, _Stacked):
         return jax.tree.leaves(sender.step)[0]
     counts, accumulates = (
         optax.tree.get_all_with_path(state, name) for name in ("count", "mini_step")

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
-from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers import _printing, _trees
 from dbojax._helpers._trees import repeat_numbers
-from dbojax.base import State, Tree
+from dbojax._strategies.parts import split_extra
+from dbojax.optim._conventions import (
+    differentiated,
+    explicit_mesh,
+    keeping_specs,
+    zeros_for_shapes,
+)
 
 __all__ = ["per_node"]
 
 
 @_printing.as_call
 def per_node(
-    optimizer: optax.GradientTransformation, nodes: int | None = None
+    optimizer: optax.GradientTransformation,
+    nodes: int | None = None,
+    *,
+    axis_name: str | None = "nodes",
 ) -> optax.GradientTransformationExtraArgs:
     """Apply an optax transform to the update of each node.
 
@@ -31,6 +38,8 @@ def per_node(
         optimizer: transform for the tree of one node.
         nodes: number of nodes, if they share their parameters. None: each node has its
             own parameters, ``(n, ...)``.
+        axis_name: with ``nodes``, the explicit mesh axis over which the state's rows
+            are sharded. On a mesh without it, every device holds all rows.
 
     Returns:
         An optax transform. Its updates and its state have the node axis first.
@@ -49,13 +58,25 @@ def per_node(
         def start(params, number):  # random transforms draw different numbers
             return _trees.reseed(optimizer.init(params), number)
 
+        params = zeros_for_shapes(params)
         numbers = jnp.arange(nodes or _length(params))
+        if _trees.size(params) and (mesh := explicit_mesh(params)):
+            # `vmap` shards the rows of the state like these numbers.
+            spec = jax.typeof(jax.tree.leaves(params)[0]).sharding.spec[:1]
+            if nodes is not None:
+                spec = {axis_name} & set(mesh.explicit_axes)
+            numbers = jax.sharding.reshard(
+                numbers, jax.NamedSharding(mesh, jax.P(*spec))
+            )
         return jax.vmap(start, (params_axis, 0))(params, numbers)
 
     def update(updates, state, params=None, **extra) -> Any:
         n = nodes or _length(updates)
         update_one, rows = split_extra(optimizer.update, extra, n)
         update_all = jax.vmap(update_one, (0, 0, 0, params_axis), axis_size=n)
+        if mesh := explicit_mesh((updates, state)):
+            update_all = keeping_specs(update_all, mesh, (updates, state))
+        params = differentiated(params, updates)
         return update_all(rows, updates, repeat_numbers(state, n), params)
 
     return optax.GradientTransformationExtraArgs(init, update)
@@ -65,44 +86,3 @@ def _length(tree):
     """Return the length of axis 0; 1 for a tree without leaves."""
     leaves = jax.tree.leaves(tree)
     return len(leaves[0]) if leaves else 1
-
-
-def split_extra(
-    update: Callable[..., tuple[Tree, State]], extra: dict[str, Any], n: int | None
-) -> tuple[Callable[..., tuple[Tree, State]], list[jax.Array]]:
-    """Split the extra arguments of an optax transform over ``n`` workers.
-
-    Arrays with n rows are split. Numbers, functions and other arrays are shared; with
-    ``n=None`` everything is.
-
-    Returns:
-        The function ``(rows, updates, state, params) -> (updates, state)`` of one
-        worker, and the stacked ``rows`` of all workers.
-    """
-    leaves, structure = jax.tree.flatten(extra)
-    if n is None:
-        split = []
-    else:
-        _check_value(extra.get("value"), n)
-        split = [i for i, leaf in enumerate(leaves) if _has_rows(leaf, n)]
-
-    def update_one(rows, updates, state, params):
-        own = list(leaves)
-        for i, row in zip(split, rows, strict=True):
-            own[i] = row
-        return update(updates, state, params, **structure.unflatten(own))
-
-    return update_one, [jnp.asarray(leaves[i]) for i in split]
-
-
-def _has_rows(leaf, n):
-    return isinstance(leaf, jax.Array | np.ndarray) and leaf.shape[:1] == (n,)
-
-
-def _check_value(value, n):
-    """Check that there is one loss, or one for each worker."""
-    shape = np.shape(value)  # () for None
-    _check.that(
-        shape in ((), (n,)),
-        f"`value` needs one loss per worker, ({n},), or one number; got {shape}.",
-    )

@@ -423,6 +423,3 @@ def test_misfits_are_refused():
         tx.update(params, state, params)
     with pytest.raises(ValueError, match=r"state of 8 workers .*\[\(3, 4, 6\)\]"):
         tx.update(jnp.ones((3, 4, 6)), state)
-    explicit = jax.make_mesh((8,), ("nodes",), (jax.sharding.AxisType.Explicit,))
-    with pytest.raises(ValueError, match=r"axes of type Auto: write `dbo.mesh\(n\)`"):
-        dbo.communicate(dbo.channels.server(), nodes=N, mesh=explicit).init(params)

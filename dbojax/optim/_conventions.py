@@ -1,0 +1,167 @@
+"""What optax's transforms accept: explicit meshes, shapes, and static parameters.
+
+Collectives and flattened vectors need mesh axes of type Auto. On explicit axes, a
+transform therefore runs inside ``jax.sharding.auto_axes``, which must be told the
+sharding of each result.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.core import Tracer
+
+from dbojax import nodes
+from dbojax._helpers import _trees
+from dbojax._tracing import cache as programs
+from dbojax.base import State, Tree
+
+
+def as_in_optax(
+    tx: optax.GradientTransformation, axis: str | None, mesh: Any, stacked: bool
+) -> optax.GradientTransformationExtraArgs:
+    """Return a transform with the conventions of optax.
+
+    Args:
+        tx: a transform that communicates.
+        axis: mesh axis of the workers.
+        mesh: the mesh, if the user names it.
+        stacked: whether the parameters have a worker axis.
+    """
+
+    def found(*trees: Tree) -> Any:
+        own = explicit_mesh(trees, mesh)
+        is_divided = own and axis in own.explicit_axes + own.auto_axes
+        return own if is_divided else None
+
+    def init(params: Tree) -> State:
+        params = zeros_for_shapes(params)
+        if not (_trees.size(params) and (own := found(params))):
+            return tx.init(params)
+        state = jax.eval_shape(_automatic(tx.init, own, jax.P()), params)
+        rows = row_specs(tx.init, params, state, axis, stacked)
+        specs = _with_those_of(params, stacked, state, rows, own)
+        return _automatic(tx.init, own, specs)(params)
+
+    @functools.wraps(tx.update)
+    def update(updates: Tree, state: State, params: Tree = None, **extra: Any) -> Any:
+        params = differentiated(params, updates)
+        run = functools.partial(tx.update, **extra)
+        if own := found(updates, state, params):
+            like = params
+            if params is None:
+                like = jax.tree.map(lambda a: jax.P(*_spec(a)[not stacked :]), updates)
+            run = keeping_specs(run, own, (like, state))
+        return run(updates, state, params)
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def zeros_for_shapes(params: Tree) -> Tree:
+    """Replace each ``jax.ShapeDtypeStruct`` by zeros."""
+    return jax.tree.map(
+        lambda a: jnp.zeros_like(a) if isinstance(a, jax.ShapeDtypeStruct) else a,
+        params,
+    )
+
+
+def differentiated(params: Tree, updates: Tree) -> Tree:
+    """Put None where the updates have it, as for the functions in an equinox model."""
+
+    def is_none(node: Any) -> bool:
+        return node is None
+
+    if params is None or not any(map(is_none, jax.tree.leaves(updates, is_none))):
+        return params
+    return jax.tree.map(
+        lambda update, own: None if update is None else own,
+        updates,
+        params,
+        is_leaf=is_none,
+    )
+
+
+def explicit_mesh(tree: Tree, given: Any = None) -> Any:
+    """Return the mesh of the context, the arrays or the user, if it is explicit."""
+    context = jax.sharding.get_abstract_mesh()
+    arrays = (a for a in jax.tree.leaves(tree) if isinstance(a, jax.Array))
+    shardings = (
+        (jax.typeof(a) if isinstance(a, Tracer) else a).sharding for a in arrays
+    )
+    meshes = context, *(getattr(own, "mesh", None) for own in shardings), given
+    mesh = next((mesh for mesh in meshes if mesh and not mesh.empty), context)
+    return mesh if mesh.explicit_axes else None
+
+
+def keeping_specs(f: Callable, mesh: Any, like: Tree) -> Callable:
+    """Run f on automatic axes; its results are sharded like these arrays or specs."""
+    specs = jax.tree.map(lambda a: a if isinstance(a, jax.P) else _spec(a), like)
+    return _automatic(f, mesh, specs)
+
+
+def _automatic(f: Callable, mesh: Any, specs: Tree) -> Callable:
+    out = jax.tree.map(functools.partial(jax.NamedSharding, mesh), specs)
+    run = jax.sharding.auto_axes(f, axes=mesh.explicit_axes, out_sharding=out)
+    # Outside `jit` and `jax.set_mesh`, JAX knows no devices for the automatic axes.
+    return lambda *args: (run if _trees.is_traced(args) else programs.jit(run))(*args)
+
+
+def _spec(leaf: Any) -> jax.P:
+    return jax.typeof(leaf).sharding.spec
+
+
+def row_specs(
+    init: Callable, params: Tree, state: State, axis: str | None, stacked: bool
+) -> Tree:
+    """Return the specs of a state: what differs from one worker's has their rows.
+
+    Args:
+        init: of the transform.
+        params: its argument.
+        state: of all workers.
+        axis: mesh axis of the workers.
+        stacked: whether the parameters have a worker axis.
+    """
+    n = len(jax.tree.leaves(params)[0]) if stacked else 1
+    params = nodes.one(params) if stacked else params
+    shapes = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, a.dtype), params)
+    start_alone = jax.shard_map(
+        lambda params: init(params),
+        mesh=jax.sharding.AbstractMesh((n,), (axis,)),
+        in_specs=jax.P(),
+        out_specs=jax.P(),
+        check_vma=False,
+    )
+    with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
+        one_worker = jax.eval_shape(start_alone, shapes)
+    leaves, structure = jax.tree.flatten(state)
+    # The structures differ in the traffic, which depends on the number of workers.
+    pairs = zip(leaves, jax.tree.leaves(one_worker), strict=True)
+    return structure.unflatten(
+        jax.P() if a.shape == b.shape else jax.P(axis) for a, b in pairs
+    )
+
+
+def _with_those_of(
+    params: Tree, stacked: bool, state: State, rows: Tree, mesh: Any
+) -> Tree:
+    """Shard each array that has a parameter's path and shape like that parameter."""
+    known = {
+        (path, jnp.shape(a)[stacked:]): _spec(a)[stacked:]
+        for path, a in jax.tree.leaves_with_path(params)
+    }
+
+    def spec(path: tuple, leaf: Any, row: jax.P) -> jax.P:
+        names = ((path[k:], leaf.shape[len(row) :]) for k in range(len(path) + 1))
+        own = next((known[name] for name in names if name in known), ())
+        return jax.P(
+            *(a if a in mesh.explicit_axes else None for a in row),
+            *(None if set(row) & set(jax.tree.leaves(a)) else a for a in own),
+        )
+
+    return jax.tree.map_with_path(spec, state, rows)

@@ -1,0 +1,46 @@
+"""The leaves that an optimizer freezes, which a noisy downlink must not move."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from dbojax import _joined
+from dbojax._tracing.rules import unreached
+from dbojax.base import State, Tree
+
+
+def without_frozen(
+    optimizer: optax.GradientTransformation, steps: Tree, /, **extra: Any
+) -> Tree:
+    """Return the decoded steps, with zeros in the leaves that the optimizer freezes.
+
+    A leaf is frozen if neither gradients nor parameters reach its update, also through
+    the state, and its first update is zero. All workers know that without a message.
+
+    Args:
+        optimizer: the transform that has computed the steps.
+        steps: as the workers decode them.
+        extra: further arguments of the optimizer's ``update``.
+    """
+
+    def update(state: State, gradient: Tree, params: Tree) -> tuple[Tree, State]:
+        return optimizer.update(gradient, state, params, **extra)
+
+    like = jax.tree.map(
+        lambda a: jax.ShapeDtypeStruct(a.shape, a.dtype), _joined.shapes(steps)
+    )
+    idle = unreached(update, jax.eval_shape(optimizer.init, like), like, like)
+    if not any(idle):
+        return steps
+    zeros = jax.tree.map(jnp.zeros_like, like)
+    first, _ = update(optimizer.init(zeros), zeros, zeros)
+    leaves, structure = jax.tree.flatten(_joined.split(steps))
+    kept = (
+        jnp.where(jnp.any(own), step, 0) if is_idle else step
+        for is_idle, own, step in zip(idle, jax.tree.leaves(first), leaves, strict=True)
+    )
+    return _joined.like(steps, structure.unflatten(kept))
