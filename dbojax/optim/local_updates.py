@@ -85,6 +85,17 @@ def local_updates(
     An ``inner`` Adam or Muon erases a weight in a worker's loss. Weight the workers
     with ``samples``, or learn weights with :func:`dbojax.algorithms.source_weighting`.
 
+    ``server()`` is an all-reduce, which needs no further host. Batch statistics are not
+    exchanged, so give the trained model their mean. Return one loss for each worker
+    from your step, since their mean would be sent in every step. With error feedback
+    and a decaying learning rate, give the channel ``decay=0.95``, because old residuals
+    are in units of the old rate. Its ``per_sender=True`` helps if the workers send the
+    same entries, as on text, and can diverge otherwise.
+
+    Unlike Flower's clients, workers keep their optimizer's state between rounds. Weight
+    them by ``samples``, not by ``dbo.shards(by_size=True)``, which scales the local
+    steps instead of the mean.
+
     To average the gradients of k batches per step, pass
     ``inner=optax.MultiSteps(tx, k).gradient_transformation()``. ``optax.MultiSteps``
     around this transform gives the same parameters, but exchanges k times as often.
@@ -138,7 +149,8 @@ def local_updates(
 
         - ``sync``: False sends nothing, True sends all fragments, and an integer
           sends that fragment. By default, the number of the step decides. A program
-          with ``sync=False`` has no communication.
+          with ``sync=False`` has no communication. Under a ``vmap`` over training runs,
+          pass it, or every step pays for an exchange.
         - ``mask=dbo.participation(...)``: workers that take part in the exchange. The
           others are not counted in the mean, and continue from the new anchor.
         - Arguments of ``inner``, e.g. ``value=`` for ``optax.polyak_sgd``. Arrays with
