@@ -12,7 +12,7 @@ import numpy as np
 
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax._helpers._lower_level import lower_level
-from dbojax._tracing import cache
+from dbojax._tracing import cache, fingerprint
 from dbojax.base import Algorithm, Problem, State, Tree, has_lower
 from dbojax.data._broken import Examiner
 from dbojax.hypergradients._bounds import Bounds, as_pair, blocked, box
@@ -116,6 +116,18 @@ class Truth:
             y=self.nodes.tree(end.y),
         )
 
+    def digest(self) -> str:
+        """Return a digest of the objectives and their gradients, as they are now."""
+        node = self.nodes.node
+
+        def both(point: tuple[Tree, Tree], batch: Tree) -> jax.Array:
+            x, y = map(_trees.ravel, point)
+            return node.f(x, y, batch) + node.g(x, y, batch)
+
+        gradients = jax.vmap(jax.value_and_grad(both), (None, 0))
+        program, arrays = cache.trace(gradients, (node.x, node.y), self.nodes.data)
+        return fingerprint.of_program(program.content, arrays)
+
     def _ask(self, question: Question) -> Any:
         return self.nodes.ask(question)[0]
 
@@ -167,6 +179,7 @@ def true_scores(
     which look too good while y lags or the method is biased. This function solves the
     lower level at the nodes' mean of x, with the solver of :func:`minimize`. Its work
     counts toward no cost in the history. It runs on the host, not under ``vmap``.
+    Like :func:`run`, it follows changes of the globals that the objectives read.
 
     If the method's inner solver starts afresh in each step, as in MAML, its last
     iterate is :math:`y^\star(x)`. JAX must be able to differentiate it in reverse mode.
@@ -205,23 +218,31 @@ def true_scores(
     _check.that(has_level, "`true_scores` needs `problem.lower`.")
     _check.that(not level.other, f"This `method` {level.other}, so it has no true F.")
 
-    truths: dict[Any, Truth] = {}  # by the shapes of x and y
+    truths: dict[str, tuple[Truth, str]] = {}  # with digests, by the shapes of x and y
+
+    def current(kind: str) -> Truth | None:
+        known, digest = truths.get(kind, (None, ""))
+        return known if known and known.digest() == digest else None
 
     def truth(x: Tree, y: Tree) -> Truth:
-        if (kind := str(jax.tree.map(jax.typeof, (x, y)))) not in truths:
-            # The first finite x shows what the inner solver depends on.
-            like = _mean((x, y))
-            if not _trees.finite(like):
-                like, kind = jax.tree.map(np.ones_like, like), f"{kind}, not finite"
-            truths[kind] = truths.get(kind) or Truth(
-                problem,
-                x=like[0],
-                y=like[1],
-                data=data,
-                personal=level.personal(y),
-                inner=level.inner,
-            )
-        return truths[kind]
+        if known := current(kind := str(jax.tree.map(jax.typeof, (x, y)))):
+            return known
+        # The first finite x shows what the inner solver depends on.
+        like = _mean((x, y))
+        if not _trees.finite(like):
+            like, kind = jax.tree.map(np.ones_like, like), f"{kind}, not finite"
+            if known := current(kind):
+                return known
+        new = Truth(
+            problem,
+            x=like[0],
+            y=like[1],
+            data=data,
+            personal=level.personal(y),
+            inner=level.inner,
+        )
+        truths[kind] = new, new.digest()
+        return new
 
     def evaluate(state: State) -> dict[str, float]:
         x, y = method.solution(state)

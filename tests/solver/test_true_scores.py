@@ -52,6 +52,37 @@ def test_a_run_measures_each_seed_and_pays_nothing(key):
     assert np.all(history["rounds"][-1] == 18)
 
 
+@pytest.mark.parametrize("is_personal", [False, True])
+def test_kept_scores_follow_an_edit(is_personal, compilations):
+    cell = {"target": 1.0, "weights": np.ones(1), "rule": 1.0}
+
+    def upper(x, y, a):
+        through = jax.custom_vjp(lambda y: y)
+        through.defvjp(lambda y: (y, None), lambda _, g: (cell["rule"] * g,))
+        return cell["weights"] @ (through(y) - cell["target"]) ** 2
+
+    problem = dbo.Problem(upper, lambda x, y, a: jnp.sum((y - x) ** 2))
+    move = local_update() if is_personal else MOVE
+    method = dbo.algorithms.single_loop(problem, x=MOVE, y=move, z=move)
+    state = method.init(jnp.full((2, 1), 4.0), jnp.zeros((2, 1)))
+    scores = dbo.true_scores(problem, method, DATA)
+
+    def loss_and_norm():
+        return pytest.approx(list(scores(state).values())[:2])
+
+    assert loss_and_norm() == [9, 6]
+    compilations.clear()
+    assert loss_and_norm() == [9, 6]
+    assert not compilations
+    cell["weights"][0] = 3
+    assert loss_and_norm() == [27, 18]
+    if not is_personal:
+        cell["target"] = 2.0
+        assert loss_and_norm() == [12, 12]
+        cell["rule"] = 0.5
+        assert loss_and_norm() == [12, 6]
+
+
 @pytest.mark.parametrize(
     ("lower", "cause"),
     [
