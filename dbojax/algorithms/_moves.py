@@ -40,7 +40,8 @@ def _scale_by_adam(decay: float | jax.Array) -> optax.GradientTransformation:
         mean = _trees.averaged(0.1, state.mean, updates)
         squares = jax.tree.map(jnp.square, updates)
         square = _trees.averaged(1 - decay, state.square, squares)
-        largest, count = jnp.maximum(state.largest, _rms(mean)), state.step + 1
+        size = _rms(mean).astype(state.largest.dtype)
+        largest, count = jnp.maximum(state.largest, size), state.step + 1
 
         def direction(m, s):
             m = m / (1 - 0.9 ** count.astype(float))

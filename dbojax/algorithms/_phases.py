@@ -187,6 +187,7 @@ def _restarted(memory: State) -> State:
 
 def delayed(queue: jax.Array, newest: jax.Array, step: jax.Array) -> jax.Array:
     """Append to a queue whose first row is in use; step 0 fills all its rows."""
+    newest = newest.astype(queue.dtype)  # float64 may have been enabled since `init`
     return jnp.where(
         step == 0, newest[None], jnp.concatenate([queue[1:], newest[None]])
     )

@@ -76,7 +76,8 @@ def from_hypergradient(hyper: Hypergradient) -> Oracle:
         error = 1.0 - info.ok if info.error is None else jnp.minimum(info.error, 1)
         distance = 0.0 if info.distance is None else info.distance
         distance = jnp.where(jnp.isfinite(distance), distance, 0)
-        quality = [jnp.asarray(value, float) for value in (info.ok, error, distance)]
+        dtype = jnp.result_type(memory.ok)  # float64 may have been enabled since `init`
+        quality = [jnp.asarray(value, dtype) for value in (info.ok, error, distance)]
         d_y = _trees.difference(y, new_y)
         return (d_x, d_y, jnp.zeros_like(z)), Estimated(state, *quality)
 

@@ -143,6 +143,18 @@ def test_contract(name):
     assert moved.tolist() == [False, name != "single_level", False]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["adaptive", "c2dfb_plus", "personal"])
+def test_a_state_keeps_its_dtypes_if_float64_is_enabled_after_init(name, key):
+    with jax.enable_x64(False):
+        method, start, batch = case(name)
+        state = jax.eval_shape(method.init, *map(np.float32, start))
+    after, _ = jax.eval_shape(method.step, key, state, batch)
+    before, after = ([a.dtype for a in jax.tree.leaves(s)] for s in (state, after))
+    assert jnp.float64 not in before
+    assert after == before
+
+
 def test_the_solution_survives_a_replaced_function_and_a_sweep():
     method, start, _ = case("c2dfb")
     state = SimpleNamespace(x="x", y="y", z="z")
