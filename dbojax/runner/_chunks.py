@@ -134,8 +134,7 @@ class Steps:
         if not traits.common or self.replicated or self.history.runs:
             return ()
         rows = jax.tree.leaves([getattr(state, name) for name in traits.replicas])
-        is_equal = all((a == a[:1]).all() for a in map(np.asarray, rows))
-        return traits.replicas if is_equal else ()  # a user may have edited the state
+        return traits.replicas if _rows_agree(rows) else ()  # users may edit a state
 
     def _compiled(self, structure, leaves, key, data):
         advice = "To debug under `jax.disable_jit()`, call `method.step` in a loop."
@@ -161,6 +160,12 @@ class Steps:
                 first,
                 length,
             ).compile()
+
+
+@jax.jit
+def _rows_agree(leaves: list[jax.Array]) -> jax.Array:
+    """Return whether each leaf has equal rows; only this answer leaves the device."""
+    return jnp.array([(a == a[:1]).all() for a in leaves]).all()
 
 
 def take_step(step, sampler, t, key: jax.Array, state: State, batch: Tree):

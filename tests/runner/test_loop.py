@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
+from dbojax.runner import _chunks
 from tests.helpers.runs import (
     CALLS,
     TRAFFIC,
@@ -461,3 +462,27 @@ def test_a_jitted_step_is_traced_once_and_keeps_what_it_read(key):
             factor.append(value)
             assert dbo.run(method, key, jnp.ones(()), None, 1)[0] == end
     assert traces[-1] == 0.5
+
+
+def scalar_problem():
+    return dbo.Problem(lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2)
+
+
+def test_a_run_continues_if_float64_is_enabled_after_init(key):
+    with jax.enable_x64(False):
+        method = dbo.algorithms.personal(scalar_problem(), upper_step=0.2)
+        state, data = method.init(jnp.zeros(2), jnp.zeros(2)), jnp.array([1.0, 5.0])
+    state, _ = dbo.run(method, key, state, data, 60)
+    assert state.x.dtype == jnp.float32
+    np.testing.assert_allclose(state.x, 3, atol=1e-3)
+
+
+def test_replicas_are_compared_on_the_device(monkeypatch):
+    sizes = {"upper_step": 0.1, "lower_step": 0.1}
+    method = dbo.algorithms.c_soba(scalar_problem(), participants=2, **sizes)
+    steps = _chunks.Steps(method.step, None, None, dbo.History(), 1)
+    state = method.init(jnp.zeros(4), jnp.zeros(4))
+    edited = state._replace(y=jnp.arange(4.0))
+    monkeypatch.setattr(_chunks, "np", None)  # which would copy them to the host
+    assert steps._replicas(state) == ("x", "y", "z")
+    assert steps._replicas(edited) == ()
