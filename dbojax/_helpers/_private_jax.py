@@ -6,7 +6,9 @@ and its caller then does without the feature.
 
 from __future__ import annotations
 
+import gc
 import inspect
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -37,17 +39,45 @@ def cache_decoder() -> Callable[[bytes], bytes]:
     return decompress_executable
 
 
-def pytree_entry(cls: type) -> tuple[Callable, Callable, dict[str, Any]]:
+def pytree_entry(cls: type) -> tuple[Any, Any, dict[str, Any]]:
     """Return the functions that flatten and unflatten a class, or raise a KeyError.
 
     If JAX has made the first one, the dict has the arguments from which it did.
+    A class of ``register_dataclass`` may have only that dict.
     """
     from jax._src import tree_util
 
-    entry = tree_util._registry[cls]
-    is_made = getattr(entry.to_iter, "__module__", None) == tree_util.__name__
-    given = inspect.getclosurevars(entry.to_iter).nonlocals if is_made else {}
-    return entry.to_iter, entry.from_iter, dict(given)
+    registry = getattr(tree_util, "_registry", None)  # JAX 0.12.2 has none
+    entry = _held_for(cls) if registry is None else registry[cls]
+    if all(isinstance(name, str) for name in entry):
+        return None, None, _fields(cls, entry)
+    flatten, unflatten = entry
+    is_made = getattr(flatten, "__module__", None) == tree_util.__name__
+    given = inspect.getclosurevars(flatten).nonlocals if is_made else {}
+    return flatten, unflatten, dict(given)
+
+
+def _held_for(cls: type) -> list:
+    """Return the two functions or the field names that jaxlib holds for a class.
+
+    Its registry has no getter. To the garbage collector, it lists each class twice,
+    followed by these objects.
+    """
+    held = gc.get_referents(jax.tree_util.default_registry)
+    for i, pair in enumerate(itertools.pairwise(held)):
+        if pair[0] is pair[1] is cls:
+            rest = itertools.takewhile(lambda a: not isinstance(a, type), held[i + 2 :])
+            return list(rest)
+    raise KeyError(cls)
+
+
+def _fields(cls: type, names: list[str]) -> dict[str, Any]:
+    """Divide the fields of a registered dataclass, by flattening a blank instance."""
+    blank = object.__new__(cls)
+    for name in names:
+        object.__setattr__(blank, name, name)
+    data, meta = jax.tree_util.flatten_one_level(blank)
+    return {"data_fields": list(data), "meta_fields": meta}
 
 
 def coordinator() -> Any:

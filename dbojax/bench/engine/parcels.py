@@ -55,7 +55,7 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
 
     parcels: dict[str, bytes] = {}
     own = own_code.modules()
-    registered: set[type] = set()  # the classes that are sent with their registration
+    registered: set[type] = set()  # the classes that the worker may have to register
 
     class Pickler(cloudpickle.Pickler):
         top: Any = None
@@ -69,7 +69,7 @@ def pack(value: Any, known: Collection[str] = ()) -> tuple[bytes, dict[str, byte
                 return make, arguments, (state, vars(obj)), None, None, _restore
             if isinstance(obj, type):
                 usual = super().reducer_override(obj)
-                if (reduced := pytrees.reduced(obj, usual, own)) is not usual:
+                if (reduced := pytrees.reduced(obj, usual, own)) is not NotImplemented:
                     registered.add(obj)
                 return reduced
             if jax.tree_util.is_tree_node(type(obj)):

@@ -107,7 +107,7 @@ class Stack:
 
 def on_one_device(tree: Tree) -> Tree:
     """Move arrays, or their shapes, to the device that scores."""
-    there = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+    there = jax.sharding.make_single_device_sharding(jax.devices()[0])
 
     def moved(leaf: Any) -> Any:
         if isinstance(leaf, jax.ShapeDtypeStruct):
