@@ -13,7 +13,7 @@ from dbojax._helpers import _check, _thread_pool
 
 
 def spare_accelerators(*, for_good: bool = False) -> None:
-    """Leave this host's accelerators to the tasks, unless JAX has started.
+    """Leave this host's accelerators to other processes, unless JAX has started.
 
     With ``for_good``, this process stays on the CPU. Otherwise it can still use a GPU,
     but reserves none of its memory. The user's own settings win.

@@ -2,6 +2,9 @@
 
 This module needs the extra ``flower``. Flower provides the connections, TLS and node
 authentication; :mod:`dbojax.distributed.rounds` keeps both sides consistent.
+
+Flower's processes may share a GPU, so JAX preallocates none of its memory in a process
+that imports dbojax after Flower. ``XLA_PYTHON_CLIENT_PREALLOCATE`` overrides this.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import gc
 import logging
 import math
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -23,6 +27,7 @@ from dbojax._tracing import kept
 from dbojax.base import RoundProtocol, Tree
 from dbojax.checkpoint import listing, lock, paths
 from dbojax.distributed import _means
+from dbojax.distributed._ray_tasks import spare_accelerators
 from dbojax.distributed.rounds import (
     Load,
     Objectives,
@@ -39,6 +44,9 @@ _LOG = logging.getLogger("flwr")  # `flwr run --stream` shows it
 _POLL = 0.5  # seconds
 _PATIENCE = 5  # rounds in a row without a usable answer
 _NODE_CONFIG = """--node-config 'partition-id=0 directory="/data"'"""
+
+if "flwr" in sys.modules:  # an app starts JAX before it calls `client_app`
+    spare_accelerators()
 
 
 def server_app(

@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import runpy
 import subprocess
 import sys
 import types
@@ -20,7 +21,7 @@ from dbojax.bench.engine import (
     own_code,
     parcels,
 )
-from dbojax.distributed import _ray_tasks
+from dbojax.distributed import _ray_tasks, flower
 
 GIB = 2**30
 
@@ -153,9 +154,11 @@ pickle.dump({
 """
 
 
-@pytest.fixture(scope="module")
-def pickled():
-    return pickle.loads(subprocess.check_output([sys.executable, "-c", CLASSES]))
+@pytest.fixture(scope="module", params=["", "del jax._src.tree_util._registry"])
+def pickled(request):
+    """The instances, from this JAX and from one without the registry, as 0.12.2 is."""
+    script = CLASSES.replace("pickle.dump({", f"{request.param}\npickle.dump({{")
+    return pickle.loads(subprocess.check_output([sys.executable, "-c", script]))
 
 
 @pytest.mark.slow
@@ -229,3 +232,18 @@ def test_the_caller_of_ray_leaves_the_accelerators_alone():
         assert os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] == "false"
         _ray_tasks.spare_accelerators(for_good=True)
     config.update.assert_called_once_with("jax_platforms", "cpu")
+
+
+def test_a_process_of_flower_preallocates_nothing_unless_asked(monkeypatch):
+    name = "XLA_PYTHON_CLIENT_PREALLOCATE"
+
+    def after_import(**variables):
+        with mock.patch.dict(os.environ, variables, clear=True):
+            runpy.run_path(flower.__file__)
+            return os.environ.get(name)
+
+    monkeypatch.delitem(sys.modules, "flwr", raising=False)
+    assert after_import() is None
+    monkeypatch.setitem(sys.modules, "flwr", types.ModuleType("flwr"))
+    assert after_import() == "false"
+    assert after_import(**{name: "true"}) == "true"
