@@ -164,6 +164,10 @@ GATE = (
         "five_unequal_sites_with_the_labels_minus_one_and_one",
     ),
     *_in("integration/test_gallery.py", "a_short_run_of_tolls_beats_the_simple_rule"),
+    *_in(
+        "bench/test_engine.py",
+        "on_eight_gpus_only_large_nodes_or_the_option_get_a_mesh",
+    ),
     "tests/bench/test_report.py",
     "tests/bench/test_store.py",
     *_in(

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import sys
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
 import tqdm
 
+from dbojax._helpers._text import for_terminal
+
 _LINE = "{desc}{n_fmt}/{total_fmt} {unit}s [{elapsed}<{remaining}{postfix}]"
+_TICK = 1.0  # seconds
 
 
 def in_notebook() -> bool:
@@ -26,6 +31,7 @@ def bar(
     initial: int = 0,
     unit: str = "step",
     leave: bool = True,
+    **options: Any,
 ) -> Any:
     """Return a tqdm bar, which only the first process shows.
 
@@ -33,7 +39,39 @@ def bar(
     """
     if not shown or jax.process_index():
         return tqdm.tqdm(total=total, initial=initial, disable=True)
-    return own_bar(total, initial, unit, leave)
+    return own_bar(total, initial, unit, leave, **options)
+
+
+def status(text: str, shown: bool = True) -> contextlib.AbstractContextManager:
+    """Return a context that shows what is being done, and for how long."""
+    line = {"desc": for_terminal(text), "bar_format": "{desc} [{elapsed}] "}
+    return ticking(bar(0, shown, leave=False, **line))
+
+
+@contextlib.contextmanager
+def ticking(bar: Any) -> Iterator[Any]:
+    """Redraw a bar each second, also while XLA compiles, and close it at the end.
+
+    A log file gets a line every 5 s at first, and every 30 s after half an hour.
+    """
+    ended, begin = threading.Event(), time.monotonic()
+
+    def pause() -> float:
+        in_log = min(max((time.monotonic() - begin) / 60, 5), 30)
+        return in_log if isinstance(bar, _Lines) else _TICK
+
+    def tick() -> None:
+        while not (bar.disable or ended.wait(pause())):
+            bar.refresh()
+
+    thread = threading.Thread(target=tick, daemon=True)
+    with bar:
+        thread.start()
+        try:
+            yield bar
+        finally:
+            ended.set()
+            thread.join(1)  # after Ctrl-C, this thread may still hold tqdm's lock
 
 
 def compiling(bar: Any) -> None:
@@ -42,14 +80,16 @@ def compiling(bar: Any) -> None:
     bar.set_postfix_str("", refresh=False)
 
 
-def own_bar(total: int | None, initial: int, unit: str, leave: bool = True) -> Any:
+def own_bar(
+    total: int | None, initial: int, unit: str, leave: bool = True, **options: Any
+) -> Any:
     """Return the bar of any process. It starts no back end of JAX."""
     from tqdm import auto  # warns in a notebook without ipywidgets
 
-    options: dict[str, Any] = {"initial": initial, "unit": unit, "leave": leave}
+    options |= {"initial": initial, "unit": unit, "leave": leave}
     if sys.stderr.isatty() or "ipykernel" in sys.modules:
         return auto.tqdm(total=total, **options)
-    return _Lines(total=total, mininterval=30, bar_format=_LINE, **options)
+    return _Lines(total=total, mininterval=30, **{"bar_format": _LINE} | options)
 
 
 class _Lines(tqdm.tqdm):

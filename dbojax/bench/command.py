@@ -14,7 +14,7 @@ import jax
 
 from dbojax import data
 from dbojax._applications.sources.bench import command as sources_command
-from dbojax._helpers import _check
+from dbojax._helpers import _check, _progress
 from dbojax.bench import _names, _systems, presets, report, running
 from dbojax.bench.engine.compilation_cache import cache_compilations
 from dbojax.bench.experiment import Experiment, options
@@ -32,7 +32,7 @@ DESCRIPTION = (
 )
 # These flags keep the default benchmark; any other describes a single experiment.
 _BUDGET = {"steps", "evaluations", "seeds", "tune", "controls", "jobs", "search"}
-_BUDGET |= {"seed_offset", "budget"}
+_BUDGET |= {"seed_offset", "budget", "shard_nodes"}
 _LISTS = {
     "sweep": "compare at each value of an option or a keyword, e.g. graph=ring,torus",
     "grid": "tune a keyword over these values, e.g. lower_step=0.1,0.3",
@@ -136,7 +136,8 @@ def _print_costs(experiments: Sequence[Experiment]) -> None:
     print("Timing the first steps of each method:", flush=True)
     total = 0.0
     for experiment in experiments:
-        runs, seconds = running.cost_of(experiment)
+        with _progress.status(f"Timing {experiment.title}"):
+            runs, seconds = running.cost_of(experiment)
         total += seconds
         cost = f"about {runs} runs, {formats.duration(seconds)}"
         print(f"  {experiment.title} and its baseline: {cost}", flush=True)
@@ -160,7 +161,8 @@ def main(flags: argparse.Namespace) -> int:
         return sources_command.main(flags)
     if flags.executor == "ray":
         spare_accelerators(for_good=True)
-    experiments = experiments_of(flags)
+    with _progress.status("Reading the data", flags.systems):
+        experiments = experiments_of(flags)
     left_out = _systems.left_out(experiments) if flags.systems else []
     for sentence in left_out:
         print(formats.paragraph(sentence), flush=True)

@@ -30,7 +30,15 @@ from dbojax.solver import _truth
 
 # Fields that choose runs, or that a row's name and its traced program cover.
 _CHOOSING = "title", "methods", "compressor", "seeds", "controls", "goal", "keywords"
-_CHOOSING += "tune", "search", "grid", "step_sizes", "jobs", "seed_offset"
+_CHOOSING += (
+    "tune",
+    "search",
+    "grid",
+    "step_sizes",
+    "jobs",
+    "shard_nodes",
+    "seed_offset",
+)
 # A task's own tuning score with such a word is a loss, whatever its last word is.
 _NEGATED = re.compile("(^|_)(neg|negative|minus|inverse|loss|error)_")
 

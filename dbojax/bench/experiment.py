@@ -92,6 +92,13 @@ class Experiment:
     scored on the held-out samples of all nodes, for which the bytes count one number
     per node, both ways. Nodes with unequal models would have to share those samples.
 
+    **Devices.** By default, each device computes whole runs, and a step has no
+    collective. The nodes are sharded over a mesh instead if x and y of all nodes
+    together have at least 2²² entries, unless the ``seeds``, or ``jobs`` if it is
+    given, would use more devices. ``shard_nodes="always"`` or ``"never"`` overrides
+    this rule. A mesh has the largest number of devices that divides ``nodes``. Runs on
+    an ``executor`` have none.
+
     **Budgets.** A method that sends nothing takes ``steps``. A ``budget`` below one
     step is refused, as is one whose cost is not known in advance: the oracle calls of
     ``personal``, the bytes of ``one_bit_adam``, or a step whose cost depends on the
@@ -188,6 +195,13 @@ class Experiment:
     )
     precision: str | None = _option(None, ("float32", "float64"), "(default: JAX's)")
     jobs: int | None = _option(None, int, "runs at once; by default as many as fit")
+    shard_nodes: str | None = _option(
+        None,
+        ("always", "never"),
+        "whether the nodes of a run are spread over a mesh of devices (default: if x "
+        "and y of all nodes have at least 2^22 entries, unless the runs would use "
+        "more devices)",
+    )
     tune: int | str | None = _option(
         None, _tries, "tuning runs of each method; auto: as many as the search needs"
     )

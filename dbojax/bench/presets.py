@@ -178,6 +178,6 @@ def stored(experiment: Experiment, names: Sequence[str]) -> Experiment | None:
 
 def _problem(experiment: Experiment) -> dict[str, object]:
     free = "title", "methods", "steps", "evaluations", "seeds", "tune", "step_sizes"
-    free += "controls", "goal", "jobs", "seed_offset", "budget"
+    free += "controls", "goal", "jobs", "shard_nodes", "seed_offset", "budget"
     fields = {"graph": "ring", "model": "mlp"} | experiment.as_dict()
     return {name: value for name, value in fields.items() if name not in free}

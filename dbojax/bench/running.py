@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import multiprocessing
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -53,7 +54,7 @@ def run(
     too:
 
     - with ``jobs=1``, several devices, an accelerator or ``jax.disable_jit()``.
-      ``jobs=1`` gives all devices to the nodes of one run;
+      :class:`Experiment` says when the nodes of a run are sharded over the devices;
     - without ``jobs``, for one run, or for at most two rows with 2000 steps in all;
     - for a row that cannot be pickled, which a message names.
 
@@ -64,6 +65,10 @@ def run(
     shared disk, an interrupted run starts again from step 0. On Ray, each run gets a
     GPU or TPU in a new process, so set ``JAX_COMPILATION_CACHE_DIR`` on the hosts. If
     your script runs on one of them, start it with ``JAX_PLATFORMS=cpu``.
+
+    **Seconds** are those of the steps, without compilation, evaluations, and the first
+    call of each program, in which an accelerator loads kernels and connects devices.
+    That call counts only for a method or a task that prints or calls Python.
 
     **Seconds on a link** are the sum of the simulation's seconds, the time of all bytes
     on that link, and a round trip for each round. With ``each``, the computation is
@@ -77,8 +82,8 @@ def run(
             Runs that call back into Python are not stored. A file that you edited
             moves to ``earlier/`` before it is written again.
         resume: use the finished runs in ``out``. False discards them first.
-        progress: show what was read from files, the progress and the time left. By
-            default, only a notebook shows them.
+        progress: show what was read from files, the present phase, the progress and the
+            time left. By default, only a notebook shows them.
         executor: computes the runs, e.g. Dask's ``client.get_executor()``. ``"ray"`` is
             the cluster that this process has joined, or that of ``RAY_ADDRESS``. By
             default each CPU core of this host gets a worker process.
@@ -133,10 +138,12 @@ def compare(
     if executor == "ray":
         spare_accelerators()
     tables, printed = [], {""}
-    for experiment in experiments:
-        if len(tables) == 1 and executor is None:
-            _start_workers(tables[0])
-        tables.append(list(jobs_of(experiment, executor is None)))
+    status = functools.partial(_progress.status, shown=progress)
+    for number, experiment in enumerate(experiments, 1):
+        with status(f"Preparing experiment {number} of {len(experiments)}"):
+            if len(tables) == 1 and executor is None:
+                _start_workers(tables[0])
+            tables.append(list(jobs_of(experiment, executor is None)))
         for text in (job.trainers.problems.report for job in tables[-1]):
             if progress and text not in printed:
                 print(text, end="\n\n", flush=True)
@@ -148,27 +155,29 @@ def compare(
     is_tuned = any(plan.is_tuned for job in jobs for plan in job.plans.values())
     names = report.names(any(each.sweep for each in experiments), is_tuned)
     with contextlib.ExitStack() as stack:
-        dispatcher = Dispatcher(_workers(jobs, executor, stack))
-        engine = Engine(rows, store, stack.enter_context(dispatcher))
-        engine.check()
+        with status("Checking the methods"):
+            dispatcher = Dispatcher(_workers(jobs, executor, stack))
+            engine = Engine(rows, store, stack.enter_context(dispatcher))
+            engine.check()
         claimed = stack.enter_context(directory.claimed(path, names))
         for experiment in () if resume else experiments:
             discard(experiment, store)
+        bar = _progress.bar(sum(row.expected for row in rows), progress)
         # The workers stop first, so that none writes after the lock is gone.
-        with _progress.bar(sum(r.expected for r in rows), progress) as bar, dispatcher:
+        with _progress.ticking(bar), dispatcher:
             engine.execute(bar)
-        groups = [[job.comparison(with_reference) for job in table] for table in tables]
-        results = Results(
-            [
-                on_link(each, network, job.busiest_share)
-                for each, job in zip(_titled(experiments, groups), jobs, strict=True)
-            ],
-            merged(each for job in jobs for each in job.environments),
-            engine.computed,
-            engine.reused,
-        )
+        with status("Computing the tables" + " and simple baselines" * with_reference):
+            groups = [[job.comparison(with_reference) for job in own] for own in tables]
+            titled = zip(_titled(experiments, groups), jobs, strict=True)
+            results = Results(
+                [on_link(each, network, job.busiest_share) for each, job in titled],
+                merged(each for job in jobs for each in job.environments),
+                engine.computed,
+                engine.reused,
+            )
         if claimed is not None:
-            report.write(results, claimed)
+            with status("Writing the report"):
+                report.write(results, claimed)
     return results
 
 

@@ -15,7 +15,7 @@ from dbojax.bench.experiment import Experiment, options
 
 # These options change what is compared or shown, and not the setting of a comparison.
 _FIXED = "title", "methods", "seeds", "controls", "goal", "search", "jobs", "ignore"
-_FIXED += ("true_scores",)
+_FIXED += "true_scores", "shard_nodes"
 
 
 def expanded(experiment: Experiment) -> Iterator[tuple[dict[str, Any], Experiment]]:

@@ -1,5 +1,6 @@
 """Runs at once: in batches, on several devices, and on an executor."""
 
+import argparse
 import collections
 import dataclasses
 import gc
@@ -14,7 +15,9 @@ import pytest
 
 import dbojax as dbo
 from dbojax import bench
-from dbojax.bench.engine import executables, layout, parcels, stacking
+from dbojax._tracing import jaxprs
+from dbojax.bench import command, comparing, presets
+from dbojax.bench.engine import executables, layout, parcels, stacking, training
 from dbojax.bench.engine.training import Trainer
 from dbojax.bench.registry import problems
 from dbojax.bench.registry.trainers import Trainers
@@ -79,25 +82,100 @@ def compilations():
 
 
 @pytest.mark.parametrize(
-    ("backend", "devices", "n", "jobs", "seeds", "wanted"),
+    ("backend", "devices", "n", "jobs", "seeds", "size", "option", "wanted"),
     [
-        ("cpu", 1, 10, None, 3, (4, 1, 0)),
-        ("cpu", 1, 10, 1, 3, (1, 1, 0)),
-        ("cpu", 1, 10, 13, 3, (4, 3, 0)),
-        ("cpu", 8, 4, None, 9, (1, 1, 4)),
-        ("gpu", 1, 10, None, 3, (1, 64, 0)),
-        ("gpu", 8, 8, None, 20, (1, 64, 8)),
-        ("gpu", 8, 4, None, 3, (1, 64, 4)),
-        ("tpu", 8, 4, None, 8, (1, 64, 0)),
-        ("tpu", 8, 4, 1, 8, (1, 1, 4)),
+        ("cpu", 1, 10, None, 3, 2**20, None, (4, 1, 0)),
+        ("cpu", 1, 10, 1, 3, 640, "always", (1, 1, 0)),
+        ("cpu", 1, 10, 13, 3, 640, None, (4, 3, 0)),
+        ("cpu", 8, 4, None, 9, 2**20, None, (1, 1, 4)),
+        ("cpu", 8, 4, None, 9, 640, None, (1, 1, 0)),
+        ("gpu", 1, 10, None, 3, 2**20, "always", (1, 64, 0)),
+        ("gpu", 8, 8, None, 20, 2**19, None, (1, 64, 8)),
+        ("gpu", 8, 4, None, 3, 2**20, None, (1, 64, 4)),
+        ("gpu", 8, 4, None, 3, 2**20 - 1, None, (1, 64, 0)),
+        ("gpu", 8, 4, None, 3, 2**20, "never", (1, 64, 0)),
+        ("gpu", 8, 10, 1, 3, 640, None, (1, 1, 0)),
+        ("gpu", 8, 10, None, 8, 640, "always", (1, 64, 5)),
+        ("tpu", 8, 4, None, 8, 2**20, None, (1, 64, 0)),
+        ("tpu", 8, 4, 1, 8, 2**20, None, (1, 1, 4)),
     ],
 )
 def test_cores_and_devices_go_to_the_nodes_or_to_the_runs(
-    monkeypatch, backend, devices, n, jobs, seeds, wanted
+    monkeypatch, backend, devices, n, jobs, seeds, size, option, wanted
 ):
     machine(monkeypatch, backend, devices, cores=4)
-    found = layout.layout_of(n, seeds, jobs)
+    found = layout.layout_of(n, seeds, jobs, size, option)
     assert (*found[:2], found.mesh.size if found.mesh else 0) == wanted
+
+
+@pytest.mark.slow
+def test_on_eight_gpus_only_large_nodes_or_the_option_get_a_mesh(monkeypatch):
+    machine(monkeypatch, "gpu", devices=8)
+
+    def collectives(table):
+        step = table[table.entries[0]].parts(table.run(0, {})).step.program.jaxpr
+        names = {each.primitive.name for each in jaxprs.equations(step)}
+        return {name for name in names if re.match("ppermute|psum|all_|pm..$", name)}
+
+    flags = argparse.ArgumentParser()
+    command.add_arguments(flags)
+    asked = command.experiments_of(flags.parse_args(["--shard-nodes", "always"]))
+    tables = list(map(Trainers, bench.SYSTEMS[:2]))
+    assert [table.problems.mesh for table in tables] == [None, None]
+    assert not collectives(tables[1])
+    assert collectives(Trainers(asked[1]))
+    assert presets.stored(asked[1], ["c_soba"])
+    assert comparing.groups_of(asked[1]) == comparing.groups_of(bench.SYSTEMS[1])
+
+    task = tables[1].problems.instance(0).task
+    entries = 10 * sum(a.size for a in jax.tree.leaves((task.x0, task.y0)))
+    for large, devices in (entries, 5), (entries + 1, 1):
+        monkeypatch.setattr(layout, "_LARGE", large)
+        batch = problems.Problems(bench.SYSTEMS[1]).instance(0).task.batch
+        assert {len(a.sharding.device_set) for a in jax.tree.leaves(batch)} == {devices}
+
+
+@pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_seconds_leave_out_the_first_call_of_a_program(monkeypatch, devices):
+    machine(monkeypatch, devices=devices)
+    monkeypatch.setattr(executables, "_known", {})
+    clock, steps, bound = np.zeros(2), collections.Counter(), stacking.Call.bound
+
+    def timed(call):
+        def f(*arguments):
+            """A step or a batch takes a second, and a program's first 1000 more."""
+            count = int(arguments[-1] - arguments[-2]) if arguments[1:] else 0
+            clock[:] += count + 1000 * (count and not steps[call.jitted.__name__])
+            steps[call.jitted.__name__] += count
+            return bound(call)(*arguments)
+
+        return f
+
+    monkeypatch.setattr(stacking.Call, "bound", timed)
+    monkeypatch.setattr(training, "_clocks", clock.copy)
+    trainer, runs = compressed(task=on_nodes(2), batch_size=3, shard_nodes="always")
+    wanted = [20, 40] if devices == 1 else [10, 20]  # a mesh draws no batches ahead
+    for run in runs[:2]:
+        [trained] = trainer.train([run])
+        assert trained.curve["seconds"] == trained.cpu_seconds == wanted
+    assert steps["chunk"] == 1 + 2 * 20
+
+
+def test_a_step_that_calls_python_is_not_repeated(monkeypatch):
+    machine(monkeypatch)
+    calls = []
+
+    def counting(setting):
+        def step(key, state, batch):
+            jax.debug.callback(lambda: calls.append(1))
+            return state, {"traffic": dbo.Traffic()}
+
+        return dbo.Algorithm(collections.namedtuple("State", "x y"), step)
+
+    table = Trainers(toys.experiment(methods=[counting]))
+    table[table.entries[0]].train([table.run(0, {})])
+    jax.effects_barrier()
+    assert len(calls) == 20
 
 
 def test_a_containers_limit_bounds_the_workers(tmp_path):
@@ -184,7 +262,8 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
 ):
     machine(monkeypatch, devices=devices)
     task = on_nodes(n)
-    trainer, runs = compressed(task=task, batch_size=batch_size, jobs=3, steps=19)
+    options = {"jobs": 3, "steps": 19, "shard_nodes": "always"}
+    trainer, runs = compressed(task=task, batch_size=batch_size, **options)
     steps = []
     together = curves(trainer, runs, steps.append)
     assert [curve["step"] for curve in together] == [[10, 19], [10, 19], [10]]

@@ -49,7 +49,7 @@ def test_a_method_is_traced_or_refused_with_its_reason(name, batch_size):
 def test_a_method_learns_by_its_name_on_minibatches(task, model, name, sizes):
     experiment = bench.Experiment(
         task=task, model=model, methods=[name], step_sizes={name: sizes}, steps=60,
-        batch_size=32, evaluations=1, seeds=1, jobs=1, controls="none",
+        batch_size=32, evaluations=1, seeds=1, controls="none", shard_nodes="always",
     )  # fmt: skip
     [outcome] = bench.run(experiment).comparisons[0].outcomes
     assert outcome.mean("test_accuracy") > 0.7

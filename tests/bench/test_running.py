@@ -301,7 +301,7 @@ def test_a_row_on_eight_devices_is_a_plain_run_on_one():
     sizes = {"d_soba+sign": (5.0, 0.2), "frozen d_soba+sign": (0.0, 1e300)}
     experiment = Experiment(
         methods=["d_soba+sign"], nodes=8, partition="iid", batch_size=16, steps=12,
-        evaluations=2, seeds=2, step_sizes=sizes,
+        evaluations=2, seeds=2, step_sizes=sizes, shard_nodes="always",
     )  # fmt: skip
     results = bench.run(experiment)
     assert results.environment["devices"].startswith("8 of 8")

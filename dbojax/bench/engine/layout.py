@@ -15,6 +15,9 @@ from jax.sharding import Mesh
 from dbojax.nodes import placing
 
 _WIDEST = 64  # runs in one batch of an accelerator, unless `jobs` is given
+# Entries of x and y at all nodes, from which a mesh is the default. A GPU passes over
+# so many in about the latency of one collective, of which a step has tens or hundreds.
+_LARGE = 2**22
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 _WORKER_BYTES = 2**30  # of a process that has compiled some methods
 # Descriptors in the caller: of a worker, and for starting one and writing results.
@@ -42,15 +45,23 @@ class Layout(NamedTuple):
         return self.processes * self.width
 
 
-def layout_of(n: int, seeds: int, jobs: int | None) -> Layout:
-    """Divide the devices among ``n`` nodes or among the runs, whichever uses more."""
+def layout_of(
+    n: int, seeds: int, jobs: int | None, size: int, wanted: str | None
+) -> Layout:
+    """Divide the devices among ``n`` nodes or among the runs.
+
+    ``size`` counts the entries of one node's x and y. ``wanted`` is the option
+    ``shard_nodes``. By default, large nodes get a mesh, unless runs use more devices.
+    """
     if jax.default_backend() == "cpu":
         if jax.device_count() == 1:
             processes = min(jobs or cores(), cores())
             return Layout(processes, (jobs or processes) // processes)
         jobs = jobs or 1  # virtual devices share the cores already
     mesh, busy = placing.largest_mesh(n), min(jobs or seeds, jax.device_count())
-    return Layout(1, jobs or _WIDEST, mesh if mesh.size >= max(2, busy) else None)
+    pays = n * size >= _LARGE and mesh.size >= busy
+    is_used = mesh.size > 1 and (wanted == "always" if wanted else pays)
+    return Layout(1, jobs or _WIDEST, mesh if is_used else None)
 
 
 def cores(cgroup: Path = _CGROUPS) -> int:

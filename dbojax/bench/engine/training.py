@@ -35,6 +35,8 @@ from dbojax.solver import _truth
 # share that one; with small batches, a sampler is a third of the compilation.
 _AHEAD = 2**23
 
+_warm: weakref.WeakSet[jax.stages.Compiled] = weakref.WeakSet()  # loops that have run
+
 
 class _Parts(NamedTuple):
     """The traced functions of a run."""
@@ -314,6 +316,18 @@ class Trainer(Shared):
         halves = runs[:half], runs[half:]
         return [one for each in halves for one in self.train(each, advance, place)]
 
+    def _warm_up(self, calls: _Calls, run: Run) -> None:
+        """Call a new loop on a spare state, so that ``seconds`` leaves that call out.
+
+        In it, an accelerator loads its kernels and connects the devices. A run that
+        prints or calls Python gets no such step, which would have side effects.
+        """
+        is_pure = all(p.digest and not p.program.jaxpr.effects for p in self.parts(run))
+        if is_pure and (loop := calls.chunk.compiled()) not in _warm:
+            (start, draw, chunk, _), span = _bound(calls), (np.int32(0), np.int32(1))
+            jax.block_until_ready(chunk(start(), draw(*span), *span))
+            _warm.add(loop)
+
     def _train(
         self, runs: Sequence[Run], advance: Callable[[int], Any], directory: Path | None
     ) -> list[Trained]:
@@ -322,6 +336,7 @@ class Trainer(Shared):
         stack, costs = calls.chunk.stack, self.parts(runs[0]).step.results[1]
         uncounted = dict.fromkeys(self.program(runs[0]).uncounted, np.nan)
         length, every = self.steps(runs[0]), self._every(runs[0])
+        self._warm_up(calls, runs[0])
         state = jax.block_until_ready(start())
         saves, size = checkpoints.Checkpoints(directory), checkpoints.FIRST_SLICE
         notes = [[] for _ in runs], np.zeros((len(runs), 2)), np.zeros(2), []

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from dbojax import data, models, nodes
 from dbojax._helpers import _check
@@ -131,6 +132,7 @@ def source_of(experiment: Experiment) -> tuple[Any, ...]:
         "partition",
         "precision",
         "jobs",
+        "shard_nodes",
         "seeds",
     )
     values = [getattr(experiment, name) for name in names]
@@ -210,13 +212,17 @@ class Problems:
         self._references: dict[int, tuple[float, bool]] = {}
         self._baselines: dict[int, float] = {}
         self._objectives = weakref.WeakValueDictionary[Any, Objectives]()
-        n = self.instance(0).task.n
-        self._has_constant = self._predicts_labels(self.instance(0).task)
+        self._entries = 0  # of one node's x and y; the first task shows them
+        mesh, task = self.mesh, self.instance(0).task
+        n, self._entries = task.n, optax.tree.size((task.x0, task.y0))
+        self._has_constant = self._predicts_labels(task)
         _check.that(
             n == self.nodes or e.nodes == NODES,
             f"The task {self.recipe.name} has {n} nodes, and `nodes` is {e.nodes}.",
         )
         self.nodes = n
+        if self.recipe.takes_data and self.mesh != mesh:
+            self.release()  # its data are not on the mesh
 
     @property
     def layout(self) -> layout.Layout:
@@ -224,7 +230,9 @@ class Problems:
         e = self._experiment
         if not self.on_devices:
             return layout.Layout()
-        return layout.layout_of(self.nodes, e.seeds, e.jobs)
+        return layout.layout_of(
+            self.nodes, e.seeds, e.jobs, self._entries, e.shard_nodes
+        )
 
     @property
     def mesh(self) -> jax.sharding.Mesh | None:
