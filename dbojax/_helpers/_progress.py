@@ -89,7 +89,8 @@ def own_bar(
     options |= {"initial": initial, "unit": unit, "leave": leave}
     if sys.stderr.isatty() or "ipykernel" in sys.modules:
         return auto.tqdm(total=total, **options)
-    return _Lines(total=total, mininterval=30, **{"bar_format": _LINE} | options)
+    options.setdefault("bar_format", _LINE)
+    return _Lines(total=total, mininterval=30, **options)
 
 
 class _Lines(tqdm.tqdm):
