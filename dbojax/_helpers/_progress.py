@@ -44,8 +44,8 @@ def bar(
 
 def status(text: str, shown: bool = True) -> contextlib.AbstractContextManager:
     """Return a context that shows what is being done, and for how long."""
-    line = {"desc": for_terminal(text), "bar_format": "{desc} [{elapsed}] "}
-    return ticking(bar(0, shown, leave=False, **line))
+    desc, line = for_terminal(text), "{desc} [{elapsed}] "
+    return ticking(bar(0, shown, leave=False, desc=desc, bar_format=line))
 
 
 @contextlib.contextmanager
