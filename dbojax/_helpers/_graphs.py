@@ -73,7 +73,7 @@ def connected(matrix: Csr) -> bool:
 
 
 def check_connected(matrix: Csr, fault: str) -> None:
-    """Refuse a graph that is not strongly connected, and name the nodes cut off."""
+    """Check that a graph is strongly connected; the error names the nodes cut off."""
     count, parts = scipy.sparse.csgraph.connected_components(matrix, True, "strong")
     apart = np.flatnonzero(parts != np.bincount(parts).argmax())
     rows = ", ".join(map(str, apart[:8])) + ", ..." * (len(apart) > 8)

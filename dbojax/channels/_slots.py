@@ -16,7 +16,7 @@ from dbojax.channels.gossip import _LinkCopies
 
 
 def check_links(state: State, tables: Sequence[np.ndarray]) -> None:
-    """Refuse copies by slot that equal their originals on none of these graphs."""
+    """Check that the copies by slot equal their originals on one of these graphs."""
 
     def has_slots(part: Tree) -> bool:
         return isinstance(part, mixing.Public | _LinkCopies)

@@ -165,7 +165,7 @@ class Steps:
 @jax.jit
 def _rows_agree(leaves: list[jax.Array]) -> jax.Array:
     """Return whether each leaf has equal rows; only this answer leaves the device."""
-    return jnp.array([(a == a[:1]).all() for a in leaves]).all()
+    return jnp.array([(a.min(0) == a.max(0)).all() for a in leaves]).all()
 
 
 def take_step(step, sampler, t, key: jax.Array, state: State, batch: Tree):

@@ -178,7 +178,7 @@ class _Method:
 
     @property
     def _has_noisy_tracker(self) -> bool:
-        """Whether a rotation adds noise to entries of x that have no direction."""
+        """True if a rotation adds noise to entries of x that have no direction."""
         return bool(self.rotated and not self.plan.optimizer)
 
     @property
