@@ -121,7 +121,11 @@ def ef_soba_plus(
             These directions ignore a ``stop_gradient`` of y in g, and are then wrong.
         penalty: lambda of these directions. By default it is half of the ratio of f's
             and g's smoothness in y, for which the first step takes six more gradients.
-            A larger one has less bias and more noise.
+            The metrics do not count these. With ``participants``, the workers measure
+            again until both means are positive. With ``local_steps``, each uses its
+            own ratio until the first exchange. A larger penalty has less bias and
+            more noise. Because of the bias, :func:`dbojax.minimize` may report that
+            x is not quite a minimum.
         local_steps: K, the number of steps that each worker takes alone before an
             exchange; try 10 on a slow link. A step of the method is then one exchange,
             and ``steps`` counts these. Control variates remove the drift of the
@@ -206,17 +210,33 @@ def c2dfb_plus(
     simulation never loses these. The smoothness is the largest of any node, so a node
     with very few examples slows y and z everywhere.
 
+    Momentum amplifies any delay of a message, which changes the update of x:
+
+    - Its consensus step is at most 0.6, like that of y and z.
+    - Its default messages are rotated, so that small entries do not wait. That takes
+      four more bytes in each. With ``upper_step``, the tracker of x is not rotated,
+      and gets half of the momentum instead.
+    - Rotation adds noise to entries without a gradient, which Adam would turn into
+      full steps. Where its direction is exactly zero, a node therefore uses a
+      denominator that all nodes share, and the steps cancel in the nodes' mean. A
+      leaf that no node uses does not move. An unused entry on a bound can still be
+      pushed inward by a few percent; ``compressor=None`` avoids that.
+
     Args:
         problem: objectives of one node, with y in float32 or float64.
         steps: number of steps of the run. x does not move after them.
         graph: adjacency matrix of the nodes, e.g. ``dbo.topology.ring(10)``, which gets
             Metropolis weights. For other weights, and for directed, time-varying or
             lossy graphs, pass a ``dbo.mixing.Mix``.
+            A directed graph must not lose messages, and needs ``compressor=None``
+            if it changes. Its weights must be doubly stochastic, which those of
+            ``dbo.topology.uniform`` are only if all in- and out-degrees are equal.
         compressor: a contraction for all messages, or None; by default that of
             :func:`ef_soba_plus`. The consensus steps follow from the
             weights and from its measured contraction. Sparse messages and directed
             graphs lower all step sizes, so take more steps. On a directed graph, all
-            default messages are rotated, so their noise also moves unused entries.
+            default messages are rotated, because gossip would diverge otherwise.
+            Their noise then also moves unused entries.
         reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`.
         inner_steps: number of rounds of y and z per step. With ``lower_step``, the
             default is 1.
@@ -239,10 +259,14 @@ def c2dfb_plus(
             :func:`~dbojax.channels.choco`, for no further message. The default is
             ``"auto"``, which acts on fixed, undirected graphs with a spectral gap below
             0.095, and takes less in runs of under 300 steps. With ``lower_step`` or a
-            compressor of your own, the default is 0.
+            compressor of your own, the default is 0: unrotated messages, top-k and
+            signs delay some entries, and tolerate a momentum of only about 0.3.
             ``local_steps`` take no momentum. With momentum, the state also holds
             velocities, and x's default messages are rotated. A state without
-            velocities continues without momentum.
+            velocities continues without momentum. To load one with orbax or flax,
+            build the template with ``momentum=0``, or use :func:`dbojax.migrate`.
+            Restoring a checkpoint into such a template drops its velocities, which
+            changes only the speed of convergence.
 
     Returns:
         An algorithm whose metrics have ``progress``. Without ``lower_step``, it takes

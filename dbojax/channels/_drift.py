@@ -2,7 +2,7 @@
 
 A node takes local steps along its directions minus a correction c. It sends only its
 move. The norms of the move and of the directions turn that into a direction again, so
-any optimizer may take the steps. docs/explanation/local_steps.md has the equations.
+any optimizer may take the steps. docs/local_steps.md has the equations.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ GRAPH_GAIN = 0.75  # the largest such weight on a graph
 OUTFLOW = 2 / 3
 # The error of a message moves the values and the corrections, whose changes cause the
 # next errors. That loop must shrink them even where no curvature damps it. So copies
-# keep only this share of a compressed message, as those of DIANA and LEAD do.
+# keep only this share of a compressed message, as those of DIANA and LEAD do. In a
+# linear model of a ring with the default compressor, the loop then multiplies the
+# variance by 0.7, and with the whole message by 1.2.
 KEPT = 0.7
 CONTRACTION = 0.75  # a smaller one lowers the consensus step in proportion
 _SLOWEST = 0.1  # gain times contraction; twice as much lets the noise of signs grow

@@ -1,7 +1,7 @@
 """Rescaled sub-models, whose hidden units stand for all units of their layers.
 
 Otherwise each sub-model learns the whole target, and the server's model adds them up.
-docs/explanation/rabo.md has the equations.
+`factors` and `default_rule` state the rules, and docs/rabo.md has the advice.
 """
 
 from __future__ import annotations
@@ -115,7 +115,18 @@ def default_rule(
     capacities: Sequence[float] | np.ndarray,
     aligned: bool = True,
 ) -> rules.Rule | None:
-    """Return the rule that selects the units, or None if nothing is rescaled."""
+    """Return the rule that selects the units, or None if nothing is rescaled.
+
+    In round q, a client of capacity β holds k of the n units of group number l:
+
+    - The groups of inner kernels have m = ⌈1 / β⌉ fixed windows. In all of them, the
+      client starts at unit ⌊((q + p) mod m) n / m⌋, where p counts the earlier clients
+      with the same m. That leaves m sub-networks to train, where independent windows
+      in L layers would give m to the power of L.
+    - In any other group, it starts at unit k (q + p + e) mod n, where p counts the
+      earlier clients with the same k. The offset e = 37 l ⌊q / ⌈n / k⌉⌋ mod 101 lets
+      all windows of two groups meet.
+    """
     if not (hidden := hidden_groups(labels, rescale)):
         return None
     capacities = np.asarray(capacities)
@@ -125,7 +136,23 @@ def default_rule(
 
 
 def factors(fleet: Fleet, level: Level, rescale: Tree, aligned: bool = True) -> Factors:
-    """Return the factors of the clients of one capacity; z has those of y."""
+    """Return the factors of the clients of one capacity; z has those of y.
+
+    A group is *hidden* if its units are the outputs of one kernel and the inputs of
+    another. A client holds the share h of them. An *inner* kernel has hidden inputs and
+    hidden outputs. A network's only such kernel does not count as inner if no capacity
+    is below 1/2, and without ``aligned`` none does.
+
+    1. The objectives get each kernel divided by the h of its hidden inputs, so each sum
+       of the whole network is the mean of the sums over its windows. That multiplies
+       the variance of the activations by 1 / h in every layer, so an inner kernel is
+       divided by √h instead.
+    2. The directions are those of the undivided weights. Each leaf's are multiplied by
+       the h of its hidden axes; for an inner kernel, only its outputs count.
+    3. All directions are multiplied by min(1, β / u)², for the client's capacity β and
+       the upper median u of all capacities, but at most 1/4. So the noise of a tiny
+       client counts less, and so do its data.
+    """
     layout = fleet.layout
     labels = layout.x, layout.y
     cut = hidden_groups(labels, rescale) & level.kept.keys()

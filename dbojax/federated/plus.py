@@ -43,6 +43,8 @@ def rafbo_plus(
       (inputs, outputs). With labels of your own, state the order by ``rescale="io"`` or
       ``"oi"``; see :func:`~dbojax.federated.rounds.federated`. ``rescale=False`` gives
       the sub-models of :func:`rafbo`, and is the default with a ``rule`` or ``keep``.
+      If kernels of x and y have the same labels, the default warns and does not
+      rescale.
     - z takes 0.3 times the step of y. It is clipped only at the server, so with the
       full step it overshoots within a round, and x jumps. With
       ``estimator="perturbed"``, z is a second lower solution, and keeps the step of y.

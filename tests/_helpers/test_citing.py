@@ -7,7 +7,7 @@ import pytest
 
 import dbojax as dbo
 
-PAGES = Path(__file__).parents[2] / "docs" / "explanation"
+PAGES = Path(__file__).parents[2] / "docs"
 A, F = dbo.algorithms, dbo.federated
 SYSTEMS = {
     "c2dfb": [A.c2dfb],

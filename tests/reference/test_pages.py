@@ -19,7 +19,7 @@ from tests.reference import federated, pages, plus
 pytestmark = pytest.mark.slow
 
 A, H, N = dbo.algorithms, dbo.hypergradients, 4
-PAGES = Path(__file__).parents[2] / "docs" / "explanation"
+PAGES = Path(__file__).parents[2] / "docs"
 SIZES = {"upper_step": 0.05, "lower_step": 0.1}
 X, Y = np.linspace(0.5, 1, 6), np.linspace(-1, 1, 5)
 

@@ -157,7 +157,7 @@ def on_graph(
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _Method:
-    """C²DFB+, with the four parts of a step in the order of the manual."""
+    """C²DFB+, with the four parts of a step in the order of docs/c2dfb.md."""
 
     plan: upper.Plan
     rule: Rule
