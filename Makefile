@@ -44,7 +44,6 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.memory --save
-	$(RUN) benchmarks.demo --save
 	$(RUN) benchmarks.performance.network.wire results/link
 	$(RUN) benchmarks.performance.network.controls results/link
 	$(RUN) benchmarks.performance.network.race results/link
@@ -54,16 +53,12 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.suite --sets digits fashion letter clinc satellite diamonds --save
 	$(RUN) benchmarks.below_one_bit --save
 	$(RUN) benchmarks.deployment --save
-	$(RUN) benchmarks.switch --save
 	$(RUN) benchmarks.gallery.mri --save
 	$(RUN) benchmarks.gallery.strip
-	$(RUN) benchmarks.tuning
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save
 	$(RUN) benchmarks.problems.local_steps --save
-	$(RUN) benchmarks.problems.draws --save
-	$(RUN) benchmarks.problems.sizes --save
 	$(RUN) benchmarks.topologies --save
 	for task in network weights; do $(RUN) benchmarks.topologies --save --task $$task --methods default \
 		--graphs complete star ring barbell tree || exit 1; done
@@ -71,9 +66,9 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.networks --save
 	$(RUN) benchmarks.networks.small --save
 	$(RUN) benchmarks.problems.generated --save
-	$(RUN) benchmarks.problems.true_scores --save
 	$(RUN) benchmarks.black_box --save
 	$(RUN) benchmarks.performance.pretrained --save
 	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper --long || exit 1; \
-		{ echo; sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \
+		{ echo; echo "Commit $$(git rev-parse --short=8 HEAD)."; echo; \
+		sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \
 		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done

@@ -20,7 +20,7 @@ from dbojax.bench.statistics import spread
 from dbojax.runner.callbacks import Watcher
 from examples import black_box as example
 
-PAGE, FITS = ROOT / "benchmarks" / "results" / "black_box.md", 100
+PAGE, FITS = ROOT / "benchmarks" / "results" / "gallery.md", 100
 
 
 def error(x: np.ndarray, data: dbo.Batch) -> float:
@@ -85,7 +85,7 @@ def main() -> None:
         )
     print(*(lines := [*table(rows), "", f"{header()}."]), sep="\n")
     if flags.save:
-        insert(PAGE, "A solver that is not JAX", lines)
+        insert(PAGE, "The gallery and its baselines", lines, "black box")
 
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 
 python benchmarks/demo.py           # tables, CSV files, figures and a report
 python benchmarks/demo.py --tune    # search the step sizes again, and print the tries
-python benchmarks/demo.py --save    # also write results/demo.md
 """
 
 import sys
@@ -17,7 +16,6 @@ ensure("bench")
 import argparse
 import shutil
 
-from benchmarks.common.report import insert
 from dbojax import cli
 from dbojax.bench import directory, report
 
@@ -27,7 +25,6 @@ def main():
     parser.add_argument("--steps", type=int)
     parser.add_argument("--seeds", type=int)
     parser.add_argument("--tune", action="store_true", help="search the step sizes")
-    parser.add_argument("--save", action="store_true", help="write results/demo.md")
     parser.add_argument("--out", type=Path, default=Path("results/demo"))
     options = parser.parse_args()
     out, tune = options.out, "auto" if options.tune else None
@@ -41,12 +38,6 @@ def main():
     shutil.copy(out / "summary.md", out / "table.md")
     if options.tune:
         print("", (out / "tuning.csv").read_text("utf-8"), sep="\n")
-    if options.save:
-        page = Path(__file__).parent / "results" / "demo.md"
-        text = (out / "summary.md").read_text("utf-8")
-        lines = text.replace("(systems.png)", "(demo.png)").splitlines()
-        insert(page, "The five systems on digits", lines)
-        shutil.copy(out / "systems.png", page.with_suffix(".png"))
 
 
 if __name__ == "__main__":

@@ -3,8 +3,7 @@
     python -m benchmarks.deployment [PART ...] [--save]
 
 All parts take 50 CPU minutes. `processes` needs a network namespace, and so Linux.
-`views` downloads MNIST and Fashion-MNIST. `departures`, `rhythms` and `server` need a
-git clone.
+`views` downloads MNIST and Fashion-MNIST.
 """
 
 import argparse
@@ -23,8 +22,8 @@ import dbojax as dbo
 from benchmarks.common import rows
 from benchmarks.common.clients import counted, packets, size
 from benchmarks.common.processes import as_processes
-from benchmarks.common.report import ROOT, header, insert, table
-from benchmarks.fleets import quality, releases, traffic
+from benchmarks.common.report import ROOT, header, insert, spread, table
+from benchmarks.fleets import quality, server, traffic
 from benchmarks.performance.network import hosts
 
 PAGE = ROOT / "benchmarks" / "results" / "deployment.md"
@@ -125,14 +124,20 @@ def compiled() -> list[dict[str, Any]]:
     ]
 
 
+def accuracies(found: dict[str, list[float]]) -> list[dict[str, Any]]:
+    return [
+        {"scenario": name, "test accuracy": spread(own)} for name, own in found.items()
+    ]
+
+
 PARTS = {
     "clients": clients,
     "participation": traffic.participation,
     "views": quality.views,
     "least_squares": quality.least_squares,
-    "departures": lambda: releases.compared("absences"),
-    "rhythms": lambda: releases.compared("rhythms"),
-    "server": releases.server,
+    "departures": lambda: accuracies(quality.absences()),
+    "rhythms": lambda: accuracies(quality.rhythms()),
+    "server": server.rows,
     "processes": processes,
     "compiled": compiled,
 }

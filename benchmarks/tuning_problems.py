@@ -1,24 +1,20 @@
-"""Small generated problems with an exact F, on which the search meets a full grid.
+"""Small generated problems with an exact F, to check the runs of the benchmark.
 
 All problems have the same shapes, and their kind is data, so a method compiles once.
 """
 
 import functools
-import itertools
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 import dbojax as dbo
-from dbojax.bench import tuning
 from dbojax.bench.registry import components
 from dbojax.solver._truth import LOSS, NORM
 
 KINDS = "exp", "sigmoid", "linear"
 NODES, SIZE, STEPS, EVALUATIONS = 4, 8, 200, 20
-START = {"upper_step": 0.1, "lower_step": 10**-0.5}  # as for any task of a user
-TUNING_SEEDS, SEEDS = range(tuning.SEED, tuning.SEED + 8), range(8)
 _WIDTH = 32  # runs in one call
 
 
@@ -82,17 +78,6 @@ class Generated:
             level(noise, scale=self.lower_scale, units=units, ridge=self.ridge),
         )
 
-    def grid(self):
-        """Return 17 × 13 half decades around the step sizes that the scales suggest."""
-
-        def axis(scale, below, above):
-            middle = round(-2 * np.log10(scale))
-            powers = range(middle - below, middle + above + 1)
-            return [float(f"{10 ** (k / 2):.3g}") for k in powers]
-
-        upper = axis(self.upper_scale * self.unit**2, 8, 8)
-        return list(itertools.product(upper, axis(self.lower_scale, 9, 3)))
-
 
 def _mean(objective, x, y, data):
     return jax.vmap(objective, (None, None, 0))(x, y, data).mean()
@@ -143,16 +128,7 @@ class Runs:
 
     def __init__(self, problem, method):
         self.problem, self.method = problem, method
-        self._curves, self._starts = {}, {}
-
-    def start(self, seed):
-        """Return the scores at x = 0."""
-        if seed not in self._starts:
-            data = self.problem.data(seed)
-            [loss], [norm] = exact(np.zeros((1, SIZE)), data)
-            at_zero = float(_mean(_upper, None, np.zeros(SIZE), data.upper))
-            self._starts[seed] = {"validation_loss": at_zero, LOSS: loss, NORM: norm}
-        return self._starts[seed]
+        self._curves = {}
 
     def curves(self, points, seed):
         """Return the curves of pairs of step sizes; the true scores only at the end."""
@@ -169,37 +145,3 @@ class Runs:
                 names = "validation_loss", LOSS, NORM
                 self._curves[point, seed] = dict(zip(names, columns, strict=True))
         return [self._curves[point, seed] for point in points]
-
-    def best_of_grid(self):
-        """Return the point of the grid with the least mean F on the tuning's seeds."""
-        totals = dict.fromkeys(self.problem.grid(), 0.0)
-        for seed in TUNING_SEEDS:
-            losses = (tuning.loss_of(c, LOSS) for c in self.curves([*totals], seed))
-            totals = {
-                point: total + loss
-                for (point, total), loss in zip(totals.items(), losses, strict=True)
-                if np.isfinite(loss)
-            }
-        return min(totals, key=totals.get)
-
-    def searched(self, score):
-        """Return the step sizes that the search chooses, and its number of runs."""
-        tuner = tuning.Tuner(START)
-        while trials := tuner.ask():
-            for trial, (values, seed) in enumerate(trials):
-                [curve] = self.curves([tuple(values.values())], seed)
-                norm = tuning.loss_of(curve, NORM) if score == NORM else None
-                loss, start = tuning.loss_of(curve, LOSS), self.start(seed)[LOSS]
-                tuner.tell(trial, loss, start, norm)
-        choice = tuner.choice()
-        return tuple(choice.values.values()), len(choice.tries)
-
-    def gain(self, point):
-        """Return the mean decrease of F on the table's seeds; a failed one gains 0."""
-
-        def of_seed(seed):
-            [curve] = self.curves([point], seed)
-            gain = self.start(seed)[LOSS] - curve[LOSS][-1]
-            return gain if gain > 0 and np.isfinite(curve["validation_loss"][-1]) else 0
-
-        return float(np.mean([of_seed(seed) for seed in SEEDS]))

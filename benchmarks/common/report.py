@@ -2,6 +2,7 @@
 
 import os
 import platform
+import subprocess
 import sys
 from pathlib import Path
 
@@ -22,11 +23,28 @@ def command():
     return f"python -m {module.removesuffix('.__main__')}"
 
 
+def revision():
+    """Return the commit of the package, or its version outside a git clone."""
+
+    def git(*arguments):
+        command = ["git", *arguments]
+        return subprocess.check_output(
+            command, cwd=ROOT, stderr=subprocess.DEVNULL, text=True
+        ).strip()
+
+    try:
+        commit = git("rev-parse", "--short=8", "HEAD")
+        changes = git("status", "--porcelain", "--", "dbojax")
+    except (OSError, subprocess.CalledProcessError):
+        return dbo.__version__
+    return f"at commit {commit}" + " with uncommitted changes" * bool(changes)
+
+
 def header():
-    """Versions and device, for the head of a table."""
+    """Commit, versions and device, for the head of a table."""
     device = jax.devices()[0]
     return (
-        f"dbojax {dbo.__version__}, jax {jax.__version__}, optax {optax.__version__}, "
+        f"dbojax {revision()}, jax {jax.__version__}, optax {optax.__version__}, "
         f"Python {platform.python_version()}; {device.device_kind} "
         f"({os.cpu_count()} cores)"
     )

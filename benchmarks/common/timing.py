@@ -57,12 +57,6 @@ class Loop:
         self.carry = jax.block_until_ready(self.compiled(self.carry, self.many))
         return (now() - start) / self.many
 
-    @property
-    def bytes(self):
-        """Memory of the carry and of the temporary arrays."""
-        sizes = self.compiled.memory_analysis()
-        return sizes.argument_size_in_bytes + sizes.temp_size_in_bytes
-
 
 def in_turns(timers, turns):
     """Return the seconds of each timer, ``{label: (turns,)}``."""

@@ -44,16 +44,6 @@ def ring(task: Task, seed: int, rate: float | None = None, **options: Any) -> En
     return _run(method, task, seed)
 
 
-def of_parts(problem: dbo.Problem, of_x: Any, of_y: Any) -> dbo.Algorithm:
-    """Compose a method of public parts, given the optimizers of x and y."""
-    channel = dbo.channels.ef14(
-        dbo.compressors.blockwise(), dbo.compressors.blockwise()
-    )
-    x, y = (dbo.strategies.allreduce(channel, adam) for adam in (of_x, of_y))
-    oracle, phase = dbo.oracles.penalty(problem, 0.5), dbo.algorithms.Phase(x, y, y)
-    return dbo.algorithms.compose(problem, oracle, phase, tie=0.05)
-
-
 def hasty(task: Task, seed: int, rate: float) -> End:
     return server(task, seed, upper_step=optax.adam(task.schedule(rate)))
 

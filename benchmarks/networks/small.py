@@ -3,7 +3,7 @@
     python -m benchmarks.networks.small [--seeds 0 1 2] [--save]
 
 A score is the test accuracy in percent, or 100 R². A seed chooses the rows, the planted
-errors, the start and the batches. A pass takes 15 CPU minutes.
+errors, the start and the batches. A pass takes up to 15 CPU minutes.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from sklearn.datasets import load_digits
 
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
-from benchmarks.networks.methods import RING, SITES, of_parts
+from benchmarks.networks.methods import SITES
 from dbojax.bench.statistics import spread
 
 PAGE = ROOT / "benchmarks" / "results" / "networks.md"
@@ -208,29 +208,19 @@ def _adam(*numbers: float) -> optax.GradientTransformation:
     return optax.adam(schedule)
 
 
-def _method(name: str, task: Task, steps: int) -> tuple[dbo.Algorithm, int]:
+def _method(name: str, task: Task, steps: int) -> dbo.Algorithm:
     factor, adam = jnp.float32(task.factor), _adam(task.rate, steps, task.decays)
     problem = dbo.Problem(lambda x, y, b: factor * _losses(y, b).mean(), task.lower)
-    forms, options = dbo.algorithms, {"lower_step": adam}
-    match name:
-        case "x frozen":
-            return forms.single_level(problem, adam), steps
-        case "composed":
-            return of_parts(problem, _adam(80 / steps, steps, True), adam), steps
-        case "ring":
-            return forms.c2dfb_plus(problem, steps, graph=RING, **options), steps
-        case "local steps":
-            steps, options["local_steps"] = steps // 10, 10
-        case "server, tie=0":
-            options["tie"] = 0
-    return forms.ef_soba_plus(problem, steps, **options), steps
+    if name == "x frozen":
+        return dbo.algorithms.single_level(problem, adam)
+    return dbo.algorithms.ef_soba_plus(problem, steps, lower_step=adam)
 
 
 @functools.cache
-def score(make: Callable, name: str, steps: int, factor: float, seed: int) -> float:
-    """Return the score of the first site's model, with f times a factor."""
+def score(make: Callable, name: str, steps: int, seed: int) -> float:
+    """Return the score of the first site's model."""
     task = make(np.random.default_rng(seed))
-    method, steps = _method(name, task._replace(factor=factor * task.factor), steps)
+    method = _method(name, task, steps)
     state = method.init(*dbo.replicate((task.x, task.y), SITES))
     batches = dbo.data.samplers.minibatches(task.data, BATCH)
     state, _ = dbo.run(method, jax.random.key(seed), state, batches, steps)
@@ -240,8 +230,8 @@ def score(make: Callable, name: str, steps: int, factor: float, seed: int) -> fl
 
 
 def tables(seeds: Sequence[int]) -> list[str]:
-    def cell(tasks: Sequence, name: str, steps: int = STEPS, factor: float = 1) -> str:
-        each = [[score(t, name, steps, factor, s) for s in seeds] for t in tasks]
+    def cell(tasks: Sequence, name: str, steps: int = STEPS) -> str:
+        each = [[score(t, name, steps, s) for s in seeds] for t in tasks]
         return spread(np.mean(each, 0))
 
     def lengths(tasks: Sequence, name: str) -> dict[str, str]:
@@ -253,14 +243,7 @@ def tables(seeds: Sequence[int]) -> list[str]:
         | lengths(tasks, "server")
         for label, tasks in groups.items()
     ]
-    names = "server", "local steps", "ring", "composed", "server, tie=0"
-    long = [{"`deep`": name} | lengths([deep], name) for name in names]
-    scales = [
-        {"`shifted`": name}
-        | {f"f times {c:g}": cell([shifted], name, factor=c) for c in (0.01, 1, 100)}
-        for name in names[:3]
-    ]
-    return [line for rows in (every, long, scales) for line in (*table(rows), "")]
+    return [*table(every), ""]
 
 
 def main() -> None:

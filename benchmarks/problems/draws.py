@@ -1,6 +1,6 @@
 """The status of `dbo.minimize` on random problems with a known optimum, in float32.
 
-    python -m benchmarks.problems.draws [--draws 300] [--first 0] [--save]
+    python -m benchmarks.problems.draws [--draws 300] [--first 0]
 
 Each entry of y*(x) is x, exp(x), x² or x / (1 + x), and f is convex in y, so every
 local minimum is global. The data select the functions: all draws share their programs.
@@ -15,8 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import dbojax as dbo
-from benchmarks.common.report import header, insert, table
-from benchmarks.problems.__main__ import PAGE
+from benchmarks.common.report import header, table
 
 STARTS = "far", "tiny", "on a bound", "stationary", "optimal"
 SOLVERS = {"hessian": True}, {"hessian": False}, {"personal": True}
@@ -117,7 +116,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--draws", type=int, default=300)
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--save", action="store_true", help="write the page")
     flags, outcomes, rows = parser.parse_args(), [], []
     for seed in range(flags.first, flags.first + flags.draws):
         outcomes.append(new := outcome(seed))
@@ -132,9 +130,7 @@ def main() -> None:
             "false failure": sum(o.solved and not o.result.success for o in own),
         }
         rows.append({"start": start} | counts)
-    print(*(lines := [*table(rows), "", f"{header()}."]), sep="\n")
-    if flags.save:
-        insert(PAGE, "", lines, "draws")
+    print(*table(rows), "", f"{header()}.", sep="\n")
 
 
 if __name__ == "__main__":

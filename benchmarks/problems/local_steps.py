@@ -1,8 +1,6 @@
-"""Run the "+" forms with local steps, on non-IID problems and on the collection.
+"""Run the "+" forms with local steps on non-IID problems.
 
-    python -m benchmarks.problems.local_steps [gaps] [collection] [--save]
-
-Both parts together take about 25 CPU minutes.
+python -m benchmarks.problems.local_steps [--save]
 """
 
 import argparse
@@ -13,10 +11,8 @@ import jax
 import numpy as np
 
 import dbojax as dbo
-from benchmarks import problems
 from benchmarks.common.report import ROOT, header, insert, table
 from benchmarks.problems import heterogeneous
-from benchmarks.problems.plus import GROUPS, closed
 
 PAGE = ROOT / "benchmarks" / "results" / "local_steps.md"
 SEEDS, RING = range(3), dbo.topology.ring(heterogeneous.SITES)
@@ -38,7 +34,6 @@ ROWS = (  # form, K, exchanges
     ("EF-SOBA+", None, 100),
     ("EF-SOBA+", None, 1000),
 )
-EXCHANGES = 333  # a third of those of `benchmarks.problems.plus`
 
 
 def ended(
@@ -70,43 +65,10 @@ def jitted(method: dbo.Algorithm) -> dbo.Algorithm:
     return method._replace(step=jax.jit(method.step))
 
 
-def fractions(name: str) -> list[float]:
-    """Return the fraction of the gap that each of three runs closes."""
-    case, referee = problems.load(name), problems.Referee(problems.load(name))
-    options = {"bounds": case.bounds, "local_steps": 10}
-    problem, batches = dbo.Problem(case.upper, case.lower), dbo.Batch(*case.data)
-    method = jitted(dbo.algorithms.ef_soba_plus(problem, EXCHANGES, **options))
-    start = dbo.replicate(jax.tree.map(np.float32, (case.x0, case.y0)), case.nodes)
-    if case.batch_size:
-        batches = dbo.data.samplers.minibatches(batches, case.batch_size)
-    ends = [ended(method, start, batches, EXCHANGES, seed) for seed in SEEDS]
-    found = [closed(referee, end) for end in ends]
-    print(name, *(f"{a:.3f}" for a in found), flush=True)
-    jax.clear_caches()
-    return found
-
-
-def collection() -> list[str]:
-    found = {name: fractions(name) for names in GROUPS.values() for name in names}
-    medians = {name: np.median(runs) for name, runs in found.items()}
-    missed = [f"`{n}` ({100 * a:.0f})" for n, a in medians.items() if a < 0.95]
-    above = sum(a < 0 for runs in found.values() for a in runs)
-    return [
-        f"EF-SOBA+ solves {len(found) - len(missed)} of {len(found)} problems, and "
-        f"{above} of {len(SEEDS) * len(found)} runs end above their start or are not "
-        f"finite. It misses these, with the percent of the gap that it closes: "
-        f"{', '.join(missed) or 'none'}."
-    ]
-
-
-PARTS = {"gaps": gaps, "collection": collection}
-
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("parts", nargs="*", help=f"of {', '.join(PARTS)}")
     parser.add_argument("--save", action="store_true", help="write the page")
     flags = parser.parse_args()
-    for part in flags.parts or PARTS:
-        print("", *(lines := PARTS[part]()), sep="\n")
-        if flags.save:
-            insert(PAGE, "Local steps", [*lines, "", f"{header()}."], part)
+    print("", *(lines := gaps()), sep="\n")
+    if flags.save:
+        insert(PAGE, "Local steps", [*lines, "", f"{header()}."], "gaps")

@@ -1,6 +1,6 @@
 """`dbo.minimize` at realistic sizes: its verdicts, a personal y, and many rows.
 
-    python -m benchmarks.problems.sizes {verdicts,personal,rows} [--save]
+    python -m benchmarks.problems.sizes {verdicts,personal,rows}
 
 Each timed run has a process of its own. Seconds are CPU time, with compilation.
 """
@@ -19,9 +19,8 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks import problems
-from benchmarks.common.report import header, insert, table
+from benchmarks.common.report import header, table
 from benchmarks.problems import peer
-from benchmarks.problems.__main__ import PAGE
 from benchmarks.problems.case import Case, multinomial, penalized
 from benchmarks.problems.referee import flat
 
@@ -105,12 +104,9 @@ def main() -> None:
     parts = {part.__name__: part for part in (verdicts, personal, rows)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=parts)
-    parser.add_argument("--save", action="store_true", help="write the page")
     flags = parser.parse_args()
     lines = [*table(list(parts[flags.part]()), left=2), "", f"{header()}."]
     print(*lines, sep="\n")
-    if flags.save:
-        insert(PAGE, "", lines, flags.part)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Compare `dbo.true_scores` in float32 with the referee, on the collection.
 
-    python -m benchmarks.problems.true_scores [--save]
+    python -m benchmarks.problems.true_scores
 
 The points are the start, and halfway to a solution that `minimize` confirms.
 """
@@ -14,12 +14,10 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks import problems
-from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.common.report import header, table
 from benchmarks.problems.referee import flat
 from dbojax.hypergradients._bounds import blocked
 from dbojax.solver._truth import Truth
-
-PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 
 
 def errors(case: problems.Case) -> Iterator[np.ndarray]:
@@ -48,9 +46,8 @@ def errors(case: problems.Case) -> Iterator[np.ndarray]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--save", action="store_true", help="write the page")
-    flags, found = parser.parse_args(), {}
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    found = {}
     warnings.filterwarnings("ignore", "`minimize` ended")
     for name in problems.DEVELOPMENT + problems.HELD_OUT:
         if both := list(errors(problems.load(name))):
@@ -67,9 +64,7 @@ def main() -> None:
         }
         for score, own in zip(("F", "the norm of ∇F"), columns, strict=True)
     ]
-    print(*(lines := [*table(rows), "", f"{header()}."]), sep="\n")
-    if flags.save:
-        insert(PAGE, "A collection of problems", lines, "true scores")
+    print(*table(rows), "", f"{header()}.", sep="\n")
 
 
 if __name__ == "__main__":

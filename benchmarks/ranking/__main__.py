@@ -3,8 +3,7 @@
     python -m benchmarks.ranking [--jobs N] [--save]
 
 It runs `experiment.toml` from the root of the checkout, and resumes in results/ranking.
-It takes an hour of CPU time, and draws the letters of the suite. The page of results
-states the method.
+It takes up to an hour of CPU time. The page of results states the method.
 """
 
 import argparse
@@ -17,7 +16,6 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks.common import report
-from benchmarks.suite import sets
 from dbojax.bench import statistics
 from dbojax.bench._budget import CALLS
 
@@ -94,21 +92,13 @@ def tables(results):
     return [*lines, f"{report.header()}."]
 
 
-def experiments(jobs):
-    """Return those of the file, and those with a network again on the letters."""
-    digits = [dataclasses.replace(e, jobs=jobs) for e in dbo.bench.read(FILE)]
-    letters = sets.fields("letter") | {"features": None, "sweep": {}, "model": "mlp:32"}
-    return digits + [dataclasses.replace(e, **letters) for e in digits if e.model]
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--save", action="store_true", help="write results/ranking.md")
     parser.add_argument("--jobs", type=int, help="runs at once")
     options = parser.parse_args()
-    results = dbo.bench.run(
-        *experiments(options.jobs), out="results/ranking", progress=True
-    )
+    own = [dataclasses.replace(e, jobs=options.jobs) for e in dbo.bench.read(FILE)]
+    results = dbo.bench.run(*own, out="results/ranking", progress=True)
     print("\n".join(lines := tables(results)))
     if options.save:
         report.insert(PAGE, "Methods for a graph with a shared y", lines)

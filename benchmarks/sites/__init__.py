@@ -1,1 +1,1 @@
-"""Real sites and sources, many clients, and fleets with skewed labels."""
+"""Real sites and sources, and fleets with skewed labels."""

@@ -11,7 +11,7 @@ import importlib
 from benchmarks.common.report import ROOT, header, insert
 
 PAGE = ROOT / "benchmarks" / "results" / "sites.md"
-PARTS = "alphabets", "tables", "sources", "many", "fleet"
+PARTS = "alphabets", "tables", "sources", "fleet"
 
 
 def main() -> None:

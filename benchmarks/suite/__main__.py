@@ -3,7 +3,8 @@
     python -m benchmarks.suite [--sets ...] [--parts ...] [--out DIRECTORY] [--save]
 
 An interrupted command continues with its finished runs. The tables also show the sets
-and parts that earlier commands have left in the directory.
+and parts that earlier commands have left in the directory, whose `suite.csv` has the
+rows of each set.
 """
 
 import argparse
@@ -60,15 +61,16 @@ def main() -> None:
         run(name, part, flags.out, flags.jobs)
     for group, members in GROUPS.items():
         if found := stored(members, flags.out):
-            print("", *(lines := [*tables.lines(found), "", f"{header()}."]), sep="\n")
+            lines = [*table(tables.costs(found)), "", f"{header()}."]
+            print("", *lines, sep="\n")
             if flags.save:
                 insert(PAGE, TITLE, lines, group)
     if rows := overview.rows(found := stored(names, flags.out)):
-        halves = table(overview.halves(found))
-        print("", *table(rows), "", *halves, sep="\n")
+        print("", *(lines := [*table(rows), "", f"{header()}."]), sep="\n")
+        tables.write(found, flags.out / "suite.csv")
         if flags.save:
-            insert(PAGE, TITLE, table(rows), "overview")
-            insert(PAGE, TITLE, halves, "halves")
+            insert(PAGE, TITLE, lines, "overview")
+            tables.write(found, PAGE.with_suffix(".csv"))
             overview.figure(found).savefig(ROOT / "docs" / "pictures" / "bytes.png")
 
 

@@ -23,21 +23,17 @@ class End(NamedTuple):
     dense_megabytes: float  # of the dense baseline
 
 
-def ends(found: Found, part: str, half: int | None = None) -> dict[str, End]:
-    """Return the numbers of each set that has this part, by default of all seeds."""
-
-    def mean(scores: np.ndarray) -> float:
-        return scores.mean() if half is None else np.array_split(scores, 2)[half].mean()
-
+def ends(found: Found, part: str) -> dict[str, End]:
+    """Return the numbers of each set that has this part."""
     made = {}
     for name, parts in found.items():
         if numbers := parts.get(part):
             rows = numbers["rows"]
             dense = [2] if part == "rafbo" else [1, 2]  # whole models
             made[name] = End(
-                mean(points(numbers, 0)),
-                max(mean(points(numbers, row)) for row in dense),
-                mean(simple(numbers)),
+                points(numbers, 0).mean(),
+                max(points(numbers, row).mean() for row in dense),
+                simple(numbers).mean(),
                 rows[0]["megabytes"],
                 rows[2]["megabytes"],
             )
@@ -49,11 +45,11 @@ def _fewer(own: dict[str, End]) -> str:
     return f"{min(ratios):.0f} to {max(ratios):.0f} ×"
 
 
-def rows(found: Found, half: int | None = None) -> list[dict[str, str]]:
+def rows(found: Found) -> list[dict[str, str]]:
     """Return the means over the sets, and the set on which a system loses most."""
     made = []
     for part, pair in PAIRS.items():
-        if own := ends(found, part, half):
+        if own := ends(found, part):
             mean = End(*np.mean([*own.values()], 0))
             lost, where = max((end.dense - end.ours, name) for name, end in own.items())
             made.append(
@@ -67,16 +63,6 @@ def rows(found: Found, half: int | None = None) -> list[dict[str, str]]:
                 }
             )
     return made
-
-
-def halves(found: Found) -> list[dict[str, str]]:
-    """Return the scores of `rows` for the first and the second half of the seeds."""
-    scores = "ours", "best dense run", "simple baseline", "largest loss"
-    return [
-        {"system": first["system"]}
-        | {name: f"{first[name]} / {second[name]}" for name in scores}
-        for first, second in zip(rows(found, half=0), rows(found, half=1), strict=True)
-    ]
 
 
 def figure(found: Found) -> Figure:

@@ -115,7 +115,7 @@ def _clinc() -> list[Labeled]:
 
 def _table(name: str) -> list[pd.DataFrame]:
     """Draw disjoint training and test rows from a table of an R package."""
-    import rdata  # which the digits, and so `benchmarks.switch`, do not need
+    import rdata  # which the digits do not need
 
     package, title, label = _TABLES[name]
     with tarfile.open(_published(package)) as archive, warnings.catch_warnings():

@@ -1,13 +1,14 @@
 """The tables of the suite, from the numbers of each set and part."""
 
-import collections
+import csv
 import math
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from benchmarks.common.report import spread, table
+from benchmarks.common.report import spread
 from benchmarks.suite.experiments import LOCAL_STEPS, PAIRS
 from dbojax.bench import statistics
 
@@ -61,9 +62,9 @@ def _with_error(values: np.ndarray) -> str:
 
 def _titles(part: str) -> list[str]:
     if part not in PAIRS:
-        forms = [f"**C²DFB+, K = {count}**" for count in LOCAL_STEPS]
+        forms = [f"C²DFB+, K = {count}" for count in LOCAL_STEPS]
         return [each for form in forms for each in (form, "without compression")]
-    own, dense = f"**{PAIRS[part].title}**", f"dense baseline: {PAIRS[part].baseline}"
+    own, dense = PAIRS[part].title, f"dense baseline: {PAIRS[part].baseline}"
     last = "exact gradients with compression"
     if part == "rafbo":
         last = "the smallest model for all"
@@ -92,14 +93,18 @@ def _rows(parts: dict[str, Any], part: str) -> Iterator[dict[str, Any]]:
             "tuning runs": row["trials"],
         }
     if np.isfinite(score := simple(numbers)).all():
-        cells = {"method": "simple baseline", **_over_seeds(score)}
-        yield collections.defaultdict(str, cells)
+        yield {"method": "simple baseline", **_over_seeds(score)}
 
 
-def lines(found: Found) -> list[str]:
-    """Return the table of the costs, and one table for each set."""
-    made = table(costs(found))
-    for name, parts in found.items():
-        rows = [row for part in parts for row in _rows(parts, part)]
-        made += ["", f"### `{name}`", "", *table(rows)]
-    return made
+def write(found: Found, path: Path) -> None:
+    """Write the rows of all sets and parts as a CSV file."""
+    rows = [
+        {"set": name, "part": part} | row
+        for name, parts in found.items()
+        for part in parts
+        for row in _rows(parts, part)
+    ]
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)

@@ -1,10 +1,9 @@
-"""Fleets on this version and on 0.10.0, each measurement in a process of its own."""
+"""The memory, storage and time of a server, each measured in a process of its own."""
 
 import json
 import resource
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,10 +14,9 @@ import optax
 
 import dbojax as dbo
 from benchmarks.common import versions
-from benchmarks.common.report import ROOT, spread
-from benchmarks.fleets import quality, sites
+from benchmarks.common.report import ROOT
+from benchmarks.fleets import sites
 
-RELEASE = "80c7b083"
 FLEETS = (
     {"clients": 10_000, "answering": 100, "size": 200},
     {"clients": 40, "answering": 4, "size": 10**6},
@@ -37,7 +35,7 @@ def server_cost(
         dbo.optim.cd_adam_plus(optax.adam(0.01), nodes=clients),
         lambda w, target: ((w - target) ** 2).sum(),
         np.zeros(size, "f4"),
-        **{"views": True} if views else {},  # which 0.10 lacks
+        views=views,
     )
     with sites.serving(protocol, **options) as server:
         target = rng.standard_normal(size, "f4")
@@ -72,37 +70,18 @@ def server_cost(
     }
 
 
-def called(commit: str | None, name: str, **arguments: Any) -> Any:
-    """Return the result of a measurement on a commit; with None, on this checkout."""
-    with tempfile.TemporaryDirectory() as folder:
-        package = versions.checkout(commit, Path(folder)) if commit else ROOT
-        command = [sys.executable, "-P", __file__, name, json.dumps(arguments)]
-        printed = subprocess.check_output(command, env=versions.environment(package))
-    return json.loads(printed)
-
-
-def server() -> Iterator[dict[str, Any]]:
+def rows() -> Iterator[dict[str, Any]]:
     for fleet in FLEETS:
-        for title, commit, views, options in (
-            ("0.10.0", RELEASE, False, {}),
-            ("default", None, False, {}),
-            ("`gone_after=None`", None, False, {"gone_after": None}),
-            ("`views=True`", None, True, {}),
+        for title, views, options in (
+            ("default", False, {}),
+            ("`gone_after=None`", False, {"gone_after": None}),
+            ("`views=True`", True, {}),
         ):
-            cost = called(commit, "cost", **fleet, views=views, options=options)
-            yield {"server": title} | fleet | cost
-
-
-def compared(measurement: str) -> Iterator[dict[str, Any]]:
-    new, old = called(None, measurement), called(RELEASE, measurement)
-    for name, own in new.items():
-        yield {"test accuracy": name, "now": spread(own), "0.10.0": spread(old[name])}
+            arguments = json.dumps(fleet | {"views": views, "options": options})
+            command = [sys.executable, "-P", __file__, arguments]
+            printed = subprocess.check_output(command, env=versions.environment(ROOT))
+            yield {"server": title} | fleet | json.loads(printed)
 
 
 if __name__ == "__main__":
-    known = {
-        "cost": server_cost,
-        "absences": quality.absences,
-        "rhythms": quality.rhythms,
-    }
-    print(json.dumps(known[sys.argv[1]](**json.loads(sys.argv[2]))))
+    print(json.dumps(server_cost(**json.loads(sys.argv[1]))))
