@@ -1,17 +1,66 @@
-"""Generate pages from the notebooks, examples and commands; copy the results."""
+"""Generate pages from the notebooks and commands, and link the repository's pages."""
 
 import base64
 import contextlib
 import io
 import json
+import os
 import re
 import shutil
-import textwrap
 from pathlib import Path
 
 from dbojax import cli
 
 ROOT = Path(__file__).parents[1]
+# The page of the site that is made from each Markdown file outside `docs/`.
+COPIES = {
+    "README.md": "project/readme",
+    "CHANGELOG.md": "project/changelog",
+    "CONTRIBUTING.md": "project/contributing",
+    "benchmarks/README.md": "project/benchmarks",
+    "examples/README.md": "gallery/index",
+    "examples/fine_tuning/README.md": "gallery/fine_tuning",
+    "examples/flower/README.md": "gallery/flower",
+    **{
+        f"benchmarks/results/{path.name}": f"results/{path.stem}"
+        for path in ROOT.glob("benchmarks/results/*.md")
+    },
+}
+PAGES = COPIES | {
+    "notebooks/README.md": "notebooks/index",
+    **{
+        f"notebooks/{path.name}": f"notebooks/{path.stem}"
+        for path in ROOT.glob("notebooks/*.ipynb")
+    },
+    **{f"docs/{path.name}": path.stem for path in ROOT.glob("docs/*.md")},
+}
+FILES = {page: file for file, page in PAGES.items()}
+LINK = re.compile(r"(?<=\]\()(?!\w+:)([^\s()#]+)(?=(?:#[^\s()]*)?\))")
+
+
+def page_of(link: str, page: str) -> str | None:
+    """Return the page that is made from the file to which a link on `page` leads."""
+    return PAGES.get(_target(link, page))
+
+
+def relinked(markdown: str, page: str) -> str:
+    """Point links between the repository's files at their places in the site.
+
+    So the same links also work where the files themselves are shown, as on GitHub.
+    """
+
+    def place(link: re.Match[str]) -> str:
+        file = _target(link[0], page)
+        if file not in PAGES and not (ROOT / file).is_file():
+            return link[0]  # a generated figure, or a broken link for Sphinx to report
+        path = f"docs/{PAGES[file]}.md" if file in PAGES else file
+        return Path(os.path.relpath(path, Path("docs", page).parent)).as_posix()
+
+    return LINK.sub(place, markdown)
+
+
+def _target(link: str, page: str) -> str:
+    return Path(os.path.normpath(Path(FILES[page]).parent / link)).as_posix()
 
 
 def notebook(path: Path, directory: Path) -> Path:
@@ -44,26 +93,20 @@ def commands() -> str:
             cli.main([*command, "--help"])
         return text.getvalue()
 
-    sections = []
-    for name in re.search(r"\{(.*?)\}", help_of())[1].split(","):
-        title, text = f"dbojax {name}", textwrap.indent(help_of(name), "   ")
-        sections.append(
-            f"\n{title}\n{'-' * len(title)}\n\n.. code-block:: text\n\n{text}"
-        )
-    return "".join(sections)
-
-
-def gallery(directory: Path) -> None:
-    """Copy the examples' page; its figures and scripts stay where they are."""
-    text = (ROOT / "examples" / "README.md").read_text("utf-8")
-    text = re.sub(r"\]\((\w[\w/]*\.(?:png|py))\)", r"](../../examples/\1)", text)
-    directory.mkdir(exist_ok=True)
-    (directory / "index.md").write_text(text, "utf-8")
+    names = re.search(r"\{(.*?)\}", help_of())[1].split(",")
+    return "".join(
+        f"\n### dbojax {name}\n\n```text\n{help_of(name)}```\n" for name in names
+    )
 
 
 def write(docs: Path) -> None:
-    """Write the pages of the examples and the notebooks; copy the tables."""
-    gallery(docs / "gallery")
+    """Write the pages of the notebooks, and copy the other pages outside `docs/`."""
+    for file, page in COPIES.items():
+        (docs / page).parent.mkdir(exist_ok=True)
+        shutil.copy2(ROOT / file, docs / f"{page}.md")
+    for path in docs.glob("results/*.md"):
+        if f"results/{path.stem}" not in FILES:  # of an earlier build
+            path.unlink()
     directory = docs / "notebooks"
     directory.mkdir(exist_ok=True)
     index = (ROOT / "notebooks" / "README.md").read_text("utf-8")
@@ -75,4 +118,3 @@ def write(docs: Path) -> None:
     lines += ["", ".. toctree::", "   :hidden:", "   :glob:", "", "   [01]*", "```", ""]
     (directory / "index.md").write_text("\n".join(lines), "utf-8")
     (directory / "index.rst").unlink(missing_ok=True)  # of an earlier build
-    shutil.copytree(ROOT / "benchmarks/results", docs / "results", dirs_exist_ok=True)

@@ -36,8 +36,9 @@ plt.rcParams |= {
 
 def influence() -> None:
     """Draw the figure of the page on data attribution."""
-    page = DIRECTORY.parent / "tutorials" / "data_attribution.rst"
-    exec(doctest.script_from_examples(page.read_text("utf-8")), {})
+    page = DIRECTORY.parent / "applications.md"
+    first = page.read_text("utf-8").partition("```pycon\n")[2].partition("```")[0]
+    exec(doctest.script_from_examples(first), {})
 
 
 def shared_prior() -> None:

@@ -1,6 +1,6 @@
 """Find the public names of dbojax, and write a page for each module.
 
-A module has a page if ``api.rst`` lists it or a package exports it. Its public names
+A module has a page if ``api.md`` lists it or a package exports it. Its public names
 are those in ``__all__``.
 `tests/integration/test_docs.py` imports this file, so it needs nothing but the package.
 """
@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 ROOT = "dbojax"
-INDEX = Path(__file__).with_name("api.rst")
+INDEX = Path(__file__).with_name("api.md")
+MODULE = re.compile(rf"`({ROOT}[\w.]*)`")  # as that page lists it
 CONTRACTS = {"base"}  # its names are documented where they are exported
 TIERS = "Main names", "Advanced names", "Frozen names", "Modules"
 FROZEN = (
@@ -44,7 +45,7 @@ class Name(NamedTuple):
 
 def main_names(text: str) -> list[str]:
     """Return the paths in a list of the main names, without ``dbo.``."""
-    return re.findall(r"``dbo\.([\w.]+)``", text)
+    return re.findall(r"`dbo\.([\w.]+)`", text)
 
 
 def names_of(path: str) -> list[Name]:
@@ -61,7 +62,7 @@ def names_of(path: str) -> list[Name]:
 
 def modules() -> dict[str, list[Name]]:
     """Return all public modules with their names."""
-    listed = re.findall(rf"^   ({ROOT}[\w.]*)$", INDEX.read_text("utf-8"), re.MULTILINE)
+    listed = MODULE.findall(INDEX.read_text("utf-8"))
     found = {}
     while listed:
         if (path := listed.pop(0)) not in found:

@@ -33,13 +33,9 @@ def write_pages(app):
 
 
 def link_pages(app, docname, source):
-    """Turn links to files of the repository into links to the pages made from them.
-
-    So the same links also work where the files themselves are shown, as on GitHub.
-    """
-    source[0] = sources.linked(source[0])
-    for pattern, page in _PAGES:
-        source[0] = re.sub(pattern, page, source[0])
+    """Turn links to files of the repository into links within the site."""
+    if docname in pages.FILES:
+        source[0] = pages.relinked(sources.linked(source[0]), docname)
 
 
 def translate_markdown(app, docname, source):
@@ -48,24 +44,34 @@ def translate_markdown(app, docname, source):
     source[0] = re.sub(r"\A<!-- index: (.*) -->", r"```{index} \1\n```", source[0])
 
 
-def add_commands(app, docname, source):
-    """Append the help texts to the page of the commands."""
-    if docname == "commands":
+def add_navigation(app, docname, source):
+    """Add the sidebar, the reference and the help texts, which GitHub cannot show."""
+    if docname == "index":
+        for section in source[0].split("\n## ")[1:]:
+            links = re.findall(r"^- \[(.+?)\]\((.+?)\)", section, re.MULTILINE)
+            entries = [f"{text} <{pages.page_of(to, docname)}>" for text, to in links]
+            caption = section.partition("\n")[0]
+            source[0] += _toctree(f":caption: {caption}", "", *entries)
+    elif docname == "api":
+        source[0] = public.MODULE.sub(r"{py:mod}`\1`", source[0])
+        modules = (f"reference/{module}" for module in public.modules())
+        source[0] = source[0].replace("\n## ", _toctree("", *modules) + "\n## ", 1)
         source[0] += pages.commands()
+    elif docname in _CHILDREN:
+        children = _toctree(":glob:", "", _CHILDREN[docname])
+        source[0] = source[0].replace("\n## ", f"{children}\n## ", 1)
 
 
-_PAGES = [
-    (r"(\.\./)+benchmarks/results/", "/results/"),
-    (r"(\.\./)+notebooks/README\.md>", "/notebooks/index.md>"),
-    (r"(\.\./)+notebooks/(\w+)\.ipynb", r"/notebooks/\2.md"),
-    (r"(\.\./)+examples/README\.md", "/gallery/index.md"),
-    (r"\((\w+)\.ipynb\)", r"(\1.md)"),
-    (r"\(\.\./docs/", "(/"),
-    (r"\((\.\./)+CHANGELOG\.md\)", "(/changelog.md)"),
-    (r"(\.\./)+README\.md>", "/examples.md>"),
-    (r"`([^`<>]+?)\s<([\w./]+)\.(?:rst|md|ipynb)>`__", r":doc:`\1 <\2>`"),
-    (r"`([^`<>]+?)\s<([\w./]+\.py)>`__", r":download:`\1 <\2>`"),
-]
+_CHILDREN = {
+    "gallery/index": "*",
+    "results/README": "*",
+    "project/contributing": "benchmarks",
+}
+
+
+def _toctree(*lines):
+    body = "\n".join(lines).replace("`", "")
+    return f"\n```{{toctree}}\n:hidden:\n{body}\n```\n"
 
 
 def add_fields(app, what, name, obj, options, lines):
@@ -176,9 +182,9 @@ def check(app, error):
 def setup(app):
     """Register the functions above."""
     app.connect("builder-inited", write_pages)
+    app.connect("source-read", add_navigation)
     app.connect("source-read", link_pages)
     app.connect("source-read", translate_markdown)
-    app.connect("source-read", add_commands)
     app.connect("autodoc-process-docstring", add_fields, priority=400)
     app.connect("autodoc-process-signature", name_types)
     app.connect("autodoc-skip-member", skip_fields)

@@ -15,8 +15,8 @@ from pygments.formatters import HtmlFormatter
 from pygments.lexers import PythonLexer
 
 ROOT = Path(__file__).parents[1]
-# A page of `explanation/` names a definition, and links to its file.
-LINK = re.compile(r"\[`([\w.]+)`\]\(\.\./\.\./(dbojax/[\w/]+\.py)\)")
+# A page of the manual names a definition, and links to its file.
+LINK = re.compile(r"\[`([\w.]+)`\]\(\.\./(dbojax/[\w/]+\.py)\)")
 
 
 @functools.cache
@@ -33,8 +33,8 @@ def definitions(file: str) -> dict[str, int]:
 
 
 def address(file: str, name: str) -> str:
-    """Return the link to a definition, from a page in a subdirectory of the site."""
-    return f"../source/{file}.html#line-{definitions(file)[name]}"
+    """Return the link to a definition, from the root of the site."""
+    return f"source/{file}.html#line-{definitions(file)[name]}"
 
 
 def of_object(domain: str, info: dict[str, str]) -> str | None:
@@ -46,7 +46,7 @@ def of_object(domain: str, info: dict[str, str]) -> str | None:
     module, name = getattr(value, "__module__", ""), getattr(value, "__qualname__", "")
     file = f"{module.replace('.', '/')}.py"
     is_defined = (ROOT / file).is_file() and name in definitions(file)
-    return address(file, name) if is_defined else None
+    return f"../{address(file, name)}" if is_defined else None
 
 
 def linked(markdown: str) -> str:
@@ -58,8 +58,8 @@ def linked(markdown: str) -> str:
 
 def write(site: Path) -> None:
     """Write the files to which the built pages link."""
-    pages = "".join(page.read_text("utf-8") for page in site.glob("*/*.html"))
-    for file in set(re.findall(r'href="\.\./source/([\w/.]+)\.html', pages)):
+    pages = "".join(page.read_text("utf-8") for page in site.rglob("*.html"))
+    for file in set(re.findall(r'href="(?:\.\./)?source/([\w/.]+)\.html', pages)):
         formatter = HtmlFormatter(
             full=True,
             title=file,

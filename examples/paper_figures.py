@@ -1,4 +1,9 @@
-"""Tune a composed method beside C²DFB, SPARKLE and D-SOBA, and draw four figures."""
+"""Tune a composed method beside C²DFB, SPARKLE and D-SOBA, and draw four figures.
+
+The term `0.025 * x @ x` gives F a finite minimizer, at which the true hypergradient can
+reach zero. The figure of the speedup uses a large penalty, since the bias of a small
+one would hide the noise that more nodes remove.
+"""
 
 import jax
 import jax.numpy as jnp

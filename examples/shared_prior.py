@@ -1,6 +1,10 @@
 """Sites with small tables learn a shared prior for their own linear models.
 
 python shared_prior.py    # on made-up sites; call `fit` with your own
+
+The result's message may say that x is no minimum, because a strength tends to infinity
+or to zero. The sites then share that coefficient, or the prior leaves it free. If the
+prior's mean diverges too, pass `bounds`.
 """
 
 from collections.abc import Callable, Sequence

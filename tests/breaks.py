@@ -105,31 +105,31 @@ SYSTEMS = [
 ]
 OTHERS = [
     Break(
-        "../docs/explanation/c2dfb.md",
+        "../docs/c2dfb.md",
         "(v - v_hat)",
         "(v + v_hat)",
         "reference/test_pages.py::test_the_listing_of_c2dfb",
     ),
     Break(
-        "../docs/explanation/compressed_soba.md",
+        "../docs/compressed_soba.md",
         "m = m + c /",
         "m = m - c /",
         "reference/test_pages.py::test_the_listing_of_ef_soba",
     ),
     Break(
-        "../docs/explanation/rabo.md",
+        "../docs/rabo.md",
         "first += ",
         "first -= ",
         "reference/test_pages.py::test_the_listing_of_rafbo",
     ),
     Break(
-        "../docs/explanation/fg2u.md",
+        "../docs/fg2u.md",
         "y - lower_step",
         "y + lower_step",
         "reference/test_pages.py::test_the_listing_of_fg2u",
     ),
     Break(
-        "../docs/explanation/cd_adam.md",
+        "../docs/cd_adam.md",
         "u + sign(",
         "u - sign(",
         "reference/test_pages.py::test_the_listing_of_cd_adam",

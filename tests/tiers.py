@@ -168,14 +168,12 @@ GATE = (
     "tests/bench/test_store.py",
     *_in(
         "integration/test_docs.py",
-        "the_first_example_of_the_readme_succeeds",
-        "the_second_example_of_the_readme_prints_what_it_says",
+        "the_examples_of_the_readme_print_what_it_says",
+        "the_example_of_ef_soba_plus_prints_what_its_page_says",
         "the_program_on_sources_needs_its_upper_level",
     ),
-    "docs/howto/extending.rst",
-    "docs/howto/notebooks.rst",
-    "docs/howto/resume.rst",
-    "docs/howto/run.rst",
+    "docs/composing.md",
+    "docs/running.md",
 )
 
 

@@ -4,7 +4,7 @@ labels: [bug]
 body:
   - type: markdown
     attributes:
-      value: If a run diverges or stalls, read `history.problems()` and `docs/howto/troubleshooting.rst` first.
+      value: If a run diverges or stalls, read `history.problems()` and `docs/troubleshooting.md` first.
   - type: textarea
     id: behavior
     attributes:

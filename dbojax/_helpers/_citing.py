@@ -30,7 +30,8 @@ _EXPORTED = {"source_weighting": "algorithms", "source_weights": "tasks"}
 def cite(*parts: Any) -> None:
     """Print the papers behind methods, channels, compressors and estimators.
 
-    The papers of the five systems are cited in full, with authors, year and title.
+    The papers of the five systems are cited in full, with authors, year and title,
+    under the first part that refers to each.
 
     Args:
         parts: dbojax functions, e.g. ``dbo.algorithms.c2dfb``.
@@ -43,6 +44,7 @@ def cite(*parts: Any) -> None:
             Horváth et al. (2019), arXiv:1905.10988.
     """
     _check.that(parts, "`cite` needs functions of dbojax, e.g. `dbo.algorithms.soba`.")
+    printed: set[str] = set()
     for part in parts:
         name, module = getattr(part, "__name__", None), inspect.getmodule(part)
         known = name and module and module.__name__.startswith("dbojax.")
@@ -53,9 +55,13 @@ def cite(*parts: Any) -> None:
         package = next((room for room in rooms if room[0] != "_"), "dbojax")
         package = _EXPORTED.get(str(name), package)
         references = _references(part)
+        for paper in _PAPERS.values():  # the full citation below has the title
+            title = paper.partition("). ")[2].partition(".")[0]
+            references = references.replace(f", {title},", ",")
         print(f"{package}.{name}\n    {references}")
         for identifier, paper in _PAPERS.items():
-            if identifier in references:
+            if identifier in references and identifier not in printed:
+                printed.add(identifier)
                 print(f"    {paper} arXiv:{identifier}.")
 
 

@@ -33,6 +33,19 @@ functions, except as follows:
 - Single-level methods divide their learning rate by 10 after 50 % and 75 % of the
   steps, unless you pass ``--schedule``. That option does not change C²DFB+ and
   EF-SOBA+, and the ``_adaptive`` variants refuse it.
+
+The tasks hold out 20 % of a set without a test part. The other rows are split evenly
+into training and validation data, but 7:1 in ``classification`` and 1:7 in
+distillation. ``linear_distillation`` bounds the curvature of g and fixes the inner step
+size, so only the upper step size is tuned. With a network, it becomes ``distillation``.
+
+With ``--systems``, RAFBO+ gets IID data and (FG)²U+ four nodes, unless the options or
+the data define the nodes. (FG)²U+ is left out for a regression. ``--graph`` and
+``--gamma`` apply only to C²DFB, and ``--model`` only to the three tasks with a network.
+
+True scores respect the ``bounds`` of a method's factory, or a builder's keywords
+``bounds``, ``lowest`` and ``highest``. A builder that uses ``strategies.projected``
+must name its bounds as such a keyword.
 """
 
 from dbojax.bench import statistics

@@ -40,6 +40,8 @@ class Results(Tables):
     - A row *still improves* if the last quarter of its runs made over 2 % of their
       progress. If the row beats the score without a learned x, progress counts from
       that score, and otherwise from the better of its start and the constant.
+    - A seed has *collapsed* if it improves on the untrained model or the constant by
+      less than 2 %. *Balanced* accuracy is shown if a class is rare.
     - The *simple baseline* is chosen by the validation loss. That of ``coefficients``
       is shown beside a gain, and for your own files. The others pool all nodes' data,
       and are left out if rows × features × classes exceeds 10⁷. In ``cleaning``, a

@@ -59,6 +59,12 @@ def server(
     With a biased compressor, e.g. :func:`dbojax.compressors.top_k`, methods miss the
     solution, and give a ``dbo.BiasWarning``. Use :func:`ef21` instead.
 
+    Other channels with a server, EF-SOBA+ and CD-Adam+ use chunks in the same way, with
+    the iterates of a single server. The server's state, such as its residual and its
+    optimizer's moments, then has a row for each worker, which is zero outside that
+    worker's chunk. Sum the rows to read the server's value. Checkpoints open in either
+    form.
+
     Args:
         uplink: compressor of the workers; None sends everything.
         downlink: compressor of the server; None sends everything.

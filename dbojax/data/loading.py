@@ -47,6 +47,14 @@ def load(
     if it is there. Otherwise it is downloaded once into a cache. A warning tells what
     was filled in or left out; :func:`read` returns a full report, and natural clients.
 
+    In a table, a column of names that differ in most rows is dropped, a missing
+    category becomes zeros, and a row without a label is left out. An ambiguous value
+    such as ``1,250`` is refused. So is a Parquet column of structures or of binary
+    values above 32 bytes, unless you ``ignore`` it.
+
+    Images in a directory ``test``, or else ``validation``, are the test data.
+    Transparent pixels become white, or black behind a white drawing.
+
     Args:
         source: one of :func:`names`, or a path: a table (CSV, TSV, Parquet), a LIBSVM
             file, an ``.npz`` file, a directory of IDX files, or a directory or archive
@@ -95,6 +103,30 @@ def read(
     clients: str | None = None,
 ) -> Source:
     """Like :func:`load`, with the names of the classes, the clients, and a report.
+
+    With ``clients="directory"``, name the directory that holds the clients themselves.
+    One level above it, ``clients/a.csv`` and ``clients/b.csv`` are one client. If the
+    paths do not name the clients, as in ``2013/a.csv``, take them from a column. These
+    rules apply to a directory of tables:
+
+    - ``train``, ``test`` and ``val`` give a table's part, as do forms such as
+      ``Training``, ``dev`` and ``eval``. Inside a client's name, the word counts only
+      if that client has another part, or if all tables name a part. A lone
+      ``global_test.csv`` beside ``a.csv`` is ambiguous, and is refused.
+    - A client's validation tables join its training rows. Those of no client are left
+      out, as is a directory ``_temporary``.
+    - Files that differ only in a date or a shard's number, such as ``.2023`` or
+      ``.part1``, are one table, unless a single client would remain. So ``store.1901``
+      and ``store.2001`` count as one, unless another file's number cannot be a date.
+    - A column that only some tables have is refused unless you ``ignore`` it.
+    - Each table may have its own delimiter, decimal mark and date format. ``.data``,
+      ``.dat`` and ``.txt`` files are read only if there are no other tables.
+
+    Three layouts are refused if their rows overlap, because test rows would also be
+    training rows: ``a/data.csv`` beside ``a/train.csv`` and ``a/test.csv``, several
+    folds such as ``fold0`` and ``fold1``, and copies such as ``a.csv`` beside
+    ``a.parquet``. A copy under another name passes, and so can a partial copy of a
+    table with few distinct rows.
 
     Args:
         source: see :func:`load`.

@@ -36,6 +36,15 @@ def shards(
 ) -> Batch:
     """Stack the data of the nodes, which may have different numbers of samples.
 
+    The nodes' weights at each level have a mean of 1, and a node without samples has
+    the weight 0. Its other level still counts, as do its terms outside ``batch.mean``.
+    A node without lower samples gets the personal y that minimizes the rest of g, such
+    as a prior, and that minimum must be unique. Minibatches and ``participants`` keep
+    the weights.
+
+    A full batch may also hold a ``BCOO`` or ``BCSR`` matrix with ``n_batch=1``, but
+    samplers cannot draw its rows.
+
     Args:
         upper: the data of each node for the upper loss: any tree of arrays whose first
             axis counts the samples, e.g. ``(inputs, targets)``. SciPy's sparse matrices

@@ -81,6 +81,38 @@ def start(**options: Any) -> None:
     With a loopback address, e.g. ``127.0.0.1:1234``, the processes listen on loopback
     alone. Otherwise they accept anyone who can reach them, and nothing is encrypted.
 
+    It also restores the SIGTERM handler that JAX replaces, chooses the network
+    interface of the CPUs' collectives, and sets ``no_grpc_proxy`` to the coordinator's
+    host if a proxy is configured. To avoid these changes and the hooks, call
+    ``jax.distributed.initialize`` yourself.
+
+    **Launchers.** With Open MPI 5, MPICH or Intel MPI on several hosts, export
+    ``JAX_COORDINATOR_ADDRESS=HOST:1234`` to all ranks. On Kubernetes, use the job's
+    completion index as the rank, and on a TPU pod, pass
+    ``cluster_detection_method="gcetpu"``; neither is tested. Under nested launchers,
+    the innermost gives the ranks. Each of several processes on a host gets one GPU,
+    unless you set ``JAX_LOCAL_DEVICE_IDS``.
+
+    **Comparisons.** ``dbo.load``, ``dbo.start``, ``dbo.run`` and ``dbo.minimize``
+    compare their arguments between the processes. They send a few kB of digests,
+    shapes, constants and random projections, and no samples.
+
+    - It is an error if the key, a replicated start, the method's constants, the options
+      of the run, or the shapes of the data differ. Pad the data to one length, and pass
+      callbacks in all processes or in none, since they shorten the chunks.
+    - Other versions of dbojax, JAX or optax give a warning, as does any other
+      difference of the traced step. That includes numbers inside an objective, such as
+      a regularization strength, since they may be a node's own data.
+    - Callbacks, your own loop, and the objectives under Newton's method are not
+      compared. In ``minimize``, a callback must stop all processes or none.
+
+    **Timeouts.** On CPUs, the others end at their next exchange if a process is killed,
+    and within 15 s if it leaves its script. If it freezes or loses its link, they end
+    after ``heartbeat_timeout_seconds``, which is also how accelerators may notice a
+    kill. In a collective of your own, they wait for ``shutdown_timeout_seconds``, by
+    default 300. Raise that limit if one process works for longer after the others have
+    finished.
+
     Args:
         options: arguments of ``jax.distributed.initialize``, needed only if no launcher
             specifies them: ``coordinator_address="host:port", num_processes=4,

@@ -67,6 +67,10 @@ class Model:
         concatenates or reshapes them, or adds positions. A warning names that last
         cause, and the parameters that are in the way if nothing can be pruned.
 
+        Units also stay whole if they feed a grouped convolution, a layer of your own,
+        tied weights, batch normalization with stored statistics, ``nnx.LoRALinear``, or
+        your own ``scan`` or ``remat``.
+
         Returns:
             A string for each parameter, as ``dbo.federated.layout`` takes them. A group
             of units is named after its first layer and its number of units.

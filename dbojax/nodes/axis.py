@@ -54,6 +54,9 @@ _FLOODING = contextvars.ContextVar[Flooding | None]("flooding", default=None)
 def along(axis: str | None, mesh: Any = None):
     """Set the node axis and the mesh for all code that is traced in a ``with`` block.
 
+    dbojax warns about a ``pmap`` whose axis is not ``"nodes"``. If you mean independent
+    runs, call it inside ``with along(None):``.
+
     Args:
         axis: name of the mesh axis of the nodes; None if each device holds all nodes.
         mesh: mesh for arrays whose type has no mesh.

@@ -66,6 +66,39 @@ def run(
     wrong result is a ``ValueError`` in each. Replicas that have drifted apart by the
     last step give a warning.
 
+    **Recompilation.** Arrays that the step closes over are inputs of the program. Other
+    shapes, compressors, numbers of inner steps or optax schedules compile again. So do
+    these cases:
+
+    - A jitted function closes over new arrays, none of which exceeds 4096 entries. Pass
+      them as arguments instead.
+    - ``num_steps`` changes while it is below ``every``, in a run with ``from_host``,
+      several processes, over 2000 steps or over 4 MiB of metrics.
+    - A ``pure_callback`` or ``io_callback`` gets a new function object, or is combined
+      with ``callbacks`` of your own.
+
+    A chunk costs about a millisecond, so raise ``every`` if a step takes microseconds.
+
+    **Resuming a changed method.** An unfinished run warns and continues with the new
+    method, and a finished run raises an error. Changes are detected only within one
+    version of dbojax. A solver outside JAX is compared by repeating the first step,
+    which misses an edit that affects only later steps. That comparison is skipped if
+    the step has an ``io_callback`` or a ``jax.debug.callback``.
+
+    **Broken nodes.** Errors and ``history.problems()`` name a node whose batch, loss or
+    gradient is not finite. Given three nodes with data, they also name one whose
+    initial gradient in y is over ten times the median, or whose curvature is over a
+    hundred times; sound data can differ that much, too. This search has limits:
+
+    - It misses smaller units, a single outlier among a hundred rows or more, and data
+      that only a ``black_box`` reads.
+    - It examines only the first 8 and the last 20 minibatches, so a rare row, a large
+      ``measure`` or many local steps can hide the node.
+    - With ``donate=True`` or a method of your own, it finds only data that are not
+      finite. In a sweep, it is switched off.
+    - With several processes, each compares only its own nodes, and only if the run
+      diverges or uses ``from_host``.
+
     Args:
         method: an ``Algorithm``, or any function ``(key, state, batch) -> (state,
             metrics)`` with any pytree of metrics.

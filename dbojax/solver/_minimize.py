@@ -93,6 +93,15 @@ def minimize(
     ``"client absent"``         a real client has not answered; the run can resume
     ==========================  ========================================================
 
+    If an inner solver starts afresh in each step, as in MAML, its last iterate is
+    ``y*(x)``. The check then differentiates it in reverse mode, whose memory grows with
+    the inner steps. For a solver that is not JAX, it only compares f with f at the
+    start, unless a given g yields the same F. An ``Algorithm`` of your own counts as
+    having a shared y, unless its function takes ``personal``.
+
+    With ``hold_out``, a node that is too small to give a sample does not count in the
+    held-out loss, and a missing value that makes this loss NaN is an error.
+
     Args:
         problem: objectives of one node; the lower one is twice differentiable.
         x0: initial upper variable, without a node axis.

@@ -2,7 +2,20 @@
 
 python noisy.py    # 500 made-up clients learn a prior for their linear models
 
-This shows what the noise costs. It protects no deployment; see the manual.
+This shows what the noise costs. It protects no deployment:
+
+- The server sees every message. ε covers only the means that it sends through this
+  channel, and not metrics, the sizes of the data, tuning, checkpoints or further runs.
+  The accountant is exact only if all clients take part.
+- The noise must not come from the run's key, which all sites know. `optax.add_noise`
+  acts after the exchange, and protects no message.
+- Never reuse a secret key. A round that is repeated after a resume has the same noise,
+  so the difference reveals a row that has changed.
+- JAX's generator is not cryptographic, and its noise is not exactly Gaussian.
+- Clipping biases the hypergradient.
+
+The learned prior wins here because the clients differ in only one coefficient. We have
+not compared it with a private mixed model.
 """
 
 import secrets

@@ -1,6 +1,13 @@
 """A server skips messages above ten times the median norm.
 
 python outsized.py    # on digits, where one of 12 sites has inputs in other units
+
+If you know the broken site, repair or remove it instead, which is as good and saves two
+rounds in each step. At least half of the sites must be sound. Wrong labels and
+attackers can send messages of an ordinary size, which pass, while a sound site with
+large directions is left out. A robust mean, such as the median of each entry, would
+bias the hypergradient even on sound data, since non-IID directions cancel only in their
+mean.
 """
 
 import functools

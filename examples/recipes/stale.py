@@ -1,6 +1,11 @@
 """A server steps without its slowest site, whose message arrives late.
 
 python stale.py    # in simulated time, on a non-IID quadratic with 12 sites
+
+Late messages help if the same site is always slow, because a deadline would never hear
+it. With random delays, a deadline is faster. The simulated time leaves out the links.
+The timetable must cover all steps, or the run diverges, and longer delays may need
+smaller step sizes.
 """
 
 import warnings

@@ -4,7 +4,6 @@ import csv
 import json
 import re
 import shutil
-import textwrap
 from pathlib import Path
 
 import jax
@@ -58,13 +57,13 @@ def test_the_command_on_a_tiny_model(tmp_path, capsys, monkeypatch):
 @pytest.mark.slow
 @BROADCASTING
 def test_the_lines_of_the_page(tmp_path, capsys, monkeypatch):
-    page = Path(__file__).parents[2] / "docs" / "tutorials" / "data_attribution.rst"
-    block = re.search(r"code-block:: python\n\n((?:   .*\n|\n)+)", page.read_text())[1]
+    page = Path(__file__).parents[2] / "docs" / "applications.md"
+    (block,) = re.findall(r"```python\n(.*?)```", page.read_text("utf-8"), re.DOTALL)
     folder, load = gpt2(tmp_path / "model"), texts.language_model.load
     monkeypatch.setattr(texts.language_model, "load", lambda name: load(folder))
     monkeypatch.chdir(tmp_path)
     shutil.copy(texts.TOWNS, "answers.csv")
-    exec(textwrap.dedent(block), {})
+    exec(block, {})
     shown = capsys.readouterr().out.splitlines()
     assert len(shown) == 5
     assert set(shown) < set(reading.read(texts.TOWNS))

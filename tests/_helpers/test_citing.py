@@ -27,3 +27,11 @@ def test_citations_agree_with_the_bibtex_of_the_page(page, capsys):
     for method in SYSTEMS[page]:
         dbo.cite(method)
         assert expected in capsys.readouterr().out
+
+
+def test_a_paper_of_several_parts_is_cited_in_full_once(capsys):
+    dbo.cite(A.c2dfb, dbo.channels.choco, A.c_soba, A.ef_soba)
+    printed = capsys.readouterr().out
+    assert printed.count("Fully First-order Method") == 1
+    assert printed.count("Optimization with Communication Compression") == 1
+    assert "(2024), arXiv:2410.14115. The inner rounds follow BEER" in printed

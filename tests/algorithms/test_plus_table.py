@@ -55,11 +55,12 @@ FORMS = {
 
 
 def cells():
-    page = (Path(__file__).parents[2] / "docs/howto/method.rst").read_text("utf-8")
-    head, body = re.search(r"=\n(form .*)\n=[= ]+\n((?:``.*\n)+)", page).groups()
-    for row in body.replace("`", "").splitlines():
-        form, *answers = row.split()
-        for column, answer in zip(re.split("  +", head)[1:], answers, strict=True):
+    page = (Path(__file__).parents[2] / "docs/choosing.md").read_text("utf-8")
+    table = re.search(r"^\| variant .*\n(\|.*\n)+", page, re.MULTILINE)[0]
+    rows = table.replace("`", "").splitlines()
+    head, _, *body = (row.strip("| ").split(" | ") for row in rows)
+    for form, *answers in body:
+        for column, answer in zip(head[1:], answers, strict=True):
             yield pytest.param(form, column, answer, id=f"{form}, {column}")
 
 

@@ -58,7 +58,7 @@ def layout_of(directory):
 @functools.cache
 def recipes():
     """Return the functions that the manual defines."""
-    page, names = (DATA.parents[1] / "docs/howto/resume.rst").read_text("utf-8"), {}
+    page, names = (DATA.parents[1] / "docs/running.md").read_text("utf-8"), {}
     for example in doctest.DocTestParser().get_examples(page):
         if example.source.startswith(("import ", "from ", "def ")):
             exec(example.source, names)

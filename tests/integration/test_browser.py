@@ -27,21 +27,21 @@ pytestmark = [pytest.mark.slow, pytest.mark.browser]
 ROOT = Path(__file__).parents[2]
 PATIENCE = 900  # seconds; every wait ends as soon as its condition holds
 SEARCHES = {
-    "decentralized": "explanation/c2dfb",
-    "federated learning": "explanation/rabo",
-    "hyperparameter optimization": "tutorials/hyperparameter_optimization",
-    "meta-learning": "explanation/bilevel_optimization",
-    "gradient compression": "howto/method",
-    "error feedback": "explanation/compressed_soba",
-    "checkpoint": "howto/resume",
-    "DiLoCo": "tutorials/diloco",
-    "data attribution": "tutorials/data_attribution",
-    "pmap": "howto/devices",
-    **dict.fromkeys(["C²DFB", "C2DFB"], "explanation/c2dfb"),
-    **dict.fromkeys(["C-SOBA", "CM-SOBA", "EF-SOBA"], "explanation/compressed_soba"),
-    **dict.fromkeys(["RABO", "RAFBO"], "explanation/rabo"),
-    **dict.fromkeys(["(FG)²U", "FG2U"], "explanation/fg2u"),
-    "CD-Adam": "explanation/cd_adam",
+    "decentralized": "c2dfb",
+    "federated learning": "rabo",
+    "hyperparameter optimization": "tutorial",
+    "meta-learning": "concepts",
+    "gradient compression": "compression",
+    "error feedback": "compressed_soba",
+    "checkpoint": "running",
+    "DiLoCo": "optax",
+    "data attribution": "applications",
+    "pmap": "devices",
+    **dict.fromkeys(["C²DFB", "C2DFB"], "c2dfb"),
+    **dict.fromkeys(["C-SOBA", "CM-SOBA", "EF-SOBA"], "compressed_soba"),
+    **dict.fromkeys(["RABO", "RAFBO"], "rabo"),
+    **dict.fromkeys(["(FG)²U", "FG2U"], "fg2u"),
+    "CD-Adam": "cd_adam",
 }
 
 

@@ -6,7 +6,6 @@ import importlib
 import inspect
 import re
 import shlex
-import textwrap
 from pathlib import Path
 
 import jax
@@ -21,7 +20,20 @@ from dbojax.bench.sources import command as sources_command
 
 DOCS = Path(__file__).parents[2] / "docs"
 README = (DOCS.parent / "README.md").read_text("utf-8")
-WITH_EQUATIONS = [DOCS.parent / "README.md", *sorted(DOCS.glob("explanation/*.md"))]
+MANUAL = [DOCS.parent / "README.md", *sorted(DOCS.glob("*.md"))]
+
+
+def read(page):
+    return (DOCS / f"{page}.md").read_text("utf-8")
+
+
+def fences(text, language="python"):
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+
+
+def statements(page):
+    examples = doctest.DocTestParser().get_examples(read(page))
+    return [example.source for example in examples]
 
 
 @pytest.fixture
@@ -52,7 +64,7 @@ def test_every_public_name_is_on_a_page(public, tmp_path):
 
 
 def test_the_main_names_come_first(public):
-    opening = (DOCS / "api.rst").read_text("utf-8").partition("The five systems")[0]
+    opening = read("api").partition("## Main names")[2].partition("## Modules")[0]
     assert public.main_names(opening) == public.main_names(dbojax.__doc__)
     order = [name.path for name in public.names_of("dbojax")]
     main, advanced, frozen = (
@@ -62,16 +74,18 @@ def test_the_main_names_come_first(public):
 
 
 def test_the_index_leads_to_every_page(public):
-    index = set((DOCS / "api.rst").read_text().split())
+    index = set(re.findall(r"`([\w.]+)`", read("api")))
     assert not public.modules().keys() - index
+    linked = re.findall(r"\]\((\w+)\.md\)", read("index"))
+    assert sorted([*linked, "index"]) == sorted(page.stem for page in MANUAL[1:])
 
 
 @pytest.mark.usefixtures("public")
 def test_the_pages_name_functions_that_their_files_define():
     sources = importlib.import_module("sources")
-    text = "".join(page.read_text("utf-8") for page in WITH_EQUATIONS)
+    text = "".join(page.read_text("utf-8") for page in MANUAL)
     links = sources.LINK.findall(text)
-    assert len(links) == text.count("](../../dbojax/") > 0
+    assert len(links) == text.count("](../dbojax/") > 0
     for name, file in links:
         assert name in sources.definitions(file), file
 
@@ -94,9 +108,6 @@ x = 3  # E|v|^2, z_
     }
 
 
-EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-
-
 def run_example(source, old="", new=""):
     """Run an example by itself; return its variables."""
     names = {}
@@ -107,12 +118,27 @@ def run_example(source, old="", new=""):
 
 
 @pytest.mark.slow
-def test_the_first_example_of_the_readme_succeeds(capsys):
-    names = run_example(EXAMPLES[0])
-    compressed, dense = capsys.readouterr().out.splitlines()
-    assert f"It prints `{compressed}`, and for dense gossip `{dense}`" in README
-    frozen = run_example(EXAMPLES[0], "sgd(1.0)", "sgd(0.0)")["log"]["upper"][-1]
-    assert f"the loss is {frozen:.2f}." in README
+@pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")  # eight test devices
+def test_the_examples_of_the_readme_print_what_it_says(capsys):
+    def printed(old, new, source):
+        run_example(source, old, new)
+        return capsys.readouterr().out.splitlines()[-1]
+
+    loop, bilevel = fences(README)
+    text = " ".join(README.split())
+    names = run_example(loop + bilevel)
+    first, second = capsys.readouterr().out.splitlines()
+    assert f"It prints `{first}`, as it does without compression." in text
+    assert printed("ef21(dbo.compressors.top_k(0.3))", "server()", loop) == first
+    assert f"It prints `{second}`." in text
+
+    both = loop.partition("channel =")[0] + bilevel
+    choco = re.search(r"choco\(.*", bilevel)[0]
+    loss, sent = printed(choco, "exact(ring)", both).split(" for ")
+    assert second.startswith(loss)
+    assert f"the same validation loss costs {sent}," in text
+    frozen = printed("sgd(1.0)", "sgd(0.0)", both).split()[1]
+    assert f"without tuning x, the loss is {frozen}." in text
     with jax.enable_x64(False):
         result = eval(re.search(r"`(dbo\.minimize\(.*?\))`", README)[1], names)
     assert result.status == "success"
@@ -121,17 +147,19 @@ def test_the_first_example_of_the_readme_succeeds(capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_dense", [False, True])
-def test_the_second_example_of_the_readme_prints_what_it_says(is_dense, capsys):
-    run_example(EXAMPLES[1], "steps=300", "steps=300" + ", compressor=None" * is_dense)
+def test_the_example_of_ef_soba_plus_prints_what_its_page_says(is_dense, capsys):
+    page = read("choosing")
+    (example,) = fences(page)
+    run_example(example, "steps=300", "steps=300" + ", compressor=None" * is_dense)
     accuracy, sent = re.findall(r"\d[\d.]*", capsys.readouterr().out)
-    said = re.findall(r"prints about (\d+) % for ([\d.]+) MB", README)[is_dense]
+    said = re.findall(r"prints about (\d+)% for ([\d.]+) MB", page)[is_dense]
     assert abs(int(accuracy) - int(said[0])) <= 1
     assert sent == said[1]
 
 
 def program_on_sources():
-    page = (DOCS / "tutorials/fine_tuning.rst").read_text("utf-8")
-    return page, textwrap.dedent(re.search(r"   import jax.*?\n(?=\S)", page, re.S)[0])
+    page = read("networks")
+    return page, *fences(page)
 
 
 @pytest.mark.slow
@@ -155,7 +183,7 @@ def test_the_program_on_sources_needs_its_upper_level():
     )
     alone = run_example(program, images, trusted)
     assert alone["accuracy"] < names["accuracy"]
-    said = list(map(int, re.findall(r"(?:prints|gives) about (\d+) %", page)))
+    said = list(map(int, re.findall(r"(?:prints|gives) about (\d+)%", page)))
     found = [100 * run["accuracy"] for run in (names, frozen, alone)]
     np.testing.assert_allclose(found, said, atol=3)
 
@@ -169,8 +197,7 @@ def test_a_given_penalty_keeps_the_weights_of_all_correct_sources():
 
 @pytest.mark.slow
 def test_the_sparse_recipe_learns_the_sources_of_the_tutorial():
-    page = (DOCS / "howto/below_one_bit.rst").read_text("utf-8")
-    sources = [example.source for example in doctest.DocTestParser().get_examples(page)]
+    sources = statements("compression")
     recipe = "".join(s for s in sources if s.startswith(("c =", "adam =", "def s")))
     program = program_on_sources()[1].replace("batches, 400", "batches, 300")
     line = re.search("method = .*", program)[0]
@@ -190,54 +217,55 @@ def measured(page, heading, row):
     return cells(re.search(rf"^\| {re.escape(row)}.*", rest, re.M)[0])
 
 
-def test_the_table_of_what_x_gains_is_that_of_the_result_pages():
-    def row(page, heading, score, sent, *labels):
-        found = [measured(page, heading, label) for label in labels]
-        ratio = (
-            [f"{float(found[-1][sent]) / float(found[-2][sent]):.0f} ×"] if sent else []
-        )
-        return [own[score] for own in found] + ratio
+def test_simple_methods_match_ours_in_three_of_five_applications():
+    def is_matched(page, heading, score, ours, simple):
+        found = (measured(page, heading, label)[score] for label in (ours, simple))
+        ours, simple = (float(cell.split()[0]) for cell in found)
+        return simple >= ours
 
-    sources = "plain training", "EF-SOBA+ |", "the filter"
+    sources = "EF-SOBA+ |", "the filter"
     wanted = [
-        row("sites", "Alphabets", 0, 4, "x frozen", "`personal`", "prototypical"),
-        row("sites", "Small tables", 3, 0, "x frozen", "the recipe", "Ditto"),
-        row("sites", "Real", 1, 0, "x frozen", "EF-SOBA+", "weights by agreement, f"),
-        row("networks", "Adapters", 1, 3, *sources),
-        row("networks", "A convolutional", 1, 3, *sources),
+        is_matched("sites", "Alphabets", 0, "`personal`", "prototypical"),
+        is_matched("sites", "Small tables", 3, "the recipe", "Ditto"),
+        is_matched("sites", "Real", 1, "EF-SOBA+", "weights by agreement, f"),
+        is_matched("networks", "Adapters", 1, *sources),
+        is_matched("networks", "A convolutional", 1, *sources),
     ]
-    rows = re.findall(r"^\| .*±.*", (DOCS / "measured.md").read_text("utf-8"), re.M)
-    assert [re.findall(r"[\d.]+ (?:± [\d.]+|×)", row) for row in rows] == wanted
+    table = read("../benchmarks/results/README").partition("## What learning x")[2]
+    rows = re.findall(r"^\| \[.*", table, re.M)
+    assert [" ties " in row or " loses " in row for row in rows] == wanted
+    assert sum(wanted) == 3
+    assert "three of five applications" in README
 
 
 def test_the_headline_of_the_readme_is_that_of_the_suite():
-    lost, ratios = {}, []
+    text, lost, ratios = " ".join(README.split()), {}, []
     for pair in presets.PAIRS:
         *scores, largest, fewer = measured("suite", "Overview", pair.title)
         row = re.search(rf"^\| {re.escape(pair.title)} .*", README, re.M)[0]
         assert re.findall(r"\d+\.\d", row) == scores
+        assert cells(row)[-1] == fewer
         lost[pair.title] = float(largest.split(",")[0])
         ratios += map(int, re.findall(r"\d+", fewer))
     assert f"{min(ratios)} to {max(ratios)} times fewer bytes" in README
     small = lost.pop("RAFBO+")
-    assert f"at most {max(lost.values())} points of accuracy, or {small} " in README
+    assert f"at most {max(lost.values())} points of accuracy, and" in text
+    assert f"the fifth at most {small}." in text
 
 
 def test_the_race_of_the_readme_is_that_of_its_page():
-    assert "FedBiO with our compressor was as fast as EF-SOBA+" in README
+    assert (
+        "[other compressed methods can keep up](benchmarks/results/link.md)" in README
+    )
     for race in "Race 1", "Race 2":
         ratio, _ = measured("link", race, "EF-SOBA+, local steps / FedBiO, compressed")
         assert 0.9 < float(ratio) < 1.1
-    page = (DOCS.parent / "benchmarks/results/link.md").read_text("utf-8")
-    assert "with version " + re.search(r"dbojax ([\d.]+),", page)[1] in README
 
 
-def test_a_page_links_each_file_that_it_includes():
-    """A repository's viewer does not expand `literalinclude`."""
-    for page in DOCS.rglob("*.rst"):
-        text = page.read_text("utf-8")
-        for file in re.findall(r"literalinclude:: (.*)", text):
-            assert f"<{file}>`__" in text, page
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)
+def test_a_page_needs_no_sphinx(page):
+    """A repository's viewer expands neither directives nor roles."""
+    assert not re.findall(r"```\{|[:{]\w+[:}]`\w", page.read_text("utf-8"))
 
 
 def test_the_index_has_every_notebook():
@@ -249,10 +277,9 @@ def test_the_index_has_every_notebook():
 @pytest.mark.slow
 def test_the_script_for_several_hosts_resumes(tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
-    page = (DOCS / "howto" / "cluster.rst").read_text("utf-8")
-    block = re.findall(r"code-block:: python\n\n(.*?)\n\n\S", page, re.DOTALL)[0]
+    (block,) = fences(read("devices"))
     for steps, shown in ((20, ["10", "20"]), (40, ["30", "40"])):
-        script = textwrap.dedent(block).replace("1001", f"{steps + 1}")
+        script = block.replace("1001", f"{steps + 1}")
         Path("train.py").write_text(script, "utf-8")
         assert dbojax.processes.launch(["train.py"], n=2, devices=2) == 0
         printed, errors = capfd.readouterr()
@@ -263,20 +290,20 @@ def test_the_script_for_several_hosts_resumes(tmp_path, monkeypatch, capfd):
 
 def bench_commands(page):
     """The arguments of each `dbojax bench` on a page."""
-    lines = re.findall(r"\$ dbojax bench (.*)", (DOCS / page).read_text("utf-8"))
+    lines = re.findall(r"\$ dbojax bench (.*)", read(page))
     assert lines
     return list(map(shlex.split, lines))
 
 
-@pytest.mark.parametrize("page", ["bench.rst", "tutorials/source_weighting.rst"])
+@pytest.mark.parametrize("page", ["benchmarks", "applications"])
 def test_the_commands_of_the_pages_are_accepted(page, tmp_path):
     parser, file = argparse.ArgumentParser(), tmp_path / "page.toml"
     command.add_arguments(parser)
-    lines, text = bench_commands(page), (DOCS / page).read_text("utf-8")
-    for block in re.findall(r"code-block:: toml\n\n(.*?)\n\n", text, re.DOTALL):
-        file.write_text(textwrap.dedent(block), "utf-8")
+    lines, text = bench_commands(page), read(page)
+    for block in fences(text, "toml"):
+        file.write_text(block, "utf-8")
         lines.append([str(file)])
-    for option in re.findall(r"  ``(--[\w-]+ [^`]+)``", text):  # those in tables
+    for option in re.findall(r"\| `(--[\w-]+ [^`]+)`", text):  # those in tables
         parser.parse_args(shlex.split(option))
     for flags in map(parser.parse_args, lines):
         if sources_command.is_requested(flags):
@@ -291,12 +318,11 @@ def test_the_commands_of_the_pages_are_accepted(page, tmp_path):
 @pytest.mark.usefixtures("bench_on_one_device")
 def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    page = (DOCS / "own_problem.rst").read_text("utf-8")
-    sources = [example.source for example in doctest.DocTestParser().get_examples(page)]
+    sources = statements("tutorial")
     starts = "import", "def", "problem", "ours"
     kept = [each for each in sources if each.startswith(starts)]
     Path("mine.py").write_text("".join(kept), "utf-8")
-    (words,) = bench_commands("own_problem.rst")
+    (words,) = bench_commands("tutorial")
     words[words.index("--methods") + 1] += ",mine.py:ours"
     short = "--steps 20 --seeds 1 --tune 2 --controls none"
     further = "--compressor top_k:0.3 --grid momentum=0,0.5 --batch-size 10"
@@ -305,20 +331,27 @@ def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
     assert all(name in table for name in ("tracking", "DFB+", "D-SOBA", "Ours"))
 
 
-@pytest.mark.parametrize(
-    "name", ["README", "CONTRIBUTING", "benchmarks/README", "examples/README"]
-)
-def test_links_lead_somewhere(name):
-    page = (DOCS.parent / name).with_suffix(".md")
-    for link in re.findall(r"\]\((?!https:)(.*?)\)", page.read_text("utf-8")):
-        file, _, anchor = link.partition("#")
-        target = page.parent / file if file else page
-        assert target.exists(), link
-        heading = f"# {anchor.replace('-', ' ')}\n"
-        assert not anchor or heading in target.read_text("utf-8").lower(), link
+def anchors(page):
+    """The anchors that GitHub gives the headings of a page."""
+    headings = re.findall(r"^#+ (.*)", page.read_text("utf-8").lower(), re.MULTILINE)
+    return {re.sub(r"[^\w -]|²", "", text).replace(" ", "-") for text in headings}
 
 
-@pytest.mark.parametrize("page", WITH_EQUATIONS, ids=lambda page: page.stem)
+def test_links_lead_somewhere():
+    patterns = "*.md", "docs/*.md", "benchmarks/**/*.md", "examples/**/*.md"
+    patterns += "notebooks/*.md", "notebooks/*.ipynb"
+    broken = []
+    for page in (page for pattern in patterns for page in DOCS.parent.glob(pattern)):
+        prose = re.sub(r"(?ms)^```.*?^```$|`[^`\n]*`", "", page.read_text("utf-8"))
+        for link in re.findall(r"\]\((?!https?:)([\w./#-]+)\)", prose):
+            file, _, anchor = link.partition("#")
+            target = page.parent / file if file else page
+            if not target.exists() or (anchor and anchor not in anchors(target)):
+                broken.append(f"{page.name}: {link}")
+    assert not broken
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)
 def test_equations_avoid_what_github_cannot_render(page):
     inline, fenced = r"(?<![^\s(])\$`([^`\n]+)`\$(?!\w)", r"(?ms)^```math\n(.*?)^```$"
     text = page.read_text("utf-8")

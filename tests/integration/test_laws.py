@@ -1,4 +1,4 @@
-"""Every method solves the problem of docs/howto/weights.rst, however rows are dealt."""
+"""Every method solves the problem that `dbo.shards` poses, however rows are dealt."""
 
 import functools
 import inspect

@@ -2,9 +2,7 @@
 
 import inspect
 import os
-import re
 import typing
-from pathlib import Path
 
 import jax
 import pytest
@@ -22,7 +20,39 @@ SAMPLE += [
     "minimize-method3-bounds",
     "minimize-checkpoint-resume",
 ]
-PAGE = Path(__file__).parents[2] / "docs/howto/options.rst"
+# The messages for the combinations that docs/troubleshooting.md lists.
+REFUSALS = (
+    "cannot be used with Newton's method",
+    "cannot be used with a method other than Newton's",
+    "does not fit this method",
+    "with_keys cannot be used with saba",
+    "with_keys=True needs data",
+    "Pass resume or checkpoint, not both",
+    "replaces the rule that reach scales",
+    "penalty needs a lower_step",
+    "tie needs a lower_step",
+    "Omit inner_steps",
+    "needs an undirected graph",
+    "local_steps take no momentum",
+    "momentum needs a fixed, undirected graph",
+    "cannot use a channel with momentum",
+    "that changes over time needs compressor=None",
+    "needs symmetric weights",
+    "control_variates cannot be used with",
+    "control_variates needs a channel",
+    "On separate clients",
+    "has no server to cut",
+    "needs compressors whose messages can be cut",
+    "a small client holds unrelated entries",
+    "replaces server_steps[0]",
+    "error_feedback needs a contraction",
+    "inner replaces lower_step",
+    "channel replaces compressor",
+    "compresses its own messages",
+    "This compressor needs",
+    "participants needs a channel with a server",
+    "needs all nodes in every round",
+)
 # The problem, and the number and the axis of its nodes.
 FIXED = {"problem", "x0", "y0", "nodes", "axis_name"}
 
@@ -54,7 +84,6 @@ def test_a_pair_gives_the_solution_or_a_listed_refusal(name, tmp_path):
         with jax.enable_x64(False):
             assert pairs.error(function, tmp_path, **options) < 0.1
     except (ValueError, UserWarning) as refusal:
-        listed = re.findall(r'- "(.+)"$', PAGE.read_text("utf-8"), re.MULTILINE)
-        if not any(text in str(refusal).replace("`", "") for text in listed):
+        if not any(text in str(refusal).replace("`", "") for text in REFUSALS):
             raise
         print("refused:", name, refusal)

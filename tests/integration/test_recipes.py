@@ -176,8 +176,8 @@ def test_trees_on_eight_devices_equal_those_on_one(name):
 def test_the_gallery_is_tested_short_public_and_on_its_page(capsys):
     assert len(RECIPES) >= 20
     assert RECIPES.keys() == COSTS.keys() == EXACT.keys() | BIASED.keys()
-    page = (ROOT / "docs/howto/recipes.rst").read_text("utf-8")
-    assert set(re.findall(r"^   \* - ``(\w+)``", page, re.M)) == RECIPES.keys()
+    page = (ROOT / "docs/api.md").read_text("utf-8")
+    assert set(re.findall(r"^\| `(\w+)` \|", page, re.M)) == RECIPES.keys()
     assert sorted(RECIPES) == dbo.recipes.__all__
     for name, entry in RECIPES.items():
         recipe = getattr(dbo.recipes, name)
