@@ -70,7 +70,12 @@ def dumps(experiments: Mapping[str, Fitted]) -> bytes:
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Predictor:
-    """A model that ``dbojax bench`` has fitted to a table."""
+    """A model that ``dbojax bench`` has fitted to a table.
+
+    In new rows, a blank line is no row, except in a table of one column. An ambiguous
+    cell is read as the other cells of its column require, or else as the other columns
+    show, or else as in the training file. The same holds for a ``test=`` table.
+    """
 
     classes: Sequence[str]  # as the table spells them; none for a real-valued target
     _encoder: Encoder

@@ -28,6 +28,10 @@ def conv_by_patches(
     ``conv_general_dilated`` to a ``Conv`` of linen or nnx. It stores a copy of the
     images for each pixel of the kernel. Other devices, and dilated, grouped or other
     than two-dimensional convolutions, use XLA's own.
+
+    ``dbo.run``, ``dbo.minimize``, benchmarks and real clients avoid these slow paths by
+    themselves, also in three dimensions. The exception is an input that is mostly
+    zeros, as in the gradient of a patch embedding with respect to its images.
     """
     native = functools.partial(
         jax.lax.conv_general_dilated, window_strides=strides, padding=padding, **options

@@ -67,6 +67,9 @@ class Model:
         concatenates or reshapes them, or adds positions. A warning names that last
         cause, and the parameters that are in the way if nothing can be pruned.
 
+        ``rafbo_plus`` reads a group's name of the form ``layer:units`` as a statement
+        that its kernels are (inputs, outputs).
+
         Units also stay whole if they feed a grouped convolution, a layer of your own,
         tied weights, batch normalization with stored statistics, ``nnx.LoRALinear``, or
         your own ``scan`` or ``remat``.

@@ -8,6 +8,11 @@ So the same server runs on stacked data, on a mesh, and with real clients::
     asked = question(settings, state)
     while asked:
         state, asked = update(settings, state, mean_answer(asked))
+
+A step of x uses the last `_PAIRS` steps, without the entries that a bound blocks. A
+rejected step is divided by 4, and the largest allowed step follows the length of the
+accepted ones. Before the method stops, it tries long steps in the entries that have not
+moved.
 """
 
 from __future__ import annotations
