@@ -63,6 +63,7 @@ results: $(ENVIRONMENT)
 	for task in network weights; do $(RUN) benchmarks.topologies --save --task $$task --methods default \
 		--graphs complete star ring barbell tree || exit 1; done
 	$(RUN) benchmarks.performance.hubs --save
+	$(RUN) benchmarks.own_loop --save
 	$(RUN) benchmarks.networks --save
 	$(RUN) benchmarks.networks.small --save
 	$(RUN) benchmarks.problems.generated --save

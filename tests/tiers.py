@@ -128,6 +128,15 @@ GATE = (
     "tests/models/test_model.py",
     "tests/optim/test_cd_adam_plus.py",
     "tests/optim/test_control_variates.py",
+    *_in("optim/test_freezing.py", "on_real_clients"),
+    *_in(
+        "optim/test_own_loops.py",
+        "they_equal_one_device_and_send_only_payloads[Explicit-tracking]",
+    ),
+    *_in(
+        "optim/test_conventions.py",
+        "on_the_default_mesh_it_equals_one_device[cd_adam_plus-set_mesh]",
+    ),
     "tests/solver/test_minimize.py",
     "tests/solver/test_status.py",
     # Several processes, real clients, and their checkpoints.

@@ -10,6 +10,8 @@ from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+import scipy.sparse
 from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
@@ -92,23 +94,27 @@ def read_leaves(f: Callable, v: Tree, *others: Tree) -> list[bool]:
 
 
 def unreached(f: Callable, state: Tree, *others: Tree) -> list[bool]:
-    """Return for each leaf of a result whether the arguments never reach it.
+    """Return for each leaf of a result whether it ignores that leaf of the arguments.
 
     Args:
         f: ``(state, *others) -> (result, new state)``, which is called repeatedly.
-        state: the first state, which does not count as an argument.
-        others: the arguments.
+        state: the first state, through which earlier arguments can reach a result.
+        others: the arguments, which are trees like the result.
     """
     program, (result, _) = jax.make_jaxpr(f, return_shape=True)(state, *others)
     count, kept = len(jax.tree.leaves(result)), len(jax.tree.leaves(state))
-    reached = uses(program.jaxpr, range(count))[:, kept:].any(1)
-    if reached.all() or len(program.out_avals) != count + kept:
+
+    def own(reached: np.ndarray) -> np.ndarray:
+        return reached[:count].reshape(count, len(others), count).any(1).diagonal()
+
+    is_regular = len(program.out_avals) == count + kept
+    if not is_regular or own(uses(program.jaxpr, range(count))[:, kept:]).all():
         return [False] * count
     table = uses(program.jaxpr, range(count + kept))
-    reached = table[:, kept:].any(1)
-    while (more := table[:, :kept] @ reached[count:] & ~reached).any():
+    through, reached = scipy.sparse.csr_array(table[:, :kept]), table[:, kept:]
+    while (more := through @ reached[count:] & ~reached).any():
         reached |= more
-    return (~reached[:count]).tolist()
+    return (~own(reached)).tolist()
 
 
 def _holds_python(program: Jaxpr) -> bool:

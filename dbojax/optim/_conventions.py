@@ -21,6 +21,12 @@ from dbojax._helpers import _trees
 from dbojax._tracing import cache as programs
 from dbojax.base import State, Tree
 
+_CLOSURE = (
+    "A dbojax transform cannot close over arrays of a mesh with explicit axes. Create "
+    "them outside `jax.set_mesh`, put `optax.inject_hyperparams` around the inner "
+    "optimizer only, or use a mesh with automatic axes, such as `dbo.mesh(n)`."
+)
+
 
 def as_in_optax(
     tx: optax.GradientTransformation, axis: str | None, mesh: Any, stacked: bool
@@ -43,6 +49,8 @@ def as_in_optax(
         params = zeros_for_shapes(params)
         if not (_trees.size(params) and (own := found(params))):
             return tx.init(params)
+        if isinstance(own, jax.sharding.Mesh):  # `jit` finds its devices in the arrays
+            params = jax.tree.map(functools.partial(_placed, own), params)
         state = jax.eval_shape(_automatic(tx.init, own, jax.P()), params)
         rows = row_specs(tx.init, params, state, axis, stacked)
         specs = _with_those_of(params, stacked, state, rows, own)
@@ -51,13 +59,20 @@ def as_in_optax(
     @functools.wraps(tx.update)
     def update(updates: Tree, state: State, params: Tree = None, **extra: Any) -> Any:
         params = differentiated(params, updates)
-        run = functools.partial(tx.update, **extra)
-        if own := found(updates, state, params):
-            like = params
-            if params is None:
-                like = jax.tree.map(lambda a: jax.P(*_spec(a)[not stacked :]), updates)
-            run = keeping_specs(run, own, (like, state))
-        return run(updates, state, params)
+        if not (own := found(updates, state, params)):
+            return tx.update(updates, state, params, **extra)
+        like = updates if stacked else params
+        if like is None:
+            like = jax.tree.map(lambda a: jax.P(*_spec(a)[1:]), updates)
+        # Only the arguments of `auto_axes` get its mesh, not the arrays of a closure.
+        leaves, structure = jax.tree.flatten(extra)
+        arrays = {i: a for i, a in enumerate(leaves) if isinstance(a, jax.Array)}
+
+        def run(arrays: dict, *trees: Tree) -> Any:
+            given = (arrays.get(i, leaf) for i, leaf in enumerate(leaves))
+            return tx.update(*trees, **structure.unflatten(given))
+
+        return keeping_specs(run, own, (like, state))(arrays, updates, state, params)
 
     return optax.GradientTransformationExtraArgs(init, update)
 
@@ -107,8 +122,20 @@ def keeping_specs(f: Callable, mesh: Any, like: Tree) -> Callable:
 def _automatic(f: Callable, mesh: Any, specs: Tree) -> Callable:
     out = jax.tree.map(functools.partial(jax.NamedSharding, mesh), specs)
     run = jax.sharding.auto_axes(f, axes=mesh.explicit_axes, out_sharding=out)
-    # Outside `jit` and `jax.set_mesh`, JAX knows no devices for the automatic axes.
-    return lambda *args: (run if _trees.is_traced(args) else programs.jit(run))(*args)
+
+    def call(*args: Tree) -> Tree:
+        try:  # outside `jit`, JAX knows no devices for the automatic axes
+            return (run if _trees.is_traced(args) else programs.jit(run))(*args)
+        except (ValueError, NotImplementedError) as error:
+            if "Explicit" in str(error):
+                error.add_note(_CLOSURE)
+            raise
+
+    return call
+
+
+def _placed(mesh: jax.sharding.Mesh, leaf: Any) -> jax.Array:
+    return jax.device_put(leaf, jax.NamedSharding(mesh, _spec(leaf)))
 
 
 def _spec(leaf: Any) -> jax.P:

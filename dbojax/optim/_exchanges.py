@@ -27,7 +27,7 @@ class Rule(NamedTuple):
     delay: int
     keep: float
     keep_unsent: float
-    samples: jax.Array | None  # (n,) of each worker; None: all count the same
+    samples: np.ndarray | None  # (n,) of each worker; None: all count the same
     corrects: bool = False  # with control variates, whose state wraps the channel's
     unforced: Any = None  # for these: stacked parameters -> `_drift.unforced` of each
 

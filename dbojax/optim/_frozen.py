@@ -18,8 +18,9 @@ def without_frozen(
 ) -> Tree:
     """Return the decoded steps, with zeros in the leaves that the optimizer freezes.
 
-    A leaf is frozen if neither gradients nor parameters reach its update, also through
-    the state, and its first update is zero. All workers know that without a message.
+    A leaf is frozen if neither its own gradient nor its own value reaches its update,
+    also through the state, and the first update for gradients of one is zero. All
+    workers know that without a message.
 
     Args:
         optimizer: the transform that has computed the steps.
@@ -36,8 +37,8 @@ def without_frozen(
     idle = unreached(update, jax.eval_shape(optimizer.init, like), like, like)
     if not any(idle):
         return steps
-    zeros = jax.tree.map(jnp.zeros_like, like)
-    first, _ = update(optimizer.init(zeros), zeros, zeros)
+    ones = jax.tree.map(jnp.ones_like, like)
+    first, _ = update(optimizer.init(ones), ones, ones)
     leaves, structure = jax.tree.flatten(_joined.split(steps))
     kept = (
         jnp.where(jnp.any(own), step, 0) if is_idle else step

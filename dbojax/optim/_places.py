@@ -18,6 +18,13 @@ from dbojax.channels import server
 from dbojax.nodes.placing import automatic
 from dbojax.optim._conventions import differentiated
 
+ONE_PER_DEVICE = (
+    "Inside `jax.shard_map`, each device must hold one worker, and get the specs "
+    "`dbo.optim.specs(tx, params, axis_name)` for the state. With `jax.pmap`, call "
+    "`init` inside it. Its state differs between devices, so map it in and out, and "
+    "save that of all devices."
+)
+
 
 def find_mesh(
     axis: str | None, given: jax.sharding.Mesh | None, params: Tree, *others: Tree

@@ -14,9 +14,16 @@ from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
 from dbojax._strategies.parts import has_replicas
 from dbojax._tracing import cache as programs
-from dbojax.base import State, Strategy, Traffic, Tree
+from dbojax.base import Participation, State, Strategy, Traffic, Tree
 from dbojax.optim._conventions import as_in_optax
-from dbojax.optim._places import check_copies, find_mesh, is_apart, leave_out, own_key
+from dbojax.optim._places import (
+    ONE_PER_DEVICE,
+    check_copies,
+    find_mesh,
+    is_apart,
+    leave_out,
+    own_key,
+)
 from dbojax.optim._states import is_placeholder, register_with_flax, state_like
 
 _NAME = "`communicate(strategy)`"
@@ -50,6 +57,7 @@ def moving(
 
     def rows(tree: Tree, n: int | None) -> Tree:
         if is_apart(axis_name):
+            _check.that(n == 1, ONE_PER_DEVICE)
             tree = _trees.as_row(tree)
         check_copies(_NAME, tree, n)
         return _joined.join(tree, 1) if _joined.accepted(strategy) else tree
@@ -89,13 +97,22 @@ def moving(
         **extra: Any,
     ) -> Any:
         _check.that(params is not None, "Write `tx.update(gradients, state, params)`.")
-        _check.that(
-            mask is None or has_server, "Only strategies with a server take a `mask`."
-        )
+        if mask is not None:
+            _check.kind(mask, Participation, "mask", "dbo.participation(key, n, count)")
+            _check.that(
+                has_server, "Of the strategies, only `allreduce` takes a `mask`."
+            )
         extra = extra if takes_extra else {} if mask is None else {"mask": mask}
         if key is None:
             key = jax.random.fold_in(jax.random.wrap_key_data(state.key), state.step)
         updates, params = jax.tree.map(jnp.asarray, (updates, params))
+        own, given = (jax.tree.map(jnp.shape, tree) for tree in (params, updates))
+        _check.that(
+            own == given,
+            f"{_NAME} needs each node's parameters and gradient, in equal shapes; got "
+            f"{own} and {given}. Write `params = dbo.replicate(params, n)` and "
+            "`jax.vmap(jax.grad(loss))(params, batch)`.",
+        )
         with along(params, updates, state):
             n, updates = len(state.skipped), optax.tree.cast_like(updates, params)
             v, directions = rows(params, n), rows(updates, n)

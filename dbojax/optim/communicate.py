@@ -22,7 +22,7 @@ from dbojax.base import Channel, State, Strategy, Traffic, Tree
 from dbojax.channels import ServerState
 from dbojax.nodes.axis import is_mapped
 from dbojax.optim._conventions import as_in_optax, row_specs
-from dbojax.optim._places import find_mesh, is_apart, leave_out, own_key
+from dbojax.optim._places import ONE_PER_DEVICE, find_mesh, is_apart, leave_out, own_key
 from dbojax.optim._sides import Sides, with_sides
 from dbojax.optim._states import (
     for_nnx,
@@ -37,10 +37,6 @@ from dbojax.optim.per_node import per_node as per_node
 
 __all__ = ["Place", "communicate", "frozen", "over_workers", "specs"]
 
-_IN_PMAP = (
-    "With `jax.pmap`, call `init` inside it. The state differs between devices, so map "
-    "it in and out, and save that of all devices."
-)
 _IN_A_METHOD = (
     "In a bilevel method, pass a plain optimizer instead. With "
     "`dbo.strategies.allreduce`, as in `personal` and `fg2u_plus`, it may also be "
@@ -75,7 +71,8 @@ def communicate(
     For decentralized training, pass a strategy in place of the channel, such as
     :func:`~dbojax.strategies.gradient_tracking` with any optax optimizer. Each node has
     its own parameters, ``(n, ...)``, and the updates move them as the strategy does.
-    It is the whole optimizer, so chain other transforms inside the strategy's. Gradient
+    It is the whole optimizer, so chain other transforms inside the strategy's: clipping
+    or Adam in front of it or after it moves the solution, without a warning. Gradient
     tracking passes further keywords of ``update`` to its optimizer, as :func:`per_node`
     does; ``value`` is the only one that the optimizer may require.
 
@@ -99,8 +96,9 @@ def communicate(
     - In ``optax.partition`` and ``optax.masked``, freeze the other parameters with
       :func:`dbojax.optim.frozen`. Other transforms, also ``optax.set_to_zero``, would
       return the updates of all workers, and the parameters would get a worker axis.
-    - ``optax.MultiSteps`` and ``optax.apply_if_finite`` around this transform are not
-      supported. Average the gradients of several batches before ``update``.
+    - ``optax.MultiSteps`` and ``optax.apply_if_finite`` around this transform do not
+      work with a server channel. Average the gradients of several batches before
+      ``update``.
     - ``optax.tree.map_params`` also maps the workers' memories, which have one more
       axis than the parameters, and no array of a strategy. For partition specs, use
       :func:`dbojax.optim.specs`.
@@ -111,7 +109,9 @@ def communicate(
         mesh: from ``jax.make_mesh`` or ``dbo.mesh(n)``; required if the workers are on
             several devices, unless ``jax.set_mesh`` has set it. On explicit axes,
             ``update`` keeps the sharding of its state, so place a restored state like
-            a new one.
+            a new one. The transform cannot close over arrays of such a mesh. So put
+            ``optax.inject_hyperparams`` around the inner optimizer only, and create an
+            array that serves as a learning rate outside ``jax.set_mesh``.
         seed: seed of random compressors.
         axis_name: mesh axis of the workers; None if every device holds all workers.
             Inside your own ``jax.shard_map`` over this axis, pass the updates of one
@@ -153,7 +153,8 @@ def communicate(
         place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
     if isinstance(channel, Strategy):
         return moving(channel, **place)
-    _check.kind(channel, Channel, "communicate(channel)", "dbo.channels.server()")
+    example = "dbo.channels.server()`, or a strategy such as `gradient_tracking(...)"
+    _check.kind(channel, Channel, "communicate(channel)", example)
     shared = channel.kind == "server"
 
     def send(key, rows, memory, finite, mask, serve=None, **extra):
@@ -391,8 +392,7 @@ def _check_updates(updates, params, state, shared, apart):
     n = len(state.skipped)
     _check.that(
         not apart or n == 1,
-        f"Each device got the state of {n} workers. Give `jax.shard_map` the specs "
-        f"`dbo.optim.specs(tx, params, axis_name)` for it. {_IN_PMAP}",
+        f"Each device got the state of {n} workers. {ONE_PER_DEVICE}",
     )
     if apart or not shared:
         return
@@ -419,7 +419,7 @@ def _fitting(state, start, rows, updates):
             f"with `dbo.migrate(state, tx.init(params))`. Otherwise: {advice}"
         )
     if is_mapped():
-        advice = f"{_IN_PMAP} Otherwise: {advice}"
+        advice = f"{ONE_PER_DEVICE} Otherwise: {advice}"
     _check.that(same and _joined.fits(wanted, state), advice)
     return wanted
 

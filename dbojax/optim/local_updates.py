@@ -441,4 +441,4 @@ def _checked_samples(samples, channel):
     message = "`samples` needs one number >= 0 per worker, not all 0"
     _check.that(good and samples.any(), f"{message}; got {samples}.")
     _check.that(channel.kind == "server", "Only channels with a server take `samples`.")
-    return samples
+    return np.asarray(samples)  # under `jax.set_mesh`, an array would have its mesh

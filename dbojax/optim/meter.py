@@ -43,7 +43,8 @@ def sent(
     Args:
         state: state of an optimizer with a server, of :func:`local_updates` or of a
             strategy, also inside other states. Over a graph, the result is the mean of
-            the nodes, with the messages to and from all neighbors.
+            the nodes, with the messages to and from all neighbors; compute it outside
+            your ``shard_map``.
         params: the parameters, as ``update`` gets them.
         every: steps from one exchange to the next.
         link: megabits per second, in each direction.
@@ -83,12 +84,14 @@ def sent(
     steps = steps if isinstance(steps, Tracer) else int(steps)
     exchanges = steps // every
     # Megabytes, since a number of bytes soon exceeds the integers of JAX.
-    rows = len(jax.tree.leaves(params)[0]) if is_stacked(state) else 1
+    n = states[0].skipped.size
+    has_rows = all(a.shape[:1] == (n,) for a in jax.tree.leaves(params))
+    rows = n if has_rows and is_stacked(state) else 1
     own = _trees.nbytes(params) / rows / 1e6
     up = sum(each.traffic.message for each in states) / 1e6
     down = sum(each.traffic.down for each in states) / 1e6
     if not down and is_stacked(state):  # the average node receives as much as it sends
-        up = down = sum(each.traffic.total for each in states) / rows / 1e6
+        up = down = sum(each.traffic.total for each in states) / n / 1e6
     speed = link / 8 * 60  # megabytes per minute
     return Sent(
         megabytes=exchanges * (up + down),
@@ -106,7 +109,7 @@ def is_stacked(state: Any) -> bool:
 def _steps(state: Any, sender: Any) -> jax.Array:
     """Return the optimizer's count; that inside `optax.MultiSteps` omits steps."""
     if isinstance(sender, _Stacked):
-        return jax.tree.leaves(sender.step)[0]
+        return jax.tree.leaves(sender.step)[0].max()
     counts, accumulates = (
         optax.tree.get_all_with_path(state, name) for name in ("count", "mini_step")
     )

@@ -60,6 +60,7 @@ def per_node(
 
         params = zeros_for_shapes(params)
         numbers = jnp.arange(nodes or _length(params))
+        start_all = jax.vmap(start, (params_axis, 0))
         if _trees.size(params) and (mesh := explicit_mesh(params)):
             # `vmap` shards the rows of the state like these numbers.
             spec = jax.typeof(jax.tree.leaves(params)[0]).sharding.spec[:1]
@@ -68,7 +69,8 @@ def per_node(
             numbers = jax.sharding.reshard(
                 numbers, jax.NamedSharding(mesh, jax.P(*spec))
             )
-        return jax.vmap(start, (params_axis, 0))(params, numbers)
+            start_all = jax.jit(start_all, keep_unused=True)  # for their devices
+        return start_all(params, numbers)
 
     def update(updates, state, params=None, **extra) -> Any:
         n = nodes or _length(updates)

@@ -203,3 +203,40 @@ def test_on_the_default_mesh_it_equals_one_device(name, is_set):
     )
     tx = case.make(case.rate, nodes=N, axis_name="data", mesh=auto)
     assert dbo.testing.wire(program) == dbo.testing.wire(train(tx, *placed)[1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_set", [True, False], ids=["set_mesh", "mesh="])
+def test_run_and_further_arguments_on_the_default_mesh(is_set, key):
+    mesh = jax.make_mesh((N,), ("data",), devices=jax.devices()[:N])
+    rows, bias = jax.NamedSharding(mesh, jax.P("data")), TARGETS["bias"]
+
+    def step(key, carry, targets):
+        params, state = carry
+        extra = {"mask": dbo.Participation(jnp.arange(N) < 2, 2), "key": key}
+        updates, state = tx.update(
+            params[None] - targets, state, params, value=targets[:, 0], **extra
+        )
+        return (params + updates, state), {}
+
+    with jax.set_mesh(mesh) if is_set else contextlib.nullcontext():
+        mean = optim.communicate(C.server(), nodes=N, mesh=mesh, axis_name="data")
+        tx, params = optax.chain(mean, optax.sgd(1.0)), jnp.zeros(6, "f4")
+        targets = jax.device_put(bias, rows)
+        (params, _), _ = dbo.run(step, key, (params, tx.init(params)), targets, 2)
+        assert (
+            optim.per_node(optax.adam(0.1)).init(targets)[0].mu.sharding.spec[0]
+            == "data"
+        )
+    np.testing.assert_allclose(params, bias[:2].mean(0), atol=1e-6)
+
+
+def test_arrays_of_the_default_mesh_in_a_closure_work_or_get_advice():
+    place = {"nodes": N, "axis_name": "data"}
+    with jax.set_mesh(jax.make_mesh((N,), ("data",), devices=jax.devices()[:N])):
+        rows, sgd = jax.device_put(jnp.ones((N, 3)), jax.P("data")), optax.sgd(1.0)
+        tx = optim.local_updates(sgd, sgd, C.server(), 2, samples=[1, 2, 3, 4], **place)
+        jax.eval_shape(lambda p: tx.update(p, tx.init(p), p), rows)
+        tx = optim.cd_adam_plus(optax.sgd(jnp.asarray(0.1)), **place)
+        with pytest.raises(ValueError, match="cannot close over arrays of a mesh"):
+            jax.eval_shape(lambda g, p: tx.update(g, tx.init(p), p), rows, jnp.ones(3))

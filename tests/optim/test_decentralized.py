@@ -63,6 +63,7 @@ def test_it_equals_a_loop_reaches_the_solution_and_counts_its_bytes():
     assert optax.tree.get(state, "traffic")[:3] == (message, 10 * message, 1)
     used = dbo.optim.sent(state, w)
     assert used.megabytes == pytest.approx(3000 * 2 * 10 * message / N / 1e6)
+    assert dbo.optim.sent(state, dbo.node_mean(w)) == used
     assert used.megabytes_parallel == pytest.approx(3000 * 2 * 8 * D / 1e6)
 
 
@@ -103,9 +104,9 @@ def test_misfits_are_refused():
         tx.init(jnp.ones((3, 2)))
     with pytest.raises(ValueError, match=r"tx.update\(gradients, state, params\)"):
         tx.update(START, state)
-    with pytest.raises(ValueError, match=r"per worker, \(6, ...\); got \(8,\)"):
+    with pytest.raises(ValueError, match=r"equal shapes; got \(6, 8\) and \(8,\)"):
         jax.eval_shape(tx.update, START[0], state, START)
-    with pytest.raises(ValueError, match="with a server take a `mask`"):
+    with pytest.raises(ValueError, match="only `allreduce` takes a `mask`"):
         tx.update(START, state, START, mask=dbo.Participation(None, 2))
 
 

@@ -34,12 +34,16 @@ def delayed(steps):
 
 def test_only_frozen_leaves_are_found():
     constant = optax.stateless(lambda updates, _: optax.tree.ones_like(updates))
+    tied = optax.stateless(lambda u, _: u | {"body": u["head"][:20]})
     freeze, adam = optax.freeze(MASK), optax.adam(optax.linear_schedule(0.0, 1.0, 5))
     for optimizer, moving in (
         (FROZEN, ["head"]),
         (optax.chain(adam, freeze), ["head"]),
         (optax.chain(freeze, adam), ["head"]),
         (optax.chain(freeze, delayed(3)), ["head"]),
+        (optax.chain(freeze, optax.clip_by_global_norm(1.0), adam), ["head"]),
+        (optax.MultiSteps(FROZEN, 2), ["head"]),
+        (tied, ["body", "head"]),
         (optax.set_to_zero(), []),
         (adam, ["body", "head"]),  # its first update is zero
         (delayed(3), ["body", "head"]),

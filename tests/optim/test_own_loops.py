@@ -160,7 +160,7 @@ def test_they_equal_one_device_and_send_only_payloads(graph, kind):
         found = with_shard_map(graph, w, targets, mesh)
     check(plain, found)
     check(plain, with_shard_map(graph, w, targets, mesh))
-    if kind == "Auto":
+    if kind == "Explicit":  # `pmap` has no mesh, so once is enough
         check(plain, with_pmap(graph))
 
 
