@@ -1,6 +1,6 @@
 """Train a flax network on non-IID digits, with a server and over slow graphs.
 
-    python -m benchmarks.own_loop [--save]      # about six CPU minutes
+    python -m benchmarks.own_loop [--save]      # about 12 CPU minutes
 
 Each optimizer wraps the same AdamW. Its learning rate is chosen from one grid, by the
 validation accuracy on a seed of its own.
