@@ -76,8 +76,9 @@ def local_updates(
 
     Over a graph, each worker has its own anchor, and
     :math:`G_i = \varphi_i - \mathrm{channel}(\theta)_i`. On non-IID data, an ``inner``
-    Adam then converges to a wrong point, and ``init`` gives a ``dbo.BiasWarning``.
-    :func:`communicate` with gradient tracking has no such bias.
+    Adam converges to a wrong point, however often the workers exchange. With
+    ``every=1`` on a graph, ``init`` gives a ``dbo.BiasWarning``, since
+    :func:`communicate` with gradient tracking does the same without that bias.
 
     A worker skips steps in which its gradient is not finite; ``skipped`` in the state
     counts them.
@@ -228,7 +229,8 @@ def local_updates(
         params = rows(_trees.floating(params, "params"))
         with along(params):
             check_copies(_NAME, params)
-            judge(node_axis.one(params), node_axis.count(params), True)
+            if every == 1:  # otherwise the bias is the known price of local steps
+                judge(node_axis.one(params), node_axis.count(params), True)
             parts = _exchanges.split(params, fragments)
             return _start(inner, rule, jax.random.key(seed), parts, params)
 

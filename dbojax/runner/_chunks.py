@@ -48,9 +48,7 @@ class Steps:
         self.remote = replicated and not replicated.is_fully_addressable
         self.program: Any = None
         self.faults: np.ndarray | None = None  # of the state after the last chunk
-        # On explicit axes, placing an array would change the type that was traced.
-        is_typed = replicated and replicated.mesh.explicit_axes
-        self.reader = batching.reader(None if is_typed else replicated)
+        self.reader = batching.reader(replicated)
         self.arrays: list[jax.Array] = []  # that the step reads from elsewhere
         self.chunk: Any = None  # the compiled loop
         self.donated: list[jax.Array] = []  # the user's state, until the first chunk

@@ -291,11 +291,16 @@ def reader(replicated: jax.NamedSharding | None) -> Callable[[list], list[jax.Ar
     """
     known: dict[int, tuple[jax.Array, jax.Array]] = {}  # id -> JAX array, and its copy
 
+    def fixed(array: Any) -> jax.Array:
+        return array if isinstance(array, jax.Array) else jnp.array(array)
+
     def copy(array: Any) -> jax.Array:
         if id(array) in known:
             return known[id(array)][1]
-        fixed = array if isinstance(array, jax.Array) else jnp.array(array)
-        return placed(fixed, replicated)
+        if replicated and replicated.mesh.explicit_axes:
+            with jax.set_mesh(None):  # a mesh would change the type that was traced
+                return fixed(array)
+        return placed(fixed(array), replicated)
 
     def read(arrays: list) -> list[jax.Array]:
         nonlocal known

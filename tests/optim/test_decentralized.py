@@ -115,7 +115,6 @@ def test_biased_combinations_name_it():
     for tx in (
         optax.chain(dbo.communicate(gossip), dbo.per_node(adam)),
         dbo.optim.local_updates(adam, one, gossip, every=1, nodes=N),
-        dbo.optim.local_updates(adam, one, gossip, every=5, nodes=N),
     ):
         name = r"communicate\(dbo.strategies.gradient_tracking"
         with pytest.warns(dbo.BiasWarning, match=name):
