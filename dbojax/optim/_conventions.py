@@ -143,7 +143,7 @@ def _spec(leaf: Any) -> jax.P:
 
 
 def row_specs(
-    init: Callable, params: Tree, state: State, axis: str | None, stacked: bool
+    init: Callable, params: Tree, state: State, axis: Any, stacked: bool
 ) -> Tree:
     """Return the specs of a state: what differs from one worker's has their rows.
 

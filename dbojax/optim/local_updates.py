@@ -252,7 +252,8 @@ def local_updates(
             )
             return _trees.first(changes) if is_apart(axis_name) else changes, state
 
-    tx = as_in_optax(optax.GradientTransformation(begin, update), axis_name, mesh, True)
+    unchecked = optax.GradientTransformation(lambda params: begin(params), update)
+    tx = as_in_optax(unchecked, axis_name, mesh, stacked=True)
     sides = functools.partial(_sides, inner, rule, fragments, nodes, seed)
     return with_sides(tx._replace(init=init), sides)
 
