@@ -105,6 +105,18 @@ SYSTEMS = [
 ]
 OTHERS = [
     Break(
+        "optim/_frozen.py",
+        "jnp.where(jnp.any(own), step, 0)",
+        "step",
+        "optim/test_freezing.py::test_in_a_loop",
+    ),
+    Break(
+        "optim/_strategy.py",
+        "optax.tree.sub(moved, v)",
+        "optax.tree.sub(v, moved)",
+        "optim/test_decentralized.py::test_a_strategy_with_a_server_takes_a_mask",
+    ),
+    Break(
         "../docs/c2dfb.md",
         "(v - v_hat)",
         "(v + v_hat)",
