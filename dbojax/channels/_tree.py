@@ -98,7 +98,8 @@ def over_tree(tree: SpanningTree, channel: Channel) -> Channel:
     )
 
     def init(known):
-        tree.check(_check.stacked(known, "v"))
+        _check.stacked(known, "v")
+        tree.check(nodes.count(known))
         workers, *others = _links.over_server(*links).init(known)
         return _TreeState(workers, *axis.repeated(known, value=others))
 

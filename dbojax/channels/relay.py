@@ -59,7 +59,8 @@ def relay(
     _check.server(uplink, "relay")
 
     def init(known):
-        plan.check(_check.stacked(known, "v"))
+        _check.stacked(known, "v")
+        plan.check(nodes.count(known))
         if not is_remote(known) or declared(uplink.exchange).shares_state:
             return uplink.init(known)
         with forwarding(plan):  # so that the uplink advises no chunks

@@ -154,7 +154,7 @@ def row_specs(
         axis: mesh axis of the workers.
         stacked: whether the parameters have a worker axis.
     """
-    n = len(jax.tree.leaves(params)[0]) if stacked else 1
+    n = max((len(own.skipped) for own in _trees.senders(state)), default=1)
     params = nodes.one(params) if stacked else params
     shapes = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape, a.dtype), params)
     start_alone = jax.shard_map(

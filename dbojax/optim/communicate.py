@@ -139,8 +139,8 @@ def communicate(
 
         >>> ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
         >>> adam = optax.adam(optax.cosine_decay_schedule(0.1, 300))
-        >>> gossip = dbo.channels.exact(ring)
-        >>> tx = communicate(dbo.strategies.gradient_tracking(gossip, adam))
+        >>> tracking = dbo.strategies.gradient_tracking(dbo.channels.exact(ring), adam)
+        >>> tx = communicate(tracking, axis_name=None)
         >>> params, targets = jnp.zeros(4), jnp.arange(4.0)
         >>> state, update = tx.init(params), jax.jit(tx.update)
         >>> for _ in range(300):

@@ -94,7 +94,7 @@ def one_bit_adam(
     """
     check_decays(eps, b1=b1, b2=b2)
     _check.count(freeze, "one_bit_adam(freeze)", "dense steps")
-    link, key = Link(l2_sign(), residual=True), jax.random.key(0)  # nothing is random
+    link = Link(l2_sign(), residual=True)
     signs = over_server(link, link)
 
     def start(key, known):
@@ -117,6 +117,7 @@ def one_bit_adam(
         def compressed(memory):
             mu = jax.tree.map(lambda m: m[None], state.mu)
             mu = _trees.averaged(1 - b1, mu, rows)
+            key = jax.random.key(0)  # nothing is random
             mean, memory, _ = signs.exchange(key, mu, memory, mask=mask)
             mu = jax.tree.map(lambda m, v: m * (v > 0), _trees.first(mean), state.nu)
             return mu, state.nu, memory

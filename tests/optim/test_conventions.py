@@ -237,6 +237,21 @@ def test_arrays_of_the_default_mesh_in_a_closure_work_or_get_advice():
         rows, sgd = jax.device_put(jnp.ones((N, 3)), jax.P("data")), optax.sgd(1.0)
         tx = optim.local_updates(sgd, sgd, C.server(), 2, samples=[1, 2, 3, 4], **place)
         jax.eval_shape(lambda p: tx.update(p, tx.init(p), p), rows)
+        tx = optim.communicate(C.relay(dbo.topology.ring(N)), **place)
+        jax.eval_shape(lambda g, p: tx.update(g, tx.init(p)), rows, jnp.ones(3))
         tx = optim.cd_adam_plus(optax.sgd(jnp.asarray(0.1)), **place)
         with pytest.raises(ValueError, match="cannot close over arrays of a mesh"):
             jax.eval_shape(lambda g, p: tx.update(g, tx.init(p), p), rows, jnp.ones(3))
+
+
+def test_bfloat16_workers_stay_equal_and_in_bfloat16_under_apply_updates():
+    tx = optim.local_updates(
+        optax.adam(0.1), optax.sgd(1.0), C.server(), 2, axis_name=None
+    )
+    params = start_of(CASES["local_updates"], jnp.bfloat16)
+    step, state = jax.jit(step_of(tx)), tx.init(params)
+    for _ in range(2):
+        params, state = step(params, state, TARGETS)
+    assert params["kernel"].dtype == jnp.bfloat16
+    assert (params["kernel"] == params["kernel"][:1]).all()
+    assert (params["kernel"] != 1).any()
