@@ -21,8 +21,6 @@ from examples.alphabets import KNOWN, MOST, SITES, TRAINING, WIDTH, features
 
 FEW = 4  # sites that also train alone
 DENSE = {"channel": dbo.channels.server()}
-UNBIASED = dbo.compressors.blockwise(unbiased=True)
-COMPRESSED = {"channel": dbo.channels.ef14(UNBIASED, UNBIASED, chunks=True)}
 read = functools.cache(example.read)
 
 
@@ -113,7 +111,7 @@ def run(name: str, seed: int, *rates: float) -> tuple[dict[str, float], float]:
 
     def trained(sites: list) -> tuple:
         body, *head = jnp.array(rates)[:, None]  # arrays do not compile again
-        options = COMPRESSED | METHODS[name][0](*head)
+        options = METHODS[name][0](*head)
         return example.train(x, sites, body, seed=seed, **options)
 
     size = 0
