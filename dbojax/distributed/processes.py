@@ -100,6 +100,9 @@ def start(**options: Any) -> None:
     - It is an error if the key, a replicated start, the method's constants, the options
       of the run, or the shapes of the data differ. Pad the data to one length, and pass
       callbacks in all processes or in none, since they shorten the chunks.
+    - Starts count as equal within about 1e-4 of a leaf's norm. They may differ on a
+      graph and for a personal y, and give a warning if a federated server averages
+      them.
     - Other versions of dbojax, JAX or optax give a warning, as does any other
       difference of the traced step. That includes numbers inside an objective, such as
       a regularization strength, since they may be a node's own data.

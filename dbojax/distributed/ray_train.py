@@ -33,7 +33,8 @@ def trainer(
     The script is the same as for any other launcher. It calls ``dbo.processes.start()``
     first, and resumes from a checkpoint directory that all hosts share. When a host
     dies or joins, Ray starts the script again with the workers that are there. The
-    nodes are divided among them, and each node keeps its data and its state.
+    nodes are divided among them, and each node keeps its data and its state. Ray looks
+    for new hosts every 60 s, which ``elastic_resize_monitor_interval_s`` changes.
 
     Args:
         script: a function without arguments, or the path of a script: relative to the

@@ -76,6 +76,8 @@ def run(
       several processes, over 2000 steps or over 4 MiB of metrics.
     - A ``pure_callback`` or ``io_callback`` gets a new function object, or is combined
       with ``callbacks`` of your own.
+    - ``gamma`` changes to or from exactly 1 on a complete graph with equal weights,
+      where gossip becomes a mean.
 
     A chunk costs about a millisecond, so raise ``every`` if a step takes microseconds.
 
@@ -88,7 +90,8 @@ def run(
     **Broken nodes.** Errors and ``history.problems()`` name a node whose batch, loss or
     gradient is not finite. Given three nodes with data, they also name one whose
     initial gradient in y is over ten times the median, or whose curvature is over a
-    hundred times; sound data can differ that much, too. This search has limits:
+    hundred times; sound data can differ that much, too. Both thresholds grow by √k for
+    a node with a k-th of the median number of rows, or of ten. This search has limits:
 
     - It misses smaller units, a single outlier among a hundred rows or more, and data
       that only a ``black_box`` reads.
@@ -129,7 +132,8 @@ def run(
             last row. The other arguments stay the same, and ``num_steps`` may grow.
             Another state or key is a ``ValueError``. Callbacks then begin after the
             next chunk. With a checkpoint or an unpickled history, they first see the
-            restored state, since a new process has lost what they set.
+            restored state, since a new process has lost what they set. States are
+            compared by their smallest arrays, up to 2**18 entries in all.
         measure: record metrics every ``measure`` steps; other rows are NaN. Within one
             process they are exact. Between processes, norms of means and consensus
             errors come from a few hundred numbers per node, and are off by about 6 %.
@@ -153,6 +157,7 @@ def run(
         KeyboardInterrupt: after the running chunk, with the attributes ``state`` and
             ``history`` for ``resume``. A second interrupt raises at once, and so does
             the first with several processes. Within a chunk, ``state`` is then None.
+            The same happens if a SIGINT handler of your own raises the interrupt.
 
     Examples:
         >>> def step(key, state, batch):

@@ -97,10 +97,14 @@ def minimize(
     ``y*(x)``. The check then differentiates it in reverse mode, whose memory grows with
     the inner steps. For a solver that is not JAX, it only compares f with f at the
     start, unless a given g yields the same F. An ``Algorithm`` of your own counts as
-    having a shared y, unless its function takes ``personal``.
+    having a shared y, unless its function takes ``personal``. With a personal y, too
+    few inner steps leave a bias, which the check reports as a remaining decrease of F.
 
     With ``hold_out``, a node that is too small to give a sample does not count in the
-    held-out loss, and a missing value that makes this loss NaN is an error.
+    held-out loss, and a missing value that makes this loss NaN is an error. If all
+    nodes are that small, some give one sample each; without ``dbo.shards``, another of
+    their samples then counts twice. A ``checkpoint`` keeps its best iterate unless the
+    held-out samples change, so use a new directory for new data.
 
     Args:
         problem: objectives of one node; the lower one is twice differentiable.
@@ -145,7 +149,8 @@ def minimize(
             whose status is then ``"budget spent"``, without a warning. With a
             ``method``, the start ``(x0, y0)`` is a candidate, too. After ``resume`` on
             other data, the iterates of the old data are not.
-        check_rounds: budget of the check; 0 switches it off.
+        check_rounds: budget of the check; 0 switches it off. Without a server, its
+            bytes are counted along a spanning tree.
         callbacks: functions ``(point, history)`` as in :func:`run`, where ``point.x``
             and ``point.y`` are as in the result. They may return scores or raise
             ``dbo.Stop``, after each iteration of Newton's method or every 50 steps.

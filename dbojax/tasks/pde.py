@@ -61,7 +61,7 @@ def pde_coefficient(
 
     The data d are a solution at the true coefficient without noise, but with more
     points and steps than the solver has, so the solver's error limits the accuracy. JAX
-    must run in float64.
+    must run in float64. A TPU has no such FFT, and solves the equations in float32.
 
     Args:
         equation: e.g. ``spectral.burgers()``.
