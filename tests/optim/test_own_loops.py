@@ -164,6 +164,28 @@ def test_they_equal_one_device_and_send_only_payloads(graph, kind):
         check(plain, with_pmap(graph))
 
 
+@pytest.mark.slow
+def test_a_new_state_continues_from_the_checkpoint_of_one_device():
+    """The manual's limit, and its remedy."""
+    tx = dbo.optim.cd_adam_plus(optax.sgd(0.1))
+    start = jax.pmap(lambda w: (w, tx.init(w)), "nodes", devices=DEVICES)
+    step = jax.pmap(at_worker(tx), "nodes", devices=DEVICES)
+
+    def continued(carry, steps):
+        for _ in range(steps):
+            carry = jax.block_until_ready(step(carry, TARGETS))
+        return jax.device_get(carry)
+
+    whole = continued(start(np.tile(START, (N, 1))), 20)
+    first = jax.tree.map(lambda a: np.stack([a[0]] * N), whole)
+    lost, renewed = (
+        abs(continued(carry, 300)[0][0] - TARGETS.mean(0)).max()
+        for carry in (first, start(first[0]))
+    )
+    assert lost > 0.1
+    assert renewed < 1e-4
+
+
 def test_a_state_from_outside_pmap_is_refused_with_advice():
     w = jnp.ones(8)
     for nodes in 2, 1:  # all workers, or those of one device
