@@ -173,6 +173,12 @@ def mixer(*ws: _graphs.Matrix) -> Mix:
 
     .. math:: (W v)_i = \sum_j w_{ij} v_j
 
+    On one device, a round of ``exact`` or ``choco`` takes time in proportion to the
+    number of links, but every node reserves a weight for each link of the largest hub.
+    On a mesh and with ``choco_links`` or ``local_steps``, it also reserves that many
+    copies of the variables. In those cases and in ``gradient_push``, the time grows
+    with the largest hub, too.
+
     Args:
         ws: matrices ``(n, n)`` from ``dbo.topology``; exchange t uses matrix t mod T.
             Columns sum to one. Rows must as well, except for

@@ -38,7 +38,13 @@ def influence() -> None:
     """Draw the figure of the page on data attribution."""
     page = DIRECTORY.parent / "applications.md"
     first = page.read_text("utf-8").partition("```pycon\n")[2].partition("```")[0]
-    exec(doctest.script_from_examples(first), {})
+    exec(doctest.script_from_examples(first), names := {})
+    order = names["scores"][0].argsort()
+    titles, shown = ["test", *3 * ["helps"], *3 * ["harms"]], [*order[:3], *order[-3:]]
+    _, axes = plt.subplots(1, 7, figsize=(8, 1.5), layout="constrained")
+    for ax, title, i in zip(axes, titles, [1700, *shown], strict=True):
+        ax.imshow(names["images"][i].reshape(8, 8), cmap="gray_r")
+        ax.set(title=f"{title}: {names['labels'][i]}", xticks=[], yticks=[])
 
 
 def shared_prior() -> None:

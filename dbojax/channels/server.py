@@ -63,7 +63,13 @@ def server(
     the iterates of a single server. The server's state, such as its residual and its
     optimizer's moments, then has a row for each worker, which is zero outside that
     worker's chunk. Sum the rows to read the server's value. Checkpoints open in either
-    form.
+    form. A device falls back from chunks to n - 1 messages in these cases:
+
+    - The state was not created by ``dbo.start`` or by an optimizer with ``mesh=``.
+    - The mesh has a second axis, or the variable has over 2**30 entries.
+    - The optimizer of CD-Adam+ combines different entries, as LAMB does, or averages
+      the parameters. A leading ``optax.clip_by_global_norm`` is fine, but adds a round
+      that the history does not count.
 
     Args:
         uplink: compressor of the workers; None sends everything.

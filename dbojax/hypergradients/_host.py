@@ -199,6 +199,17 @@ def black_box(
     has none in y, like an accuracy, pass the solver to :func:`zeroth_order`. A batch
     that is computed from x moves along its own tangent.
 
+    An entry of 0.001 may be a regularization strength, which needs a tiny step, or a
+    logarithm, for which that step is lost in noise. So by default, this function and
+    :func:`zeroth_order` try steps until two successive quotients agree within 5 %. That
+    search can fail without a warning:
+
+    - If x has both signs, it starts only for entries below 0.017. Derivatives for
+      slightly larger entries can be 15 % off.
+    - A change of y below 0.2 % can be mistaken for noise, and no change at all is read
+      as a zero derivative.
+    - A large offset in y, or a noisy scalar y, can make a bad step look acceptable.
+
     Args:
         fit: ``(x, batch) -> y`` on the NumPy arrays of one node, with both levels of a
             ``dbo.Batch``. A fitted model is no array, so return what f reads, such as

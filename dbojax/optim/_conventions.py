@@ -22,9 +22,9 @@ from dbojax._tracing import cache as programs
 from dbojax.base import State, Tree
 
 _CLOSURE = (
-    "A dbojax transform cannot close over arrays of a mesh with explicit axes. Create "
-    "them outside `jax.set_mesh`, put `optax.inject_hyperparams` around the inner "
-    "optimizer only, or use a mesh with automatic axes, such as `dbo.mesh(n)`."
+    "A dbojax transform cannot close over arrays of a mesh with explicit axes. Build "
+    "the inner optimizer outside `jax.set_mesh`, and put `optax.inject_hyperparams` "
+    "around that optimizer only. Or use automatic axes, as those of `dbo.mesh(n)`."
 )
 
 

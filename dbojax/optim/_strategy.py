@@ -27,6 +27,11 @@ from dbojax.optim._places import (
 from dbojax.optim._states import is_placeholder, register_with_flax, state_like
 
 _NAME = "`communicate(strategy)`"
+_STACK = (
+    "Write `params = dbo.replicate(params, n)` and "
+    "`jax.vmap(jax.grad(loss))(params, batch)`."
+)
+_UNSTACK = "A device holds one node here, so pass both without the node axis."
 
 
 class _StrategyState(NamedTuple):
@@ -110,8 +115,7 @@ def moving(
         _check.that(
             own == given,
             f"{_NAME} needs each node's parameters and gradient, in equal shapes; got "
-            f"{own} and {given}. Write `params = dbo.replicate(params, n)` and "
-            "`jax.vmap(jax.grad(loss))(params, batch)`.",
+            f"{own} and {given}. {_UNSTACK if is_apart(axis_name) else _STACK}",
         )
         with along(params, updates, state):
             n, updates = len(state.skipped), optax.tree.cast_like(updates, params)

@@ -110,8 +110,8 @@ def communicate(
             several devices, unless ``jax.set_mesh`` has set it. On explicit axes,
             ``update`` keeps the sharding of its state, so place a restored state like
             a new one. The transform cannot close over arrays of such a mesh. So put
-            ``optax.inject_hyperparams`` around the inner optimizer only, and create an
-            array that serves as a learning rate outside ``jax.set_mesh``.
+            ``optax.inject_hyperparams`` around the inner optimizer only. If its
+            learning rate is a JAX array, build that optimizer outside ``jax.set_mesh``.
         seed: seed of random compressors.
         axis_name: mesh axis of the workers; None if every device holds all workers.
             Inside your own ``jax.shard_map`` over this axis, pass the updates of one

@@ -45,7 +45,8 @@ def sent(
             strategy, also inside other states. Over a graph, the result is the mean of
             the nodes, with the messages to and from all neighbors; compute it outside
             your ``shard_map``.
-        params: the parameters, as ``update`` gets them.
+        params: the parameters, as ``update`` gets them. After ``jax.pmap``, pass those
+            of one device, or a server's baseline counts every copy.
         every: steps from one exchange to the next.
         link: megabits per second, in each direction.
         steps: number of steps so far. By default it is the step of

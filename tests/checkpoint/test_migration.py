@@ -63,6 +63,8 @@ def test_migrate_keeps_all_kinds_of_leaves_and_checks_its_input():
         assert found[1:] == tree(1)[1:]
     with pytest.raises(ValueError, match="holds 2 arrays, but `like` has 3"):
         dbo.migrate([1, 2], tree(0))
+    with pytest.raises(ValueError, match="msgpack_restore"):
+        dbo.migrate(serialization.to_bytes(np.ones(2)), np.ones(2))
     with pytest.raises(ValueError, match="not only their shapes"):
         dbo.migrate(np.ones(2), jax.ShapeDtypeStruct((2,), float))
 

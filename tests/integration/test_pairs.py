@@ -20,7 +20,7 @@ SAMPLE += [
     "minimize-method3-bounds",
     "minimize-checkpoint-resume",
 ]
-# The messages for the combinations that docs/troubleshooting.md lists.
+# The messages for the combinations that are refused before the first step.
 REFUSALS = (
     "cannot be used with Newton's method",
     "cannot be used with a method other than Newton's",

@@ -232,13 +232,17 @@ def test_run_and_further_arguments_on_the_default_mesh(is_set, key):
 
 
 def test_arrays_of_the_default_mesh_in_a_closure_work_or_get_advice():
-    place = {"nodes": N, "axis_name": "data"}
+    place, outside = {"nodes": N, "axis_name": "data"}, optax.sgd(jnp.asarray(0.1))
     with jax.set_mesh(jax.make_mesh((N,), ("data",), devices=jax.devices()[:N])):
         rows, sgd = jax.device_put(jnp.ones((N, 3)), jax.P("data")), optax.sgd(1.0)
         tx = optim.local_updates(sgd, sgd, C.server(), 2, samples=[1, 2, 3, 4], **place)
         jax.eval_shape(lambda p: tx.update(p, tx.init(p), p), rows)
         tx = optim.communicate(C.relay(dbo.topology.ring(N)), **place)
         jax.eval_shape(lambda g, p: tx.update(g, tx.init(p)), rows, jnp.ones(3))
+        injected = optax.inject_hyperparams(optax.sgd)(0.1)
+        for advised in outside, injected:
+            tx = optim.cd_adam_plus(advised, **place)
+            jax.eval_shape(tx.update, rows, tx.init(jnp.ones(3)), jnp.ones(3))
         tx = optim.cd_adam_plus(optax.sgd(jnp.asarray(0.1)), **place)
         with pytest.raises(ValueError, match="cannot close over arrays of a mesh"):
             jax.eval_shape(lambda g, p: tx.update(g, tx.init(p), p), rows, jnp.ones(3))

@@ -195,6 +195,13 @@ def test_a_state_from_outside_pmap_is_refused_with_advice():
             jax.pmap(tx.update, "nodes").lower(*twice)
 
 
+def test_a_node_axis_at_one_device_is_refused_with_advice():
+    tx = transform(graph=True)
+    step = jax.pmap(lambda w: tx.update(w, tx.init(w), w[None]), "nodes")
+    with pytest.raises(ValueError, match="pass both without the node axis"):
+        step.lower(TARGETS)
+
+
 @pytest.mark.parametrize("kind", ["Explicit", "Auto"])
 def test_moments_are_sharded_like_the_parameters(kind):
     mesh = jax.make_mesh((4, 2), ("nodes", "model"), (jax.sharding.AxisType[kind],) * 2)
