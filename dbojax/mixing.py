@@ -175,7 +175,7 @@ def mixer(*ws: _graphs.Matrix) -> Mix:
 
     On one device, a round of ``exact`` or ``choco`` takes time in proportion to the
     number of links, but every node reserves a weight for each link of the largest hub.
-    On a mesh and with ``choco_links`` or ``local_steps``, it also reserves that many
+    On a mesh, or with ``choco_links`` or ``local_steps``, it also reserves that many
     copies of the variables. In those cases and in ``gradient_push``, the time grows
     with the largest hub, too.
 
