@@ -137,6 +137,9 @@ AS_LOWER = jax.make_user_context(lambda samples: samples)
 def by_level(batch: Tree) -> tuple[Tree, Tree]:
     """Return the samples for the upper objective and those for the lower one.
 
+    In your own inner solver of a personal y, ``by_level(batch)[1]`` returns the lower
+    samples without the node's weight.
+
     Examples:
         >>> by_level(Batch(upper=1, lower=2)), by_level(3)
         ((1, 2), (3, 3))
@@ -231,7 +234,11 @@ class Progress(NamedTuple):
 
 
 class Metrics(NamedTuple):
-    """Metrics of one step."""
+    """Metrics of one step.
+
+    ``ok`` is always 1 for a method without a hypergradient solver. The mean losses and
+    ``hypergrad_norm`` leave out the NaNs of a masked node.
+    """
 
     upper: jax.Array  # mean_i f_i(x_i, y_i) after the step, on the step's batch
     hypergrad_norm: jax.Array  # norm of the nodes' mean direction of x

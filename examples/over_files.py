@@ -1,4 +1,7 @@
-"""Three sites learn a prior for their own linear models; files carry the packets."""
+"""Three sites learn a prior for their own linear models; files carry the packets.
+
+This transport has no timeout, so the server waits for every site.
+"""
 
 import json
 import sys

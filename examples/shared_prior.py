@@ -24,6 +24,10 @@ def fit(sites: Sequence[tuple], loss: Callable, **options: Any) -> dbo.Solution:
     """Cross-validate inside y; `dbo.unload(result.y)[i][-1]` is the model of site i.
 
     A site is a pair of standardized inputs and targets, with rows in a random order.
+    The models have no intercept, so give the inputs a column of ones. `loss` is
+    `optax.l2_loss` for regression, or `optax.sigmoid_binary_cross_entropy` for two
+    classes. The prior is divided by a site's number of rows, so a large site relies on
+    it less.
     """
 
     def losses(y: jax.Array, batch: dbo.Shard, held_out: bool) -> jax.Array:

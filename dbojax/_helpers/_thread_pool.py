@@ -14,6 +14,9 @@ lowered to a loop over batches that are too small to be split. That holds for th
 process, because users compile our steps as parts of their own programs. An FFT splits
 even a single array, and needs the large pool.
 
+The loop is used with 2 to 15 cores, many CPU devices or several processes. The pool is
+not enlarged if ``PJRT_NPROC`` is set, or if JAX has computed before dbojax is imported.
+
 The loop must move no matrix to another device. Along an automatic mesh axis, sharding
 is decided only after lowering, so each iteration takes matrices from every shard that
 the batch might have. A device that turns out to hold several of these shards is as

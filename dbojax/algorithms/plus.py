@@ -100,7 +100,8 @@ def ef_soba_plus(
             1e4, the noise of rotated messages keeps x from converging: pass None.
         reach: learning-rate multiplier for x, e.g. 100 if its entries start near zero
             and must move by hundreds. A value below 1 limits overfitting, if x has
-            many entries and the validation data are few.
+            many entries and the validation data are few. It cannot be combined with
+            ``upper_step``, which replaces the rule that it scales.
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The start is clipped to them.
         participants: number of workers in each step, drawn at random; by default all.
@@ -113,6 +114,8 @@ def ef_soba_plus(
         chunks: on a mesh within one process, let each worker serve one chunk, as in
             :func:`~dbojax.channels.ef14`. The server's arrays in the state then have a
             row for each worker. Workers in several processes always do this.
+            ``chunks=True`` is refused with a ``graph``, which has no server, and with
+            compression other than ``blockwise`` or ``cast``.
         lower_step: step size of y, a schedule, or an optax transform. It replaces the
             rule of y and z, and selects the directions of
             :func:`~dbojax.oracles.penalty`, which take no second derivatives. y and z
@@ -125,7 +128,7 @@ def ef_soba_plus(
             again until both means are positive. With ``local_steps``, each uses its
             own ratio until the first exchange. A larger penalty has less bias and
             more noise. Because of the bias, :func:`dbojax.minimize` may report that
-            x is not quite a minimum.
+            x is not quite a minimum. A ``penalty`` needs ``lower_step``.
         local_steps: K, the number of steps that each worker takes alone before an
             exchange; try 10 on a slow link. A step of the method is then one exchange,
             and ``steps`` counts these. Control variates remove the drift of the
@@ -138,7 +141,8 @@ def ef_soba_plus(
             z. So the copies of a network stay together, and x does not outrun them. It
             is 0.05 by default, and 0, which is off, with a given ``penalty``. It damps
             the hypergradient along the directions in which y learns slowly: for an
-            accurate solution of a convex problem, pass a large ``penalty``.
+            accurate solution of a convex problem, pass a large ``penalty``. A ``tie``
+            without ``lower_step`` is refused.
 
     Returns:
         An algorithm whose metrics have ``progress``. A step takes three Hessian-vector
@@ -237,7 +241,8 @@ def c2dfb_plus(
             graphs lower all step sizes, so take more steps. On a directed graph, all
             default messages are rotated, because gossip would diverge otherwise.
             Their noise then also moves unused entries.
-        reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`.
+        reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`. It cannot be
+            combined with ``upper_step``.
         inner_steps: number of rounds of y and z per step. With ``lower_step``, the
             default is 1.
         bounds: ``(low, high)`` of x, as in :func:`ef_soba_plus`.
@@ -247,14 +252,18 @@ def c2dfb_plus(
         lower_step: replaces the rule of y and z, and selects the directions of
             :func:`c2dfb`, as in :func:`ef_soba_plus`. Pass it if y is a network. A
             schedule gets the number of steps; one inside an optax transform gets the
-            number of inner rounds.
-        penalty: lambda of these directions, as in :func:`ef_soba_plus`.
+            number of inner rounds. Sparse messages and directed graphs do not lower
+            this step size.
+        penalty: lambda of these directions, as in :func:`ef_soba_plus`. It needs
+            ``lower_step``.
         local_steps: K, the number of steps that each node takes alone, as in
             :func:`ef_soba_plus`. A step of the method is then one round of gossip, in
             which control variates replace gradient tracking. They need a graph that
-            mixes fast, with a spectral gap of about 0.1 or more.
+            mixes fast, with a spectral gap of about 0.1 or more. A directed graph is
+            refused, and so is ``inner_steps``.
         tie: keeps the two copies together, as in :func:`ef_soba_plus`. Without
-            ``local_steps``, the default is 0.02 in place of 0.05.
+            ``local_steps``, the default is 0.02 in place of 0.05. A ``tie`` needs
+            ``lower_step``.
         momentum: accelerates the gossip of x, y, z and their trackers, as in
             :func:`~dbojax.channels.choco`, for no further message. The default is
             ``"auto"``, which acts on fixed, undirected graphs with a spectral gap below

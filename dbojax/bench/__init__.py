@@ -34,6 +34,11 @@ functions, except as follows:
   steps, unless you pass ``--schedule``. That option does not change C²DFB+ and
   EF-SOBA+, and the ``_adaptive`` variants refuse it.
 
+The tasks ``few_shot``, ``loss_tuning`` and ``condensation`` do not standardize a
+table's features. Inputs that are not standardized are scaled to [0, 1], except in
+``word_coefficients``, which keeps tf-idf weights, and in ``few_shot``, which centers
+them. ``few_shot`` also splits the classes instead of the rows.
+
 The tasks hold out 20 % of a set without a test part. The other rows are split evenly
 into training and validation data, but 7:1 in ``classification`` and 1:7 in
 distillation. ``linear_distillation`` bounds the curvature of g and fixes the inner step
@@ -42,10 +47,14 @@ size, so only the upper step size is tuned. With a network, it becomes ``distill
 With ``--systems``, RAFBO+ gets IID data and (FG)²U+ four nodes, unless the options or
 the data define the nodes. (FG)²U+ is left out for a regression. ``--graph`` and
 ``--gamma`` apply only to C²DFB, and ``--model`` only to the three tasks with a network.
+C²DFB+ runs ``cleaning`` with half of the training labels replaced. EF-SOBA+ and RAFBO+
+run ``representation`` with 32 hidden units. Eight of RAFBO+'s ten clients have half the
+width, while its baseline trains whole models.
 
 True scores respect the ``bounds`` of a method's factory, or a builder's keywords
 ``bounds``, ``lowest`` and ``highest``. A builder that uses ``strategies.projected``
-must name its bounds as such a keyword.
+must name its bounds as such a keyword. To bound x in a "+" variant, write a builder
+that passes it ``bounds``.
 """
 
 from dbojax.bench import statistics

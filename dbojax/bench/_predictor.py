@@ -75,6 +75,11 @@ class Predictor:
     In new rows, a blank line is no row, except in a table of one column. An ambiguous
     cell is read as the other cells of its column require, or else as the other columns
     show, or else as in the training file. The same holds for a ``test=`` table.
+
+    The other columns decide only if their spelling differs from the training file's.
+    A warning or an error names the cell if they contradict each other, or if neither
+    file shows a spelling. A warning also names it if its column held only integers in
+    training, and the other reading is nearer to their median.
     """
 
     classes: Sequence[str]  # as the table spells them; none for a real-valued target

@@ -76,7 +76,8 @@ class Experiment:
     **The score of the search** is the validation loss in the last quarter of a run, or
     the true hypergradient where the task knows it. With ``batch_size``, our tasks
     validate on at most 256 examples of each node. With ``true_scores``, it is the true
-    F, unless x is frozen or the validation loss ignores y, as in ``few_shot``.
+    F, unless x is frozen or the validation loss ignores y, as in ``few_shot``. The
+    loss of ``hold_out``, or a task's own ``tuning_score``, takes precedence over F.
 
     ``tune_by`` names any other score that does not read the test data. It is maximized
     if its name ends in acc, accuracy, auc, f1, precision, recall, recovery or r2, or if
@@ -99,7 +100,10 @@ class Experiment:
     this rule. A mesh has the largest number of devices that divides ``nodes``. Runs on
     an ``executor`` have none.
 
-    **Budgets.** A method that sends nothing takes ``steps``. A ``budget`` below one
+    **Budgets.** Each run, including a trial of the search, takes as many steps as fit
+    in the ``budget``, and its schedules end at that step.
+
+    A method that sends nothing takes ``steps``. A ``budget`` below one
     step is refused, as is one whose cost is not known in advance: the oracle calls of
     ``personal``, the bytes of ``one_bit_adam``, or a step whose cost depends on the
     length of the run. With ``seed_offset``, the results still number the seeds from 0.

@@ -41,7 +41,8 @@ class Results(Tables):
       progress. If the row beats the score without a learned x, progress counts from
       that score, and otherwise from the better of its start and the constant.
     - A seed has *collapsed* if it improves on the untrained model or the constant by
-      less than 2 %. *Balanced* accuracy is shown if a class is rare.
+      less than 2 %. *Balanced* accuracy is the mean of the classes' accuracies. It is
+      shown if a class has fewer than half the rows of an average class.
     - The *simple baseline* is chosen by the validation loss. That of ``coefficients``
       is shown beside a gain, and for your own files. The others pool all nodes' data,
       and are left out if rows × features × classes exceeds 10⁷. In ``cleaning``, a
@@ -53,8 +54,12 @@ class Results(Tables):
       a row that ends no better than its start, to 0.1 %, than the constant, or than its
       control. They also mark a search that was cut short, or that gained nothing over
       its smallest upper step size.
+    - ``results.csv`` has no row for the start of a run; ``untrained.csv`` holds those.
     - In ``tuning.csv``, ``validation_loss`` holds what ``tuned_by`` names, such as
       ``1 - val_accuracy``. If that is a norm, ``trial_true_loss`` has F.
+    - In ``results.csv``, ``total_megabytes`` is the tables' *MB*. The column
+      ``megabytes``, which is the default of ``Outcome.cost_to``, counts only what one
+      node sends over one link.
     """
 
     def to_frame(self) -> Any:

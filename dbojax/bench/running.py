@@ -45,6 +45,8 @@ def run(
 
     Each method is tuned on seeds of its own, and scored at the nodes' own models. By
     default the first bilevel method also runs with x frozen, as its control.
+    The distillation and quadratic tasks, ``token_weights`` and ``pde`` get no control
+    by default, because their scores depend on x alone.
 
     **Workers.** Their number respects ``jobs`` and the limits of all enclosing cgroups,
     such as those of a SLURM job. Each needs ten file descriptors, for which the soft
@@ -59,7 +61,8 @@ def run(
     - for a row that cannot be pickled, which a message names.
 
     A worker that dies, or has not computed for three minutes, is replaced, and its run
-    is repeated once. If memory ran out, half of the workers continue.
+    is repeated once. If memory ran out, half of the workers continue. Pass ``jobs=1``
+    if a method must change variables of your process, or to time each run alone.
 
     **Clusters.** All hosts of an executor need the same Python and packages. Without a
     shared disk, an interrupted run starts again from step 0. On Ray, each run gets a
@@ -81,7 +84,8 @@ def run(
         out: directory for tables, figures, the report and each finished run.
             Runs that call back into Python are not stored. A file that you edited
             moves to ``earlier/`` before it is written again.
-        resume: use the finished runs in ``out``. False discards them first.
+        resume: use the finished runs in ``out``. False discards them first. An
+            unfinished run continues from a checkpoint that is saved every two minutes.
         progress: show what was read from files, the present phase, the progress and the
             time left. By default, only a notebook shows them.
         executor: computes the runs, e.g. Dask's ``client.get_executor()``. ``"ray"`` is

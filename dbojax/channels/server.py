@@ -59,6 +59,9 @@ def server(
     With a biased compressor, e.g. :func:`dbojax.compressors.top_k`, methods miss the
     solution, and give a ``dbo.BiasWarning``. Use :func:`ef21` instead.
 
+    Channels with a server refuse integer leaves, because rounding their mean could
+    change a value on which all workers agree.
+
     Other channels with a server, EF-SOBA+ and CD-Adam+ use chunks in the same way, with
     the iterates of a single server. The server's state, such as its residual and its
     optimizer's moments, then has a row for each worker, which is zero outside that
@@ -66,6 +69,7 @@ def server(
     form. A device falls back from chunks to n - 1 messages in these cases:
 
     - The state was not created by ``dbo.start`` or by an optimizer with ``mesh=``.
+    - The state was created inside your own ``pmap`` or ``shard_map``.
     - The mesh has a second axis, or the variable has over 2**30 entries.
     - The optimizer of CD-Adam+ combines different entries, as LAMB does, or averages
       the parameters. A leading ``optax.clip_by_global_norm`` is fine, but adds a round

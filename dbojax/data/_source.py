@@ -34,7 +34,10 @@ class Source(NamedTuple):
 
     @property
     def feature_names(self) -> list[str]:
-        """The names of a table's features, in their order; none for other data."""
+        """The names of a table's features, in their order; none for other data.
+
+        Features are ordered by their columns' names, not by their place in the file.
+        """
         origin = origin_of(self)
         return origin.encoder.feature_names if origin else []
 

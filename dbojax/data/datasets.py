@@ -236,7 +236,7 @@ def distribute(
     excludes zero.
 
     Args:
-        dataset: the samples.
+        dataset: the samples. NaN and infinite values are refused, also in test rows.
         n: number of nodes.
         partition: function ``(labels, n, rng=rng) -> indices of each node``, e.g.
             ``functools.partial(split_by_label, h=0.8)``.

@@ -52,6 +52,12 @@ def load(
     such as ``1,250`` is refused. So is a Parquet column of structures or of binary
     values above 32 bytes, unless you ``ignore`` it.
 
+    A column whose cells are lists of numbers is refused, too. An unclosed quote in a
+    CSV file is an error, because it would swallow the following rows. Delete any row of
+    totals: a training table is refused if its first or last label looks like the sum of
+    the others. ``NA`` is a missing value, except among codes such as ``EU``. Two-digit
+    years are read as 1969 to 2068.
+
     Images in a directory ``test``, or else ``validation``, are the test data.
     Transparent pixels become white, or black behind a white drawing.
 
@@ -106,7 +112,8 @@ def read(
 
     With ``clients="directory"``, name the directory that holds the clients themselves.
     One level above it, ``clients/a.csv`` and ``clients/b.csv`` are one client. If the
-    paths do not name the clients, as in ``2013/a.csv``, take them from a column. These
+    paths do not name the clients, as in ``2013/a.csv``, take them from a column. The
+    paths then say only which tables are training, validation or test data. These
     rules apply to a directory of tables:
 
     - ``train``, ``test`` and ``val`` give a table's part, as do forms such as

@@ -42,6 +42,10 @@ def shards(
     as a prior, and that minimum must be unique. Minibatches and ``participants`` keep
     the weights.
 
+    With ``by_size=True`` and a shared y, the problem does not depend on which node
+    holds a row. A method's own bias, as from a penalty or very small minibatches, still
+    can.
+
     A full batch may also hold a ``BCOO`` or ``BCSR`` matrix with ``n_batch=1``, but
     samplers cannot draw its rows.
 

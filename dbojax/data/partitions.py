@@ -157,6 +157,7 @@ def split_dirichlet(
             class to few nodes.
         rng: random generator, or its seed.
         least: smallest number of samples per node; the largest nodes give samples away.
+            In ``distribute``, it counts training and validation samples together.
 
     Returns:
         The indices of each node. Every sample goes to exactly one node.

@@ -99,15 +99,20 @@ def start(**options: Any) -> None:
 
     - It is an error if the key, a replicated start, the method's constants, the options
       of the run, or the shapes of the data differ. Pad the data to one length, and pass
-      callbacks in all processes or in none, since they shorten the chunks.
+      callbacks in all processes or in none, since they shorten the chunks. In
+      ``run``, a different key is just a warning if only the sampler uses it.
     - Starts count as equal within about 1e-4 of a leaf's norm. They may differ on a
       graph and for a personal y, and give a warning if a federated server averages
       them.
     - Other versions of dbojax, JAX or optax give a warning, as does any other
       difference of the traced step. That includes numbers inside an objective, such as
-      a regularization strength, since they may be a node's own data.
+      a regularization strength, since they may be a node's own data. It also includes
+      an optax learning rate in an unrolled solver, the constants of a plain step
+      function, and constants across versions of JAX or optax. If both the version of
+      dbojax and the traced step differ, that is an error.
     - Callbacks, your own loop, and the objectives under Newton's method are not
-      compared. In ``minimize``, a callback must stop all processes or none.
+      compared. In ``minimize``, a callback must stop all processes or none. In ``run``,
+      your own callback stops all processes if it stops one.
 
     **Timeouts.** On CPUs, the others end at their next exchange if a process is killed,
     and within 15 s if it leaves its script. If it freezes or loses its link, they end

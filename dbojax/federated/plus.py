@@ -61,9 +61,12 @@ def rafbo_plus(
         problem: objectives of one client.
         capacities: for each client, the fraction in (0, 1] of each layer's units that
             it holds. At least one client needs capacity 1.
-        labels: the groups of units in x and in y, as for :func:`rafbo`.
+        labels: the groups of units in x and in y, as for :func:`rafbo`. Without them,
+            a client of capacity below 1 holds unrelated entries, which biases x. A
+            warning says so, unless you pass ``rule`` or ``keep``.
         upper_step: local step size of x, or a schedule of the round number; or an
-            optax transform, which the server applies to the mean hypergradient.
+            optax transform, which the server applies to the mean hypergradient. A
+            transform replaces ``server_steps[0]``, which must then stay at 1.
         lower_step: local step size of y, or a schedule.
         bounds: ``(low, high)`` of x, as in :func:`~dbojax.federated.rounds.federated`.
         settings: further arguments of :func:`rafbo`. ``rescale``, ``linear_step`` and
@@ -71,6 +74,8 @@ def rafbo_plus(
             out all but k clients of full capacity. ``compressor="blockwise"``
             compresses both ways: ``blockwise()`` to the server, and
             ``per_leaf(int8())`` back, unless you pass a ``downlink``.
+            ``error_feedback=True`` needs a ``compressor``: a contraction, or
+            ``blockwise(unbiased=True)``.
 
     Returns:
         An algorithm with the messages of :func:`rafbo`.

@@ -220,7 +220,9 @@ def black_box(
             By default, entries of order 1 move by 0.01, and positive ones stay
             positive. If the smallest entry is below 0.05 or above 20, or if y changes
             by over 5 %, further fits search for a step at which y is linear. A warning
-            says if there is none.
+            says if there is none, or if the change of y is as small as its rounding
+            error. Without a ``step``, entries whose sizes differ by orders of magnitude
+            can take separate differences, which costs further fits.
         bounds: ``(low, high)``, each None, a number or a tree like x. ``fit`` is called
             only within them: differences at a bound point inward, for at most one more
             fit each, and an x beyond them is clipped. They do not limit the iterates.

@@ -51,7 +51,8 @@ def zeroth_order(
 
     The quotient divides the rounding error of h by the step; ``info.error`` estimates
     the result. All entries of x share one step, so tune their logarithms if their sizes
-    differ by orders of magnitude.
+    differ by orders of magnitude. ``info.ok`` is False if that step is lost in
+    rounding.
 
     Args:
         problem: the two objectives; ``lower`` is not called, and may be omitted.

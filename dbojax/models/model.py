@@ -43,7 +43,9 @@ class Model:
         """Return the model with only the named parameters, e.g. adapters and a head.
 
         The others are frozen: they are no part of ``params``, so no method stores,
-        differentiates or sends them. :meth:`merge` includes them.
+        differentiates or sends them. :meth:`merge` includes them. Name a shared
+        parameter by its path in ``params``; under another path, it stays frozen with a
+        warning.
 
         Args:
             names: paths of layers or parameters as in :func:`split`, e.g. ``"*lora*"``.
@@ -68,7 +70,8 @@ class Model:
         cause, and the parameters that are in the way if nothing can be pruned.
 
         ``rafbo_plus`` reads a group's name of the form ``layer:units`` as a statement
-        that its kernels are (inputs, outputs).
+        that its kernels are (inputs, outputs). It reads the groups ``h0``, ``h1`` and
+        so on of a leaf ``kernel`` in the same way.
 
         Units also stay whole if they feed a grouped convolution, a layer of your own,
         tied weights, batch normalization with stored statistics, ``nnx.LoRALinear``, or

@@ -116,7 +116,8 @@ def mesh(
 
     Returns:
         A mesh of as many devices as possible whose number divides ``n``. A warning
-        reports the devices that stay idle.
+        reports the devices that stay idle. To silence it, pass only the ``devices``
+        that the mesh uses.
 
     Raises:
         ValueError: if there are too few devices, or if devices of several processes

@@ -135,7 +135,9 @@ def local_updates(
             difference from the mean gradient, as SCAFFOLD does. Workers with non-IID
             data then converge to the minimum of the mean loss. A message has two more
             numbers for each leaf and a count, and a worker two more copies of the
-            parameters. Needs the channel ``server()`` or ``ef14``, and excludes
+            parameters. The channel must lose nothing: use an uncompressed ``server()``,
+            or ``ef14`` without ``decay``, ``per_sender`` and ``chunks``. Control
+            variates do not run on real clients, and cannot be combined with
             ``fragments``, ``delay``, ``keep`` and ``keep_unsent``.
 
     Returns:

@@ -85,7 +85,9 @@ def run(
     method, and a finished run raises an error. Changes are detected only within one
     version of dbojax. A solver outside JAX is compared by repeating the first step,
     which misses an edit that affects only later steps. That comparison is skipped if
-    the step has an ``io_callback`` or a ``jax.debug.callback``.
+    the step has an ``io_callback`` or a ``jax.debug.callback``, which must not run
+    twice. A run that another version has finished returns its stored result, with a
+    warning if the method may differ.
 
     **Broken nodes.** Errors and ``history.problems()`` name a node whose batch, loss or
     gradient is not finite. Given three nodes with data, they also name one whose
@@ -93,6 +95,8 @@ def run(
     hundred times; sound data can differ that much, too. Both thresholds grow by √k for
     a node with a k-th of the median number of rows, or of ten. This search has limits:
 
+    - Unless the run diverges, it compares gradients and curvatures only if one data
+      array is also five times as large as usual at some node.
     - It misses smaller units, a single outlier among a hundred rows or more, and data
       that only a ``black_box`` reads.
     - It examines only the first 8 and the last 20 minibatches, so a rare row, a large
@@ -117,7 +121,8 @@ def run(
         evaluate: function ``state -> scores``, a number or a dict, called before the
             callbacks. For a sweep it gets all runs: write ``jax.vmap(evaluate)``.
         every: steps per chunk; at least 2000 are used if there are no callbacks, no
-            checkpoint and no batches from the host.
+            ``evaluate``, no checkpoint and no batches from the host. To interrupt slow
+            steps sooner, add ``dbo.progress()``.
         callbacks: functions ``(state, history)``, called after each chunk. They may
             return a dict of scores for the history's last row, raise ``dbo.Stop``, and
             change numbers that ``method`` reads, e.g. a learning rate. For this,
@@ -133,11 +138,16 @@ def run(
             Another state or key is a ``ValueError``. Callbacks then begin after the
             next chunk. With a checkpoint or an unpickled history, they first see the
             restored state, since a new process has lost what they set. States are
-            compared by their smallest arrays, up to 2**18 entries in all.
+            compared by their smallest arrays, up to 2**18 entries in all. A history
+            rebuilt from its columns counts as unpickled. To continue with a separate
+            history, omit ``resume`` and pass a new key.
         measure: record metrics every ``measure`` steps; other rows are NaN. Within one
             process they are exact. Between processes, norms of means and consensus
             errors come from a few hundred numbers per node, and are off by about 6 %.
             On any mesh, replicas of over 2**20 entries report only a lower bound.
+            No iterate depends on these estimates. Between processes, the metrics add
+            one small collective to a measured step, or a few with C²DFB+, federated
+            methods or more than eight devices.
         seeds: number of runs from this state, in one program. Run s equals a single run
             with the key ``fold_in(dbo.nodes.threefry(key), s)``. ``evaluate`` gets the
             state of one run at a time. Callbacks get one state with the runs on axis 0,
@@ -155,9 +165,12 @@ def run(
 
     Raises:
         KeyboardInterrupt: after the running chunk, with the attributes ``state`` and
-            ``history`` for ``resume``. A second interrupt raises at once, and so does
-            the first with several processes. Within a chunk, ``state`` is then None.
-            The same happens if a SIGINT handler of your own raises the interrupt.
+            ``history`` for ``resume``. A second interrupt raises at once, as does one
+            from your own SIGINT handler. Within a chunk, ``state`` is then None,
+            because the steps overwrite it, and XLA finishes that chunk in the
+            background. With several processes, the first interrupt raises at once and
+            ``state`` is always None, so use ``checkpoint``. A running compilation
+            always finishes before Python sees an interrupt.
 
     Examples:
         >>> def step(key, state, batch):

@@ -77,7 +77,8 @@ def minimize(
     After any method, a check solves the lower level at x and at x0, and probes its
     curvature. It then descends from a perturbed x, and takes long steps across
     plateaus. It changes neither x nor y. A failure is a status and a warning;
-    ``"budget spent"`` does not warn after the given ``steps`` or a callback.
+    ``"budget spent"`` does not warn after the given ``steps`` or a callback, nor does
+    ``"unchecked"`` with ``check_rounds=0``.
 
     ==========================  ========================================================
     status                      meaning
@@ -95,10 +96,12 @@ def minimize(
 
     If an inner solver starts afresh in each step, as in MAML, its last iterate is
     ``y*(x)``. The check then differentiates it in reverse mode, whose memory grows with
-    the inner steps. For a solver that is not JAX, it only compares f with f at the
-    start, unless a given g yields the same F. An ``Algorithm`` of your own counts as
-    having a shared y, unless its function takes ``personal``. With a personal y, too
-    few inner steps leave a bias, which the check reports as a remaining decrease of F.
+    the inner steps. If JAX cannot do that, the check assumes that y minimizes g. For a
+    solver that is not JAX, it only compares f with f at the start, unless a given g
+    yields the same F. An ``Algorithm`` of your own counts as having a shared y, unless
+    its function takes ``personal`` and you pass ``personal=True``. With a personal y,
+    too few inner steps leave a bias, which the check reports as a remaining decrease of
+    F.
 
     With ``hold_out``, a node that is too small to give a sample does not count in the
     held-out loss, and a missing value that makes this loss NaN is an error. If all
@@ -120,7 +123,8 @@ def minimize(
         personal: whether each node has its own y, so that ``result.y`` has a node axis.
             ``dbo.unload(result.y)[i]`` is that of node i. Between processes,
             ``result.y[i]`` with each site's own i would give the sum of all.
-            By default ``method`` decides, and Newton's method shares y.
+            By default ``method`` decides, and Newton's method shares y. A value that
+            contradicts ``method`` is refused.
         bounds: ``(low, high)``, for Newton's method or one that takes them; each is
             None, a number, or a tree or prefix like x. A ``scipy.optimize.Bounds``
             refers to the flattened leaves of x. No objective is evaluated outside;
@@ -131,17 +135,22 @@ def minimize(
             it moves x by over 5 %. After a start at the solution, it allows up to
             ``rtol / 200 * abs(F(x))``; rounding errors never count. Newton's method
             runs until five iterations together lower F by less than 0.5 % of this
-            tolerance.
-        max_rounds: budget of Newton's method; by default 3000.
+            tolerance. Once F has fallen by over ``10 * abs(F(x))``, that stopping rule
+            scales with ``abs(F(x))`` instead, as long as x still moves.
+        max_rounds: budget of Newton's method; by default 3000. Other methods refuse it.
         hessian: whether Newton's method and the check send whole Hessians in y, or
             Hessian-vector products in more rounds. By default they send Hessians if y
             has at most 256 entries; the limit is 4096. A personal y needs neither.
-        steps: number of steps of ``method``.
+        steps: number of steps of ``method``. Newton's method refuses it.
         batch_size: minibatch size of ``method`` per node; None for full batches.
-        key: PRNG key of ``method``; by default ``jax.random.key(0)``.
+            Newton's method refuses it.
+        key: PRNG key of ``method``; by default ``jax.random.key(0)``. Newton's method
+            refuses it.
         with_keys: the objectives get ``(samples, key)``, e.g. for dropout. In the steps
             of ``method``, each step, node and level has a new key. For held-out losses
             and the check, the key is None, and the objectives must not be random.
+            It needs ``data`` and a ``method``. That method cannot be ``saba``, which
+            stores a gradient for each batch.
         hold_out: early stopping. The method does not see this fraction of each node's
             upper samples, e.g. 0.2, and the result is the iterate with the least loss
             on them. ``history`` has that ``held_out_loss`` after each iteration of
@@ -149,8 +158,12 @@ def minimize(
             whose status is then ``"budget spent"``, without a warning. With a
             ``method``, the start ``(x0, y0)`` is a candidate, too. After ``resume`` on
             other data, the iterates of the old data are not.
+            To end the run early as well, pass the callback
+            ``dbo.early_stopping("held_out_loss", patience=5)``.
         check_rounds: budget of the check; 0 switches it off. Without a server, its
-            bytes are counted along a spanning tree.
+            bytes are counted along a spanning tree, and each mean is one round however
+            many hops it takes. Nodes receive x and y only when these change, but real
+            clients keep no state, and receive them in every round.
         callbacks: functions ``(point, history)`` as in :func:`run`, where ``point.x``
             and ``point.y`` are as in the result. They may return scores or raise
             ``dbo.Stop``, after each iteration of Newton's method or every 50 steps.
@@ -159,7 +172,8 @@ def minimize(
             call resumes from it.
         resume: a result of the same call, to continue after a spent budget, a callback
             or Ctrl-C. ``max_rounds`` and ``steps`` include its rounds and steps. False
-            overwrites the run in ``checkpoint``.
+            overwrites the run in ``checkpoint``. A result cannot be combined with
+            ``checkpoint``.
 
     Returns:
         The solution with its status, history and traffic. A later call with equal

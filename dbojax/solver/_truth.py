@@ -183,6 +183,7 @@ def true_scores(
 
     If the method's inner solver starts afresh in each step, as in MAML, its last
     iterate is :math:`y^\star(x)`. JAX must be able to differentiate it in reverse mode.
+    Otherwise the scores are NaN, unless the solver ends at the minimum of g.
 
     Args:
         problem: objectives of one node; the lower one is strongly convex in y, which

@@ -352,6 +352,8 @@ def hyper_representation(
         backbone: a network from (m, d) to (m, features), as a
             :class:`~dbojax.tasks.representation.Backbone` or a flax (linen) module
             without state; by default :func:`~dbojax.tasks.representation.mlp`.
+            Images are flattened for ``mlp`` and ``dense``. Any other backbone receives
+            them in their original shape.
         ridge: :math:`\mu`, the strong convexity of the lower level.
         seed: of the initial parameters.
         intercept: do not regularize the bias of a classifier's head.

@@ -45,7 +45,11 @@ def adam(steps: int, rate: Any = 0.005) -> optax.GradientTransformation:
 
 
 def fit(data: Scans, shared: dbo.Strategy, steps: int, seed: int = 0) -> tuple:
-    """Move x by a strategy, and each site's y and z alone; return x and the history."""
+    """Move x by a strategy, and each site's y and z alone; return x and the history.
+
+    The step size of y and z is about the inverse of the largest curvature of g. Every
+    step must use the same scans, because y holds their images.
+    """
     damped = optax.chain(optax.add_decayed_weights(0.003), NESTEROV)  # g is not convex
     phase = dbo.algorithms.Phase(
         x=shared,

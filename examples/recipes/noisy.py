@@ -6,7 +6,8 @@ This shows what the noise costs. It protects no deployment:
 
 - The server sees every message. ε covers only the means that it sends through this
   channel, and not metrics, the sizes of the data, tuning, checkpoints or further runs.
-  The accountant is exact only if all clients take part.
+  The accountant is exact only if all clients take part. Each further variable that is
+  sent adds exchanges, which it must count.
 - The noise must not come from the run's key, which all sites know. `optax.add_noise`
   acts after the exchange, and protects no message.
 - Never reuse a secret key. A round that is repeated after a resume has the same noise,

@@ -42,7 +42,8 @@ def delayed(inner, begins, arrives, count):
     """Deliver the values with which the arriving sites last began.
 
     `inner` must keep the last value of an absent site, as `ef21` does. Past the end of
-    the timetable, the mean is NaN.
+    the timetable, the mean is NaN. Only the arriving sites' bytes are counted, but
+    oracle calls count as if a site arrived in every step.
     """
 
     def init(v):

@@ -83,6 +83,8 @@ Reported = Claim | Difference | Table | Figure
 class Paper(NamedTuple):
     """The experiments of one paper.
 
+    To run your own from the shell, write ``dbojax reproduce file.py:PAPER``.
+
     A part that is an experiment stores its ``step_sizes`` next to the ``tune``,
     ``search`` and ``grid`` that found them; they are searched again only on request.
     ``report`` gets the result of each part by name: a ``Comparison``, a list of them
@@ -93,7 +95,8 @@ class Paper(NamedTuple):
     Otherwise it is *inconclusive* if neither method learns, if it holds only against a
     baseline with such a seed, or if a control that should fail does not. The exit
     status of ``dbojax reproduce`` is 0 for any verdict. Finished runs resume, but a
-    :class:`Measurement` is computed each time.
+    :class:`Measurement` is computed each time. The ``optional`` parts have no verdict,
+    and run only if ``--only`` names them.
 
     Examples:
         >>> from dbojax.bench import Experiment, papers, statistics

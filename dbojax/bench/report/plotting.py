@@ -46,7 +46,8 @@ def plot(
     e.g. after they diverged.
 
     Args:
-        results: those of :func:`run`, or its directory ``out``.
+        results: those of :func:`run`, or its directory ``out``. If the directory lacks
+            ``untrained.csv``, the lines start at the first evaluation.
         y: one or several columns of ``results.csv``, e.g. ``"consensus_x"``. A name
             such as ``"true_loss_gap"`` is the distance of that column from the best
             value that any method reached from the same start, on the same seed.

@@ -1,4 +1,10 @@
-"""Source weighting at a budget of bytes, and its dense baselines."""
+"""Source weighting at a budget of bytes, and its dense baselines.
+
+Without ``--test``, ``dbojax bench --task sources`` splits the target's documents evenly
+into validation and test data. Its default sources come from installed packages, so the
+results change with their versions. The defaults suit a CPU; on an accelerator, raise
+``--steps``, ``--batch-size`` and ``--length``.
+"""
 
 from dbojax._applications.sources.bench.recipes import (
     METHODS,
