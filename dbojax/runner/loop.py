@@ -70,8 +70,8 @@ def run(
     shapes, compressors, numbers of inner steps or optax schedules compile again. So do
     these cases:
 
-    - A jitted function closes over new arrays, none of which exceeds 4096 entries. Pass
-      them as arguments instead.
+    - A jitted function closes over new arrays, none of which exceeds 4096 entries. Such
+      small arrays may be compiled in as constants, so pass them as arguments instead.
     - ``num_steps`` changes while it is below ``every``, in a run with ``from_host``,
       several processes, over 2000 steps or over 4 MiB of metrics.
     - A ``pure_callback`` or ``io_callback`` gets a new function object, or is combined
