@@ -1,10 +1,12 @@
 """What the benchmark scripts write: the header of a report, tables and files."""
 
+import csv
 import os
 import platform
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import jax
 import numpy as np
@@ -56,6 +58,14 @@ def table(rows, left=1):
     rule = ["---"] * left + ["---:"] * (len(names) - left)
     cells = [names, rule, *([str(row[name]) for name in names] for row in rows)]
     return [f"| {' | '.join(line)} |" for line in cells]
+
+
+def write_csv(path: Path, rows: list[dict[str, Any]]) -> None:
+    """Write the details that would crowd a page."""
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
 
 
 def spread(values: list[float]) -> str:

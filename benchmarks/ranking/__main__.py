@@ -3,7 +3,7 @@
     python -m benchmarks.ranking [--jobs N] [--save]
 
 It runs `experiment.toml` from the root of the checkout, and resumes in results/ranking.
-It takes up to an hour of CPU time. The page of results states the method.
+It takes 20 to 60 CPU minutes. The page of results states the method.
 """
 
 import argparse
@@ -34,8 +34,8 @@ def cost_cells(costs):
     ]
 
 
-def section(data, task, nodes, outcomes):
-    """Return the table of one task and ring, in the order of the rounds to the goal."""
+def ranked(outcomes: list[dbo.bench.Outcome]) -> list[dict[str, str]]:
+    """Return the rows of one task and ring, in the order of the rounds to the goal."""
 
     def last(outcome):
         return statistics.final(outcome, SCORE).mean()
@@ -50,57 +50,62 @@ def section(data, task, nodes, outcomes):
         cost_cells([to_goal(outcome, *costs) for outcome in outcomes])
         for costs in (["rounds"], ["total_megabytes"], CALLS)
     )
-    rows = [
+    return [
         {
             "method": o.title.replace(", blockwise", ""),
+            "goal (%)": f"{100 * goal:.1f}",
             "rounds to the goal": rounds[i],
             "MB to the goal": sent[i],
             "oracle calls to the goal": calls[i],
             "test accuracy (%)": report.spread(100 * statistics.final(o, SCORE)),
             "after rounds": f"{np.nanmax(o.column('rounds')):.0f}",
             "step sizes": ", ".join(f"{size:g}" for size in o.step_sizes if size),
+            "tuning runs": str(len(o.trials)),
+            "notes": "; ".join(
+                note
+                for note in filter(None, [statistics.failures(o, SCORE), *o.notes])
+                if not any(words in note for words in UNTUNED)
+            ),
         }
         for i, o in enumerate(outcomes)
     ]
-    notes = [
-        f"{row['method']}: {note}."
-        for row, o in zip(rows, outcomes, strict=True)
-        for note in filter(None, [statistics.failures(o, SCORE), *o.notes])
-        if not any(words in note for words in UNTUNED)
-    ]
-    trials = [len(o.trials) for o in outcomes if not o.control and o.trials] or [0]
-    tuning = f"Tuning took {min(trials)} to {max(trials)} runs for a method."
-    heading = f"## `{task}` on `{data}`, ring of {nodes}"
-    return [
-        heading,
-        "",
-        f"The goal is {100 * goal:.1f} %.",
-        " ".join([tuning, *notes]),
-        "",
-        *report.table(rows),
-        "",
-    ]
 
 
-def tables(results):
+def rows_of(results: dbo.bench.Results) -> list[dict[str, str]]:
     """Join the comparisons of each task and ring, whose runs have the same data."""
     joined = collections.defaultdict(list)
     for comparison in results.comparisons:
         e = comparison.experiment
-        joined[Path(e.data).stem, e.task, e.nodes] += comparison.outcomes
-    lines = [line for key, own in joined.items() for line in section(*key, own)]
-    return [*lines, f"{report.header()}."]
+        joined[f"{e.task}, ring of {e.nodes}"] += comparison.outcomes
+    return [
+        {"setting": key} | row for key, own in joined.items() for row in ranked(own)
+    ]
+
+
+def overview(rows: list[dict[str, str]], cost: str) -> list[str]:
+    """Return a table of one cost, with a column for each setting."""
+    methods = collections.defaultdict(dict)
+    for row in rows:
+        methods[row["method"]][row["setting"]] = row[cost]
+    return report.table([{cost: name} | cells for name, cells in methods.items()])
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--save", action="store_true", help="write results/ranking.md")
+    parser.add_argument(
+        "--save", action="store_true", help="write the page and its CSV"
+    )
     parser.add_argument("--jobs", type=int, help="runs at once")
     options = parser.parse_args()
     own = [dataclasses.replace(e, jobs=options.jobs) for e in dbo.bench.read(FILE)]
     results = dbo.bench.run(*own, out="results/ranking", progress=True)
-    print("\n".join(lines := tables(results)))
+    rows, lines = rows_of(results), []
+    for cost in "rounds to the goal", "MB to the goal":
+        lines += [*overview(rows, cost), ""]
+    lines.append(f"{report.header()}.")
+    print(*lines, sep="\n")
     if options.save:
+        report.write_csv(PAGE.with_suffix(".csv"), rows)
         report.insert(PAGE, "Methods for a graph with a shared y", lines)
 
 

@@ -1,6 +1,5 @@
 """The tables of the suite, from the numbers of each set and part."""
 
-import csv
 import math
 from collections.abc import Iterator
 from pathlib import Path
@@ -8,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.common.report import spread
+from benchmarks.common.report import spread, write_csv
 from benchmarks.suite.experiments import LOCAL_STEPS, PAIRS
 from dbojax.bench import statistics
 
@@ -104,7 +103,4 @@ def write(found: Found, path: Path) -> None:
         for part in parts
         for row in _rows(parts, part)
     ]
-    with path.open("w", encoding="utf-8", newline="") as file:
-        writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(rows)
+    write_csv(path, rows)

@@ -39,10 +39,13 @@ def test_rounds_bytes_and_calls_have_their_own_ranks():
         ("thrifty", [0.5, 0.9], 1),
         ("fast", [0.88, 0.88], 5),
     )
-    lines = ranking.section("data", "task", 10, [outcome(*row) for row in rows])
-    assert "The goal is 87.1 %." in lines
-    assert [line[2:].split(" | ")[:4] for line in lines[-4:-1]] == [
+    found = ranking.ranked([outcome(*row) for row in rows])
+    assert {row.pop("goal (%)") for row in found} == {"87.1"}
+    assert [[*row.values()][:4] for row in found] == [
         ["fast", "10 (1.)", "5 (2.)", "9 (1.)"],
         ["thrifty", "20 (2.)", "2 (1.)", "10 (2.)"],
         ["weak", "never", "never", "never"],
     ]
+    other = [row | {"setting": "b", "MB to the goal": row["method"]} for row in found]
+    both = [row | {"setting": "a"} for row in found] + other[::-1]
+    assert ranking.overview(both, "MB to the goal")[2] == "| fast | 5 (2.) | fast |"
