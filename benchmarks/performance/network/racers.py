@@ -145,7 +145,9 @@ RACERS: dict[str, dict[str, Racer]] = {
         "EF-SOBA+, local steps": _racer(_plus, _LOCAL),
         "EF-SOBA+": _racer(_plus, {"batch": 128, "updates": 150, "reach": 0.5}),
         "FedBiO, bfloat16": _racer(_fedbio, _FEDBIO, channel=BFLOAT16),
-        "FedBiO, compressed": _racer(_fedbio, _FEDBIO, channel=COMPRESSED),
+        "FedBiO, compressed": _racer(
+            _fedbio, _FEDBIO | {"batch": 128}, channel=COMPRESSED
+        ),
         "SimFBO": _racer(_simfbo, _SIMFBO, "whole"),
         "C²DFB+, local steps": _racer(_plus, _LOCAL, graph=RING),
         "C²DFB+": _racer(

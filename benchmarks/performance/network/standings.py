@@ -6,6 +6,7 @@ from typing import NamedTuple
 import numpy as np
 from matplotlib.figure import Figure
 
+from benchmarks.common.report import write_csv
 from benchmarks.performance.network import record, tuning
 from benchmarks.performance.network.racers import Settings
 from benchmarks.performance.network.tasks import TASKS
@@ -141,6 +142,7 @@ def write(
         record.write("frozen", [row])
     # The trials' estimates are those of the slow link.
     record.show([dict([*row.items()][:-1]) for row in results(fast)])
-    record.write("settings", [row for each in found.items() for row in settings(*each)])
+    chosen = [row for each in found.items() for row in settings(*each)]
+    write_csv(record.PAGE.with_suffix(".csv"), chosen)
     record.show([row for each in found.items() for row in estimates(*each)])
     draw(found)
