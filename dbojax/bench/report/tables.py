@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -125,7 +126,8 @@ def legends(groups: Sequence[Sequence[Comparison]], brief: bool = False) -> str:
 
 def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
     score, [outcome, *_] = comparisons[0].score, comparisons[0].outcomes
-    header = (briefly if brief else list)(cells(*comparisons))[0]
+    table = cells(*comparisons)
+    header = (briefly(table) if brief else table)[0]
     better = "higher" if statistics.sign(outcome, score) > 0 else "lower"
     over = ", mean ± standard deviation over the seeds" * (len(outcome.curves) > 1)
     outcomes = [outcome for each in comparisons for outcome in each.outcomes]
@@ -147,7 +149,7 @@ def _definitions(comparisons: Sequence[Comparison], brief: bool) -> list[str]:
             each.target is not None for each in comparisons
         ),
         "In passing: no seed ends there.": any(
-            _PASSING in cell for row in cells(*comparisons) for cell in row
+            _PASSING in cell for row in table for cell in row
         ),
         "True: at the mean x, with the lower level solved apart from the method.": (
             _truth.LOSS in comparisons[0].scores
@@ -187,7 +189,8 @@ def cells(*comparisons: Comparison) -> Cells:
 
     A row that a swept value does not change stands once, without that value.
     """
-    rows: dict[str, dict[str, str]] = {}
+    rows: dict[tuple[str, str], dict[str, str]] = {}
+    titles = Counter(o.title for each in comparisons for o in each.outcomes)
     # A reference that all points share stands in the caption.
     differs = len(set(map(_reference, comparisons))) > 1
     # The rows of one method stand together.
@@ -203,7 +206,9 @@ def cells(*comparisons: Comparison) -> Cells:
             if differs and (reference := _reference(comparison)):
                 scores = scale_of(comparison.score) * np.array(reference.scores)
                 row[f"best {reference.name}"] = statistics.spread(scores)
-            same = rows.setdefault(repr((outcome.title, outcome.curves)), row)
+            # Curves take long to write out, and tell apart only rows of one title.
+            curves = repr(outcome.curves) if titles[outcome.title] > 1 else ""
+            same = rows.setdefault((outcome.title, curves), row)
             same |= {name: "any" for name in swept if same[name] != row[name]}
             if same[_PAIRED] != row[_PAIRED]:
                 same[_PAIRED] = "varies"
