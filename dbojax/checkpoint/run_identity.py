@@ -99,7 +99,10 @@ def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) ->
     if problem:
         raise ValueError(f"{where} {problem}. {FROM_SCRATCH}")
     if changed:
-        advice = "The run continues from its state with the new data and method."
+        advice = (
+            "The run continues from the checkpoint's state, with the new data and "
+            f"method. {FROM_SCRATCH}"
+        )
         if moved:
             advice = "This may be due to other devices. If not, use another directory."
         message = f"Changed since the checkpoint: {', '.join(changed)}. {advice}"

@@ -35,7 +35,7 @@ class Packet(NamedTuple):
 
 
 class Report(NamedTuple):
-    """The outcome of a round at the server."""
+    """The outcome of a round at the server. Its bytes leave out the headers."""
 
     round: int  # from 0
     counted: tuple[int, ...]  # clients whose answers were aggregated

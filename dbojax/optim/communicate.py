@@ -435,9 +435,9 @@ def _misfit(state, updates):
     n = len(state.skipped) if state else 0
     return (
         f"The state of {n} workers does not fit updates with shapes {_shapes(updates)},"
-        " or their dtypes. Pass `params` to `update`. Give `optax.partition` and "
-        "`optax.masked` a tree of labels, since a function would get the updates of "
-        "all workers."
+        " or their dtypes. `nodes` must be the length of the updates' first axis. Pass "
+        "`params` to `update`. Give `optax.partition` and `optax.masked` a tree of "
+        "labels, since a function would get the updates of all workers."
     )
 
 

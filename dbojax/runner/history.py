@@ -36,6 +36,10 @@ class History(Mapping[str, np.ndarray]):
     Scores from callbacks are in the last row of each chunk; other rows are NaN. The
     totals include the ``extra_bytes`` of an uncompressed warm-up.
 
+    Under partial participation, the SOBA family logs its losses over all nodes. With
+    ``local_steps``, ``personal`` or ``dbo.federated``, the losses cover only the
+    participants, so use ``evaluate`` to compare across these groups.
+
     Args:
         columns: arrays of one length, by name.
         num_steps: number of steps requested.
