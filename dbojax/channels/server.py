@@ -280,7 +280,8 @@ def _stateful(up: Link, down: Link, chunks: bool, per_sender: bool = False) -> C
             warn_once(
                 "Between processes, each worker sends its message to all others, which "
                 "`Traffic` does not count. Pass `chunks=True` to `ef14`, `ef21` or "
-                "`diana`: a worker then sends about two messages, with equal results."
+                "`diana`: a worker then sends about two messages, with equal results. "
+                "`local_updates` does not accept that option."
             )
         return state
 
