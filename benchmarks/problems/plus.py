@@ -2,7 +2,7 @@
 
     python -m benchmarks.problems.plus [--problems ...] [--without ...] [--save]
 
-A pass takes 15 CPU minutes, and each part of `--without` two more.
+A pass takes 25 CPU minutes, and each part of `--without` two more.
 The constants of the rule are arguments of one program for each problem and form.
 """
 

@@ -254,12 +254,11 @@ def test_the_headline_of_the_readme_is_that_of_the_suite():
 
 
 def test_the_race_of_the_readme_is_that_of_its_page():
-    assert (
-        "[other compressed methods can keep up](benchmarks/results/link.md)" in README
-    )
-    for race in "Race 1", "Race 2":
-        ratio, _ = measured("link", race, "EF-SOBA+, local steps / FedBiO, compressed")
-        assert 0.9 < float(ratio) < 1.1
+    claim = "[another compressed method can beat ours](benchmarks/results/link.md)"
+    assert claim in README
+    row = "EF-SOBA+, local steps / FedBiO, compressed"
+    ratios = [float(measured("link", race, row)[0]) for race in ("Race 1", "Race 2")]
+    assert 0.9 < ratios[0] < 1.1 < ratios[1]  # a tie and a loss, within a tenth
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)

@@ -3,8 +3,8 @@
     python -m benchmarks.performance.network.race results/link [RACE/METHOD ...]
 
 It tunes and races the named methods, by default all, and writes the page from all that
-the directory has. RACE is features, sources or fast. All take an hour. This needs
-what `hosts` needs, and PyTorch.
+the directory has. RACE is features, sources or fast. All take about 100 CPU
+minutes. This needs what `hosts` needs, and PyTorch.
 """
 
 from pathlib import Path
