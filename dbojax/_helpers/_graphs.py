@@ -105,9 +105,18 @@ def slowest_rate(matrix: Csr) -> float:
     return scipy.linalg.eigvalsh_tridiagonal(alphas, betas[1:])[0] if alphas else 1.0
 
 
+def hops(matrix: Csr, source: int | None = None) -> np.ndarray:
+    """Return the lengths of the shortest paths from one row, or from each of them."""
+    matrix = matrix.tocsr().astype(bool)
+    # SciPy 1.14 finds paths only with indices of 32 bits.
+    matrix.indices = matrix.indices.astype(np.int32)
+    matrix.indptr = matrix.indptr.astype(np.int32)
+    return scipy.sparse.csgraph.shortest_path(matrix, indices=source, unweighted=True)
+
+
 def periodic(matrix: Csr) -> bool:
     """Return whether the lengths of all cycles of a connected graph share a factor."""
-    levels = scipy.sparse.csgraph.dijkstra(matrix, indices=0, unweighted=True)
+    levels = hops(matrix, 0)
     rows, columns = matrix.nonzero()
     return np.gcd.reduce((levels[rows] + 1 - levels[columns]).astype(int)) > 1
 

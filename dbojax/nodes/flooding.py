@@ -5,7 +5,6 @@ from __future__ import annotations
 import jax
 import jax.numpy as jnp
 import numpy as np
-import scipy
 
 from dbojax._helpers import _check, _graphs
 from dbojax.base import Traffic, Tree
@@ -32,7 +31,7 @@ class Flooding:
         )
         _graphs.check_connected(links, "`graph` must be connected")
         # Entries (origin, node): when and from whom the node gets the origin's message.
-        hops = scipy.sparse.csgraph.shortest_path(links.T, unweighted=True)
+        hops = _graphs.hops(links.T)
         self.hops, self.senders = hops.astype(np.int32), np.zeros(hops.shape, np.int32)
         receivers, senders = links.nonzero()
         loads = np.zeros(len(senders), int)
