@@ -421,5 +421,5 @@ def test_misfits_are_refused():
     state = jax.eval_shape(tx.init, params)
     with pytest.raises(ValueError, match=r"per worker, \(8, 4, 6\); got \(4, 6\)"):
         tx.update(params, state, params)
-    with pytest.raises(ValueError, match=r"state of 8 workers .*\[\(3, 4, 6\)\]"):
+    with pytest.raises(ValueError, match=r"of 8 workers .*\[\(3, 4, 6\)\].*`nodes`"):
         tx.update(jnp.ones((3, 4, 6)), state)
