@@ -130,6 +130,9 @@ GATE = (
     "tests/optim/test_control_variates.py",
     *_in("optim/test_freezing.py", "on_real_clients"),
     *_in(
+        "nodes/test_summaries.py", "sketches_change_the_metrics_a_little_and_no_iterate"
+    ),
+    *_in(
         "optim/test_own_loops.py",
         "they_equal_one_device_and_send_only_payloads[Explicit-tracking]",
     ),

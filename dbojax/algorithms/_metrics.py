@@ -49,6 +49,7 @@ def measured(
     memory: State = (),
     only: Participation | None = None,
     mask: Participation | None = None,
+    sketches: Variables | None = None,
 ) -> Any:
     """Return the `Metrics` after a step, or `LowerMetrics` if x is fixed.
 
@@ -65,6 +66,7 @@ def measured(
         memory: of the oracle, which may hold the errors of an estimator.
         only: the nodes whose losses and directions count; the others' directions are 0.
         mask: the participants; the others count only where they are finite.
+        sketches: the pooled sketches of ``point``, if the caller has sent them already.
     """
     level = int(direction is None)
     samples = by_level(batch.outer if isinstance(batch, InnerBatches) else batch)[level]
@@ -76,7 +78,8 @@ def measured(
         return {name: loss(*pair, samples) for name, pair in pairs.items()}, ()
 
     losses, _ = _participants.at_present(evaluated, only, (), named, samples)
-    values = [sketch(v, equal=name in common) for name, v in named.items()]
+    unsent = {} if sketches else named
+    values = [sketch(v, equal=name in common) for name, v in unsent.items()]
     estimated = Estimated.within(memory)
     trust = estimated and (estimated.error, estimated.distance, estimated.ok)
     losses, direction, values, trust = pooled(
@@ -84,7 +87,7 @@ def measured(
     )
     present = _participants.flags(mask, losses)
     losses = counted_mean(losses, present)
-    consensus = Variables(*map(nodes.consensus_error, values))
+    consensus = Variables(*map(nodes.consensus_error, sketches or values))
     if level:
         return LowerMetrics(losses[solution], consensus, traffic, calls)
     norm = _trees.norm(counted_mean(direction, present))

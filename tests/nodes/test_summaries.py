@@ -67,8 +67,8 @@ def test_sketches_change_the_metrics_a_little_and_no_iterate(key):
     chex.assert_trees_all_close(state[:3], alone[:3], atol=1e-8)
     chex.assert_trees_all_close(metrics, exact, rtol=0.25, atol=1e-8)
     assert exact.progress.travel[-1] > 0.01
-    # Six sketches in float64; a single dense mean would be ten times the traffic.
-    assert sum(dbo.testing.wire(compiled).values()) < 1.7 * 12 * exact.traffic.total
+    # Five sketches in float64; a single dense mean would be ten times the traffic.
+    assert sum(dbo.testing.wire(compiled).values()) < 1.6 * 12 * exact.traffic.total
 
 
 @pytest.mark.usefixtures("_apart")

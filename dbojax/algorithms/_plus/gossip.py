@@ -437,18 +437,21 @@ class _Method:
         of_x, of_y, of_z = self.rule.oracle.calls
         calls = of_x + (of_y + of_z) * self.inner_steps
         calls += self.rule.calls(beside_oracle=False)
+        point = Variables(state.x, state.y, state.z)
+        ends = state.strategies["x"].optimizer.origin, *point
+        origin, *sketches = pooled(tuple(map(sketch, ends)))
         metrics = measured(
             self.rule.problem,
-            Variables(state.x, state.y, state.z),
+            point,
             batch,
             state.strategies["x"].direction,
             traffic,
             calls,
             common=(),
             solution=self.rule.oracle.solution,
+            sketches=Variables(*sketches),
         )
-        ends = state.strategies["x"].optimizer.origin, state.x, state.y
-        origin, x, mean_y = nodes.node_mean(pooled(tuple(map(sketch, ends))))
+        origin, x, mean_y = nodes.node_mean((origin, *sketches[:2]))
         size = max(1, _trees.size(nodes.one(state.x)))
         # `progress` takes means over the entries, of which a sketch has fewer.
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
