@@ -71,7 +71,8 @@ def lead_penalty(
     """LEAD-penalty: :func:`lead_soba` with gradients only.
 
     The bias is proportional to 1 / ``penalty``. x multiplies the compression errors of
-    y and z by the penalty, so a large one oscillates over compressed gossip.
+    y and z by the penalty, so a large one oscillates or diverges over compressed
+    gossip.
 
     References:
         Our combination of LEAD, arXiv:2007.00232, and the penalty of :func:`f2sa`.

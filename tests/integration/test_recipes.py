@@ -75,7 +75,11 @@ EXACT = {
 BIASED = {
     "vrdbo": ({"terms": 30}, "x rests at a wrong point"),
     "stocbio": ({"steps": (0.02, 0.5), "terms": 3}, "x rests at a wrong point"),
-    "lead_penalty": ({"penalty": 200.0, "fields": BLOCKS}, "x .* oscillates"),
+    # Its oscillation grows slowly, and rounding decides whether it ends above 1000.
+    "lead_penalty": (
+        {"penalty": 200.0, "fields": BLOCKS},
+        "x .* oscillates|diverged, first in x",
+    ),
     "memfbo": ({"penalty": 200.0, "local_steps": 10}, "rests at a wrong point"),
     "choco_sgd": ({"fields": TOP}, "y rests at a wrong point"),
     "deepsqueeze": ({"fields": TOP | {"schedule": "cosine"}}, "y .*(wrong|oscillates)"),
