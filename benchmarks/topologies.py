@@ -204,16 +204,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(*lines[-1].values(), sep="; ", flush=True)
         jax.clear_caches()
     out = ROOT / "benchmarks" / "results" if flags.save else flags.out
-    out.mkdir(parents=True, exist_ok=True)
-    picture = out / f"topologies_{flags.task}.png"
-    figure(flags.task, rows).savefig(picture, dpi=90)
     method = (
         f"Cells have the {TASKS[flags.task]}: median node (worst node), bytes of a run."
     )
     text = [method, "", *table(lines), "", f"{flags.seeds} seeds; {header()}."]
-    print("", *text, f"Figure: {picture}", sep="\n")
-    if flags.save:
+    print("", *text, sep="\n")
+    if flags.task != "weights":  # its scores hardly depend on the graph
+        out.mkdir(parents=True, exist_ok=True)
+        picture = out / f"topologies_{flags.task}.png"
+        figure(flags.task, rows).savefig(picture, dpi=90)
+        print(f"Figure: {picture}")
         text += ["", f"![The graphs and their results]({picture.name})"]
+    if flags.save:
         insert(
             out / "topologies.md", "Gossip on graphs of many shapes", text, flags.task
         )
