@@ -4,16 +4,14 @@
     python -m benchmarks.problems --save    # 20 minutes on two cores
 
 A problem is solved if x closes 95 % of the gap from F(x0) to the referee's optimum.
-"further" is what the referee's descent from x gains, relative to F(x0) - F(x). Seconds
-are CPU time, with compilation and the check. Methods without bounds skip the bounded
-problems. A performance profile (Dolan and Moré, 2002) shows the fraction of problems
-that a method solves within a factor of the smallest cost.
+"further" is what the referee's descent from x gains, relative to F(x0) - F(x). Methods
+without bounds skip the bounded problems. A performance profile (Dolan and Moré, 2002)
+shows the fraction of problems that a method solves within a factor of the least cost.
 """
 
 import argparse
 import functools
 import itertools
-import time
 import warnings
 from typing import NamedTuple
 
@@ -38,7 +36,6 @@ class Row(NamedTuple):
     further: float
     rounds: float
     bytes: float
-    seconds: float
 
 
 def minimize(case, **options):
@@ -82,17 +79,16 @@ def rows_of(name, methods):
     # Separate arrays, since JAX caches their conversion across both precisions.
     case, referee = problems.load(name), problems.Referee(problems.load(name))
     for method in methods:
-        begin = time.process_time()
         if not (result := METHODS[method](case)):
             continue
-        seconds, (x, y, status, traffic) = time.process_time() - begin, result
+        x, y, status, traffic = result
         try:
             closed = referee.score(x, y)["closed"]
             further = referee.further(x, y) if status == "success" else np.nan
         except (ValueError, np.linalg.LinAlgError):  # the referee overflows at x
             closed = further = np.nan
         cost = (traffic.rounds, traffic.total) if traffic else (np.nan, np.nan)
-        yield Row(name, method, status, closed, further, *cost, seconds)
+        yield Row(name, method, status, closed, further, *cost)
 
 
 def all_rows_of(name, methods):
@@ -115,7 +111,6 @@ def summary(rows):
             "false success": sum(row.further > 0.05 for row in own),
             "false failure": f"{sum(good)} of {len(good)}",
             "median rounds": f"{rounds:g}" * bool(np.isfinite(rounds)),
-            "seconds": f"{sum(row.seconds for row in own):.0f}",
         }
         lines.append(line)
     return table(lines)

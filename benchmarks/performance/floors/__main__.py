@@ -38,8 +38,6 @@ ROWS = {
     "CD-Adam, top 20 %": Row("cd_adam", K.top_k(0.2), "top_k"),
     "CD-Adam, sign": Row("cd_adam", K.sign(), "sign"),
     "EF-SOBA, rand-k 10 %": Row("ef_soba", K.random_k(0.1), None),
-}
-PLUS = {
     "CD-Adam+": Row("cd_adam_plus", None, None),
     "EF-SOBA+": Row("ef_soba_plus", None, None),
 }
@@ -74,7 +72,7 @@ def check(label, work, program, others):
 
 def step_row(label, work, turns):
     """Return the time of a step in floors, for dbojax and its baselines."""
-    method, compressor, in_torch = (ROWS | PLUS)[label]
+    method, compressor, in_torch = ROWS[label]
     on_cpu = jax.default_backend() == "cpu"
     program, others = getattr(ours, method)(work, compressor), {}
     if hasattr(plain, method):
@@ -99,15 +97,14 @@ def step_row(label, work, turns):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--hidden", type=int, default=128, help="units of the MLP")
-    parser.add_argument("--plus", action="store_true", help='steps of the "+" forms')
     parser.add_argument("--turns", type=int, default=7)
     parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
-    if options.save and (options.plus or options.hidden != 128):
-        parser.error("the page has no tables for --plus, or for another --hidden")
+    if options.save and options.hidden != 128:
+        parser.error("the page has no table for another --hidden")
     prepare()
-    work, labels = w.work(options.hidden), PLUS if options.plus else ROWS
-    rows = [step_row(label, work, options.turns) for label in labels]
+    work = w.work(options.hidden)
+    rows = [step_row(label, work, options.turns) for label in ROWS]
     size = sum(leaf.size for leaf in work.y)
     stamp = f"{size} parameters, one core, median and quartiles. {header()}."
     print(*(lines := [*table(rows), "", stamp]), sep="\n")
