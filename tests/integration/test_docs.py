@@ -1,6 +1,7 @@
 """The reference site has every public name; `make docs` itself checks the rest."""
 
 import argparse
+import csv
 import doctest
 import importlib
 import inspect
@@ -128,11 +129,19 @@ def test_the_examples_of_the_readme_print_what_it_says(capsys):
     text = " ".join(README.split())
     names = run_example(loop + bilevel)
     first, second = capsys.readouterr().out.splitlines()
-    assert f"It prints `{first}`, as it does without compression." in text
-    assert printed("ef21(dbo.compressors.top_k(0.3))", "server()", loop) == first
+    said = re.search(r"It prints about `(\d+)%(.*?)`\. .*? for (\d+) times fewer", text)
+    dense = (
+        "optax.chain(dbo.communicate(dbo.channels.server(), nodes=6), optax.adam(0.03))"
+    )
+    plain = printed(re.search("tx = (.*)", loop)[1], dense, loop)
+    for line in (first, plain):
+        assert abs(int(line.partition("%")[0]) - int(said[1])) <= 1
+    assert first.endswith(said[2])
+    saving = names["sent"].megabytes_parallel / names["sent"].megabytes
+    assert round(saving) == int(said[3])
     assert f"It prints `{second}`." in text
 
-    both = loop.partition("channel =")[0] + bilevel
+    both = loop.partition("images, labels =")[0] + bilevel
     choco = re.search(r"choco\(.*", bilevel)[0]
     loss, sent = printed(choco, "exact(ring)", both).split(" for ")
     assert second.startswith(loss)
@@ -142,6 +151,7 @@ def test_the_examples_of_the_readme_print_what_it_says(capsys):
     with jax.enable_x64(False):
         result = eval(re.search(r"`(dbo\.minimize\(.*?\))`", README)[1], names)
     assert result.status == "success"
+    assert "no minimum" not in str(result)
     assert abs(result.loss - names["log"]["upper"][-1]) < 0.01
 
 
@@ -217,7 +227,7 @@ def measured(page, heading, row):
     return cells(re.search(rf"^\| {re.escape(row)}.*", rest, re.M)[0])
 
 
-def test_simple_methods_match_ours_in_three_of_five_applications():
+def test_the_table_of_applications_names_its_ties_and_losses():
     def is_matched(page, heading, score, ours, simple):
         found = (measured(page, heading, label)[score] for label in (ours, simple))
         ours, simple = (float(cell.split()[0]) for cell in found)
@@ -234,8 +244,23 @@ def test_simple_methods_match_ours_in_three_of_five_applications():
     table = read("../benchmarks/results/README").partition("## What learning x")[2]
     rows = re.findall(r"^\| \[.*", table, re.M)
     assert [" ties " in row or " loses " in row for row in rows] == wanted
-    assert sum(wanted) == 3
-    assert "three of five applications" in README
+
+
+def test_we_lead_by_a_point_on_one_of_the_seven_natural_sets():
+    def leads(heading, columns, ours, *baselines):
+        def scores(row):
+            found = measured("sites", heading, row)[:columns]
+            return np.array([float(cell.split()[0]) for cell in found])
+
+        return scores(ours) - np.max([*map(scores, baselines)], 0)
+
+    found = [
+        *leads("Alphabets", 1, "`personal`", "prototypical", "FedRep"),
+        *leads("Small tables", 4, "the recipe", "each site", "Ditto", "diagonal"),
+        *leads("Real", 2, "EF-SOBA+ |", "weights by agreement, f"),
+    ]
+    assert [lead > 1 for lead in found] == [True] + 6 * [False]
+    assert re.search("seven data sets.*? on at most one", " ".join(README.split()))
 
 
 def test_the_headline_of_the_readme_is_that_of_the_suite():
@@ -251,6 +276,14 @@ def test_the_headline_of_the_readme_is_that_of_the_suite():
     small = lost.pop("RAFBO+")
     assert f"at most {max(lost.values())} points of accuracy, and" in text
     assert f"the fifth at most {small}." in text
+    with (DOCS.parent / "benchmarks/results/suite.csv").open(encoding="utf-8") as file:
+        rows = [row for row in csv.DictReader(file) if row["part"] == "rafbo"]
+    ours, uncompressed = (
+        np.array([float(row["MB"]) for row in rows if row["method"] == method])
+        for method in ("RAFBO+", "without compression")
+    )
+    (alone,) = set(np.round(uncompressed / ours))
+    assert f"about {alone:.0f} times fewer bytes by compression alone" in text
 
 
 def test_the_race_of_the_readme_is_that_of_its_page():
@@ -259,6 +292,9 @@ def test_the_race_of_the_readme_is_that_of_its_page():
     row = "EF-SOBA+, local steps / FedBiO, compressed"
     ratios = [float(measured("link", race, row)[0]) for race in ("Race 1", "Race 2")]
     assert 0.9 < ratios[0] < 1.1 < ratios[1]  # a tie and a loss, within a tenth
+    racers = "Adam, local steps", "DiLoCo, bfloat16", "DiLoCo, compressed", "PowerSGD"
+    seconds = [measured("link", "Race 1", racer)[1].split()[0] for racer in racers]
+    assert re.findall(r"([\d.]+)\ss\b", README) == seconds
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)
