@@ -2,7 +2,7 @@
 
     python -m benchmarks.performance.network.wire results/link [TABLE ...]
 
-It takes ten minutes on two cores, and needs what `hosts` needs.
+It takes over 20 CPU minutes, and needs what `hosts` needs.
 """
 
 import re
@@ -25,11 +25,10 @@ CALLS = {
 }
 CLIPPED = "CD-Adam+, clipped AdamW"
 LOCAL = [f"{name}, local steps" for name in ("EF-SOBA+", "C²DFB+", "Adam")]
-FURTHER = {"EF-SOBA+": 2, "C²DFB+": 2, "CD-Adam+": 1}  # calls after the first
 
 
 def in_kernel(name: str, out: Path) -> dict[str, str]:
-    calls = list(CALLS)[: 1 + FURTHER.get(name, 0)]
+    calls = list(CALLS) if name == "EF-SOBA+" else ["run"]  # each call compiles
     steps = 300 // methods.LOCAL_STEPS if name in LOCAL else 300
     case = {"method": name, "directory": str(out), "steps": steps, "calls": calls}
     found = record.once(out, f"bytes {name}", launched, case)
@@ -91,7 +90,7 @@ def main(out: Path, only: list[str]) -> None:
         "programs": (
             record.once(out, f"program {a} {n}", in_program, a, n) for a, n in cases
         ),
-        "kernel": (in_kernel(name, out) for name in [*names, CLIPPED]),
+        "kernel": (in_kernel(name, out) for name in names),
         "local": (in_kernel(name, out) for name in LOCAL),
     }
     for part in only or tables:
