@@ -8,7 +8,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from numbers import Number
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -56,13 +56,14 @@ def is_blockwise(value: Any, name: str = "compressor") -> bool:
     return True
 
 
-def count(value: Any, name: str, of: str = "nodes") -> None:
-    """Check that a value is a positive integer."""
+def count(value: Any, name: str, of: str = "nodes", least: Literal[0, 1] = 1) -> None:
+    """Check that a value is a positive integer, or also zero if ``least`` is 0."""
     integer = isinstance(value, int | np.integer) and not isinstance(value, bool)
-    message = f"`{name}` must be a positive integer (number of {of}), got {value!r}."
+    sign = "positive" if least else "non-negative"
+    message = f"`{name}` must be a {sign} integer (number of {of}), got {value!r}."
     if isinstance(value, jax.Array):
         message += " List it in the `static_args` of `optax.inject_hyperparams`."
-    that(integer and value >= 1, message)
+    that(integer and value >= least, message)
 
 
 def positive(value: Any, name: str, most: float = np.inf) -> None:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from dbojax._helpers import _check, _printing, _trees
 from dbojax.base import Calls, Hypergradient, Problem, State
@@ -111,35 +112,74 @@ def nested(
 
 
 @_printing.as_call
-def truncated(problem: Problem, inner: Inner, last: int) -> Hypergradient:
+def truncated(
+    problem: Problem, inner: Inner, last: int, through_start: bool | None = None
+) -> Hypergradient:
     r"""Truncated backpropagation through the last steps of the solver; biased.
 
     .. math::
         \nabla_x f + \sum_{t=T-s+1}^T \nabla_y f\, A_T \cdots A_{t+1} B_t,
         \quad A_t = \partial_y \Omega_t, \; B_t = \partial_x \Omega_t
 
-    The initial point's dependence on x is ignored, even when all T steps are
-    differentiated. Memory grows with s instead of T.
+    Memory grows with s instead of T. With s = T, the result is that of :func:`reverse`.
+    With s = 0 and a solver that starts at x, it is that of first-order MAML.
 
     Args:
         problem: the two objectives.
         inner: inner solver, e.g. :func:`descent`.
-        last: the number s of differentiated steps; all steps if s > T.
+        last: the number s of differentiated steps; all steps if s > T. With 0, what
+            only the steps read of x, such as a learning rate, gets no gradient.
+        through_start: whether to add the gradient through a start that depends on x,
+            :math:`\nabla_y f\, A_T \cdots A_{T-s+1}\, \partial_x y_0`. The skipped
+            steps count as the identity in it. That suits a few steps of fine-tuning,
+            but overstates the start of a solver that converges and forgets it. By
+            default, the term is added only if s is 0 or covers all steps.
+
+    Examples:
+        First-order MAML returns the gradient of f at the adapted y:
+
+        >>> p = dbo.Problem(lambda x, y, b: (y - 4) ** 2 / 2,
+        ...                 lambda x, y, b: (y - 3) ** 2 / 2)
+        >>> inner = dbo.hypergradients.descent(
+        ...     p, optax.sgd(0.5), 2, start=lambda key, x, y: x)
+        >>> x = jnp.array(1.0)
+        >>> g, y, _, _ = truncated(p, inner, 0).estimate(
+        ...     jax.random.key(0), x, x, (), None)
+        >>> float(g), float(y)
+        (-1.5, 2.5)
 
     References:
-        Shaban, Cheng, Hatch and Boots (2019), arXiv:1810.10667.
+        Shaban, Cheng, Hatch and Boots (2019), arXiv:1810.10667; Finn, Abbeel and
+        Levine (2017), arXiv:1703.03400.
     """
-    _check.count(last, "last", "inner steps")
+    _check.count(last, "last", "inner steps", least=0)
+    _check.that(
+        through_start is None or isinstance(through_start, bool | np.bool_),
+        f"`through_start` must be True, False or None, got {through_start!r}.",
+    )
     inner = for_reverse(inner)
     last = min(last, inner.steps)
     early = inner.steps - last
+    if through_start is None:
+        through_start = last == 0 or early == 0
 
-    def unroll(key, state, x, batch):
-        still = jax.lax.stop_gradient(x)
-        state = run(inner, key, state, still, batch, last=early)
-        return run(inner, key, jax.lax.stop_gradient(state), x, batch, first=early)
+    def unroll(key, first, x, batch):
+        state = run(inner, key, *jax.lax.stop_gradient((first, x)), batch, last=early)
+        state = jax.lax.stop_gradient(state)
+        if through_start:
+            state = jax.tree.map(_straight_through, first, state)
+        return run(inner, key, state, x, batch, first=early)
 
-    return _reverse(problem, inner, unroll, back=last, through_start=False)
+    return _reverse(problem, inner, unroll, back=last, through_start=through_start)
+
+
+@jax.custom_jvp
+def _straight_through(source: jax.Array, value: jax.Array) -> jax.Array:
+    """Return ``value``, with the derivative of ``source``."""
+    return value
+
+
+_straight_through.defjvp(lambda at, tangents: (_straight_through(*at), tangents[0]))
 
 
 class _Window(NamedTuple):

@@ -184,12 +184,81 @@ def test_a_start_that_depends_on_x_and_a_loop_of_unknown_length():
     whole, cut, converged = run(jnp.arange(1.0, M + 1), x)
     contraction = np.linalg.matrix_power(np.eye(M) - 0.1 * hessian, T)
     np.testing.assert_allclose(whole[0], (whole[1] - centre) @ contraction, rtol=1e-12)
-    # Truncation drops what comes through the start, even at full depth.
-    np.testing.assert_array_equal(cut[0], np.zeros(M))
+    np.testing.assert_allclose(cut[0], whole[0], rtol=1e-12)
     solution = -np.linalg.solve(hessian, cross)
     y = solution @ x
     np.testing.assert_allclose(converged[1], y, rtol=1e-10)
     np.testing.assert_allclose(converged[0], (y - centre) @ solution + x, rtol=1e-10)
+
+
+def test_truncation_of_a_start_that_depends_on_x():
+    """x is the start of y and also enters g; skipped steps count as the identity."""
+    _, (hessian, cross, centre), _ = quadratic()
+    cross, x = cross[:, :M], np.arange(1.0, M + 1)
+    problem = dbo.Problem(
+        lambda x, y, batch: jnp.sum((y - centre) ** 2) / 2,
+        lambda x, y, batch: y @ hessian @ y / 2 + y @ cross @ x,
+    )
+    inner = h.descent(problem, optax.sgd(0.1), T, start=lambda key, x, y: 2 * x)
+    counts_the_start = {
+        (0, None): True,
+        (0, False): False,
+        (5, None): False,
+        (5, True): True,
+        (T, None): True,
+        (T, False): False,
+        (T + 1, None): True,
+    }
+
+    @jax.jit
+    def run(x):
+        hypers = (h.truncated(problem, inner, *case) for case in counts_the_start)
+        return [estimate(hyper, x, x) for hyper in hypers]
+
+    for ((last, _), counts), found in zip(
+        counts_the_start.items(), run(x), strict=True
+    ):
+        y, jacobian = 2 * x, 2 * counts * np.eye(M)
+        for t in range(T):
+            y = y - 0.1 * (hessian @ y + cross @ x)
+            if t >= T - last:
+                jacobian = jacobian - 0.1 * (hessian @ jacobian + cross)
+        np.testing.assert_allclose(found[1], y, rtol=1e-12)
+        np.testing.assert_allclose(found[0], (y - centre) @ jacobian, rtol=1e-11)
+        assert found[3].cost.products == 2 * min(last, T)
+
+
+def test_truncation_through_the_start_of_an_optimizer_with_a_state():
+    """Adam has a counter and moments, and `inject_hyperparams` stores a part of x."""
+    problem = dbo.Problem(*[lambda x, y, target: jnp.sum((y - target) ** 4)] * 2)
+    x = {"start": jnp.array([1.0, -1.0]), "rate": jnp.array(0.1)}
+    batch = dbo.InnerBatches(jnp.array(3.0), jnp.arange(3.0))
+
+    def solver(optimizer):
+        return h.descent(
+            problem, lambda x: optimizer(x["rate"]), 3, lambda key, x, y: x["start"]
+        )
+
+    plain, stored = solver(optax.adam), solver(optax.inject_hyperparams(optax.adam))
+
+    @jax.jit
+    def run(x):
+        hypers = (
+            h.reverse(problem, plain),
+            h.truncated(problem, stored, 3),
+            h.truncated(problem, plain, 1, through_start=True),
+            h.truncated(problem, stored, 1, through_start=True),
+            h.truncated(problem, stored, 0),
+        )
+        return [estimate(hyper, x, jnp.zeros(2), batch)[:2] for hyper in hypers]
+
+    exact, whole, one, one_stored, (first_order, y) = run(x)
+    chex.assert_trees_all_close(whole, exact, rtol=1e-9)
+    chex.assert_trees_all_close(one_stored, one, rtol=1e-9)
+    assert all(leaf.all() for leaf in jax.tree.leaves((exact, one)))
+    np.testing.assert_allclose(y, exact[1], rtol=1e-9)
+    np.testing.assert_allclose(first_order["start"], 4 * (y - 3) ** 3, rtol=1e-12)
+    assert first_order["rate"] == 0
 
 
 @pytest.mark.slow
@@ -254,8 +323,11 @@ def test_refused_settings():
         h.descent(problem, optax.sgd(0.1), 0)
     with pytest.raises(TypeError, match="`inner` must be"):
         h.reverse(problem, optax.sgd(0.1))
-    with pytest.raises(ValueError, match=r"positive integer.* of inner steps., got 0"):
-        h.truncated(problem, inner, 0)
+    for last in -1, 0.0, False:
+        with pytest.raises(ValueError, match="`last` must be a non-negative integer"):
+            h.truncated(problem, inner, last)
+    with pytest.raises(ValueError, match="`through_start` must be True, False or None"):
+        h.truncated(problem, inner, 1, through_start=lambda key, x, y: x)
     problem = dbo.Problem(lambda x, y, batch: y * y, lambda x, y, batch: (y - 1) ** 2)
     stored = h.descent(problem, optax.inject_hyperparams(optax.sgd), 4)
     for hyper in (h.truncated(problem, stored, 2), h.windowed(problem, stored)):
