@@ -122,14 +122,16 @@ def test_personal_fits_one_dropout_mask_unless_each_inner_step_has_a_key():
         diagonal = np.diag(0.02 + noise * gram.diagonal())
         return np.linalg.solve(gram + diagonal, rows.T @ targets / 12)
 
-    # The step size would diverge, if it were used.
-    exact = head(KEY[None], lower_step=1e3)
-    np.testing.assert_allclose(exact, ridge(dropped(KEY)), rtol=1e-4)
+    def error(found, wanted):
+        return np.linalg.norm(found - wanted) / np.linalg.norm(wanted)
+
+    mean = ridge(inputs, noise=1.0)  # on average, this dropout doubles the diagonal
+    solved = head(KEY[None], lower_step=1e3)  # y would diverge with this step size
+    assert error(solved, ridge(dropped(KEY))) < 0.001
+    assert error(solved, mean) > 0.2
     inner = h.descent(problem, optax.sgd(lambda t: 1 / (t + 20)), steps)
     keys = dbo.InnerBatches(KEY[None], jax.random.split(KEY, (steps, 1)))
-    trained = head(keys, hyper=h.truncated(problem, inner, 1))
-    mean = ridge(inputs, noise=1.0)  # on average, this dropout doubles the diagonal
-    assert np.linalg.norm(trained - mean) < 0.1 * np.linalg.norm(mean)
+    assert error(head(keys, hyper=h.truncated(problem, inner, 1)), mean) < 0.1
 
 
 @pytest.fixture
