@@ -3,7 +3,7 @@
 After ``import dbojax as dbo``, most programs need only these names.
 
 Pose a problem
-    ``dbo.Problem``, ``dbo.Batch``, ``dbo.shards``,
+    ``dbo.Problem``, ``dbo.equilibrium``, ``dbo.Batch``, ``dbo.shards``,
     ``dbo.data.samplers.minibatches``, ``dbo.models.from_flax``
 Run a method
     ``dbo.minimize``, ``dbo.run``, ``dbo.replicate``, ``dbo.node_mean``,
@@ -23,7 +23,8 @@ Compose a method
 Communicate
     ``dbo.channels.server``, ``dbo.channels.ef14``, ``dbo.channels.choco``,
     ``dbo.compressors.blockwise``, ``dbo.compressors.top_k``,
-    ``dbo.topology.ring``, ``dbo.topology.metropolis``, ``dbo.mixing.mixer``
+    ``dbo.topology.ring``, ``dbo.topology.metropolis``, ``dbo.mixing.mixer``,
+    ``dbo.communicate``
 Compare methods
     ``dbo.bench.Experiment``, ``dbo.bench.run``
 
@@ -80,6 +81,7 @@ from dbojax.base import (
     Strategy,
     Traffic,
     Traits,
+    equilibrium,
 )
 from dbojax.checkpoint import migrate, restore, save
 from dbojax.distributed import processes
@@ -168,6 +170,7 @@ __all__ = [
     "distributed",
     "early_stopping",
     "epochs",
+    "equilibrium",
     "federated",
     "federated_training",
     "from_host",

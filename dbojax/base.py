@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -88,7 +88,8 @@ class Problem(NamedTuple):
 
     ``min_x mean_i f_i(x, y*(x))`` subject to ``y*(x) = argmin_y mean_i g_i(x, y)``.
     All nodes call the same two functions, each with its own batch. Omit ``lower`` if
-    a solver of your own defines y, see :func:`dbojax.hypergradients.black_box`.
+    a solver of your own defines y, see :func:`dbojax.hypergradients.black_box`. If y
+    solves a game or a fixed-point equation, pass an :func:`~dbojax.equilibrium`.
     """
 
     upper: Callable[[Tree, Tree, Tree], jax.Array]  # f(x, y, batch) -> scalar
@@ -98,6 +99,106 @@ class Problem(NamedTuple):
 def has_lower(problem: Problem) -> bool:
     """Return whether a problem was given a lower objective."""
     return problem.lower is not None and problem.lower is not _no_lower
+
+
+class NoObjectiveError(ValueError):
+    """Code that needs g has met an `Equilibrium`."""
+
+
+FIELD_METHODS = (
+    "Solve an equilibrium with `dbo.run` and `dbo.algorithms.ef_soba_plus(problem, "
+    "steps)`, which also takes a `graph`. For a y at each node, use "
+    "`dbo.algorithms.fg2u_plus`."
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class Equilibrium:
+    """The result of :func:`equilibrium`.
+
+    Only `_joined._derivatives` evaluates its field. Other code calls it as an
+    objective, and so refuses it.
+    """
+
+    field: Callable[[Tree, Tree, Tree], Tree]
+
+    def __call__(self, x: Tree, y: Tree, batch: Tree) -> NoReturn:
+        """Raise, since a field is not the gradient of any value."""
+        raise NoObjectiveError(
+            "An `equilibrium` has no value, but this method needs g, or a function "
+            "wraps it. Pass it unwrapped as `lower`, with any further term inside "
+            f"its field. {FIELD_METHODS}"
+        )
+
+    def __repr__(self) -> str:
+        return f"equilibrium({getattr(self.field, '__name__', self.field)})"
+
+
+def equilibrium(field: Callable[[Tree, Tree, Tree], Tree]) -> Equilibrium:
+    r"""Return a lower level whose solution is the root of the nodes' mean field.
+
+    .. math:: \frac1n \sum_i r_i(x, y^*(x)) = 0
+
+    Pass it as the ``lower`` of a :class:`Problem`. The field r takes the place of the
+    gradient of g, so y moves along -r, but it need not be the gradient of anything. In
+    a game, it holds each player's gradient of its own cost. In TD learning, it is
+    ``jax.grad(loss, 1)(x, y, y, batch)``, for a ``loss(x, y, target, batch)``. Do not
+    detach that target: the hypergradient needs its derivative, and :func:`run` warns if
+    ``stop_gradient`` hides it. For that check, pass the method itself, not a function
+    around its step.
+
+    The mean field must be strongly monotone: the symmetric part of its Jacobian in y is
+    positive definite. A node's own field need not be, unless y is personal. y has no
+    constraints, so write them as a barrier or a penalty inside the field.
+
+    These take a field:
+
+    - :func:`~dbojax.algorithms.ef_soba_plus`, without ``lower_step`` and
+      ``local_steps``. Start with it.
+    - :func:`dbojax.oracles.soba`, :func:`dbojax.oracles.neumann` and the methods built
+      on them. Their plain steps need a ``lower_step`` below 2 Re λ / \|λ\|² for every
+      eigenvalue λ of the Jacobian, and momentum can diverge.
+    - The implicit and the unrolled estimators of :mod:`dbojax.hypergradients`, and so
+      ``fg2u``, ``fg2u_plus``, and ``personal`` with a ``hyper``.
+
+    Whatever needs the value of g or a symmetric Hessian raises a ``ValueError``: the
+    penalty, Moreau envelopes, finite differences, C²DFB, C²DFB+, ``adaptive``,
+    sub-models, a fixed x, :func:`minimize`, :func:`true_scores` and :func:`optimality`.
+    So does every method if a function wraps the result. Add a regularizer's gradient
+    inside the field instead.
+
+    Args:
+        field: function ``(x, y, batch)`` of one node, whose result has the structure
+            and the shapes of y. JAX must be able to differentiate it in reverse mode.
+
+    Returns:
+        A lower level, which pickles if the field does. It raises if it is called.
+
+    Examples:
+        Two firms with the unit costs 1 and 4 pay a tax x on each unit, and sell at the
+        price ``10 - y.sum()``. Each is a node, and knows only its own row of the field.
+
+        >>> def field(x, y, firm):
+        ...     own, cost = firm
+        ...     return own * (cost + x - (10 - y.sum()) + y)
+        >>> problem = dbo.Problem(lambda x, y, _: -x * y.sum(), equilibrium(field))
+        >>> method = dbo.algorithms.ef_soba_plus(problem, steps=500)
+        >>> state = method.init(jnp.ones(2), jnp.ones((2, 2)))
+        >>> firms = jnp.eye(2), jnp.array([1.0, 4.0])
+        >>> state, _ = dbo.run(method, jax.random.key(0), state, firms, 500)
+        >>> round(float(state.x[0]), 2)  # the tax with the largest revenue
+        3.75
+    """
+    if isinstance(field, Equilibrium) or not callable(field):
+        raise ValueError(f"`field` must be a function of (x, y, batch), got {field!r}.")
+    return Equilibrium(field)
+
+
+def rewrapped(lower: Callable, wrap: Callable[[Callable], Callable]) -> Callable:
+    """Apply a change of the arguments, ``wrap``, to an objective or to a field."""
+    if isinstance(lower, Equilibrium):
+        return Equilibrium(wrap(lower.field))
+    return wrap(lower)
 
 
 class Batch(NamedTuple):

@@ -17,7 +17,16 @@ import optax
 from jax.core import Tracer
 
 from dbojax._helpers._traits import declared
-from dbojax.base import Channel, Compressor, Problem, Tree, by_level, has_lower
+from dbojax.base import (
+    FIELD_METHODS,
+    Channel,
+    Compressor,
+    Equilibrium,
+    Problem,
+    Tree,
+    by_level,
+    has_lower,
+)
 
 
 def that(condition: Any, message: str) -> None:
@@ -106,6 +115,12 @@ def scalar(value: Any, name: str) -> None:
     that(real and value.shape == (), message)
 
 
+def minimization(problem: Problem, name: str) -> None:
+    """Refuse an equilibrium, where g may never be called, or only later."""
+    message = f"{name} needs a lower level that minimizes g, got an `equilibrium`."
+    that(not isinstance(problem.lower, Equilibrium), f"{message} {FIELD_METHODS}")
+
+
 @contextlib.contextmanager
 def outputs(problem: Problem, arguments: Callable[[], tuple]) -> Iterator[None]:
     """If the block fails, check the objectives at ``arguments() -> (x, y, batch)``."""
@@ -117,7 +132,8 @@ def outputs(problem: Problem, arguments: Callable[[], tuple]) -> Iterator[None]:
             for name, f, own in zip(
                 Problem._fields, problem, by_level(batch), strict=True
             ):
-                if name == "upper" or has_lower(problem):
+                is_given = name == "upper" or has_lower(problem)
+                if is_given and not isinstance(f, Equilibrium):
                     scalar(jax.eval_shape(f, x, y, own), f"problem.{name}")
         raise
 

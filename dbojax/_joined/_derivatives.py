@@ -1,17 +1,23 @@
-"""Second derivatives of objectives, in the cheapest mode that is exact."""
+"""Second derivatives of objectives, in the cheapest mode that is exact.
+
+The field of an equilibrium takes the place of the gradient in y. All products are then
+those of its transposed Jacobians, which the hypergradient needs.
+"""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from dbojax import _joined
-from dbojax._helpers import _precision, _trees
+from dbojax._helpers import _check, _precision, _trees
 from dbojax._tracing import jaxprs, rules
-from dbojax.base import Tree
+from dbojax.base import Equilibrium, Tree
 
 
 def differentiable(leaf: jax.Array) -> bool:
@@ -34,6 +40,38 @@ def split(tree: Tree) -> tuple[list, list, Callable]:
     return free, [leaf for moves, leaf in pairs if not moves], join
 
 
+def field_of(loss: Callable) -> Callable:
+    """Return the field of an equilibrium, or else ``jax.grad(loss, 1)``."""
+    if not isinstance(loss, Equilibrium):
+        return jax.grad(loss, 1)
+
+    def field(x: Tree, y: Tree, batch: Tree) -> Tree:
+        value = loss.field(x, y, batch)
+        _check.like(value, y, "field(x, y, batch)", "y", dtypes=False)
+        return jax.tree.map(lambda a, b: jnp.asarray(a, jnp.result_type(b)), value, y)
+
+    return field
+
+
+def slope(loss: Callable, x: Tree, y: Tree, batch: Tree) -> jax.Array:
+    """Return `field_of` along unequal entries, since a softmax ignores equal ones."""
+
+    def along(leaf: jax.Array) -> jax.Array:
+        return jnp.sum(leaf.ravel() * jnp.cos(jnp.arange(leaf.size)))
+
+    return optax.tree.sum(jax.tree.map(along, field_of(loss)(x, y, batch)))
+
+
+def as_number(loss: Callable) -> Callable:
+    """Return an objective as it is, and the `slope` of a field, for checks of both."""
+    return functools.partial(slope, loss) if isinstance(loss, Equilibrium) else loss
+
+
+def is_symmetric(loss: Callable, x: Tree, y: Tree, batch: Tree) -> bool:
+    """Return whether the Jacobian of `field_of` in y is known to be symmetric."""
+    return not isinstance(loss, Equilibrium) and rules.commute(loss, x, y, batch)
+
+
 def products(
     loss: Callable, x: Tree, y: Tree, batch: Tree, v: Tree
 ) -> tuple[Tree, tuple[Tree, Tree]]:
@@ -53,8 +91,8 @@ def gradients(loss: Callable, x: Tree, y: Tree, batch: Tree) -> tuple[Tree, Tree
 
 
 def gradient_in_y(loss: Callable, x: Tree, y: Tree, batch: Tree) -> Tree:
-    """Return the second of :func:`gradients`."""
-    return _joined.like(y, jax.grad(loss, 1)(*_joined.split((x, y)), batch))
+    """Return the second of :func:`gradients`, or the field of an equilibrium."""
+    return _joined.like(y, field_of(loss)(*_joined.split((x, y)), batch))
 
 
 def hessian_in_y(loss: Callable, x: Tree, y: Tree, batch: Tree) -> Callable:
@@ -62,20 +100,20 @@ def hessian_in_y(loss: Callable, x: Tree, y: Tree, batch: Tree) -> Callable:
     x, y = _joined.split((x, y))
 
     def grad(y: Tree) -> Tree:
-        return jax.grad(loss, 1)(x, y, batch)
+        return field_of(loss)(x, y, batch)
 
-    if rules.commute(loss, x, y, batch):
+    if is_symmetric(loss, x, y, batch):
         return _joined.on_trees(jax.linearize(grad, y)[1])
     pull = jax.vjp(grad, y)[1]
     return _joined.on_trees(lambda v: pull(v)[0])
 
 
 def _products(loss: Callable, batch: Tree, x: Tree, y: Tree, v: Tree) -> tuple:
-    if not rules.commute(loss, x, y, batch):
-        # Such rules may have no forward derivative. Others, e.g. one that clips
+    if not is_symmetric(loss, x, y, batch):
+        # Custom rules may have no forward derivative. Others, e.g. one that clips
         # gradients, are not the derivative of any function: then the matrix of second
         # derivatives is not symmetric, and only its transpose is right here.
-        grad, pull = jax.vjp(lambda x, y: jax.grad(loss, 1)(x, y, batch), x, y)
+        grad, pull = jax.vjp(lambda x, y: field_of(loss)(x, y, batch), x, y)
         return grad, pull(v)
     (_, grad), tangents = jax.jvp(
         lambda y: jax.grad(loss, (0, 1))(x, y, batch), (y,), (v,)
@@ -84,12 +122,14 @@ def _products(loss: Callable, batch: Tree, x: Tree, y: Tree, v: Tree) -> tuple:
 
 
 def gradient(loss: Callable) -> Callable:
-    """Return ``jax.grad(loss, 1)`` with a memory-efficient VJP.
+    """Return `field_of` with a memory-efficient VJP.
 
     The VJP stores only the arguments and calls :func:`products`. Cotangents
     reach x, y, the batch, and traced values that the loss closes over. Forward mode is
-    not supported; use ``jax.grad``.
+    not supported; use `field_of`.
     """
+    if isinstance(loss, Equilibrium):
+        return jax.checkpoint(field_of(loss))
 
     def grad(x, y, batch):
         function, values = jaxprs.closed(loss, x, y, batch)

@@ -15,8 +15,10 @@ import numpy as np
 import optax
 
 from dbojax._helpers import _trees, _warnings
+from dbojax._joined._derivatives import field_of, slope
+from dbojax._tracing import detached
 from dbojax._tracing.cache import jit
-from dbojax.base import Problem, Tree, by_level, has_lower
+from dbojax.base import Equilibrium, Problem, Tree, by_level, has_lower
 from dbojax.data.datasets import is_padded, unweighted
 from dbojax.data.padding import of_this_process
 
@@ -37,10 +39,10 @@ class Examiner:
     def __init__(self, problem: Problem | None, x: Tree, y: Tree):
         f, g = problem or (None, None)
         g = g if problem and has_lower(problem) else None
-        self.point = x, y
+        self.point, self._g = (x, y), g
         self.upper, self.lower, self.second = (
             h and jit(functools.partial(_gradient_norms, h))
-            for h in (f, g, g and functools.partial(_slope, g))
+            for h in (f, _with_gradient(g), g and functools.partial(slope, g))
         )
 
     def not_finite(self, batch: Tree, second: bool = True) -> str:
@@ -95,6 +97,23 @@ class Examiner:
                 )
         return ""
 
+    def is_detached(self, batch: Tree) -> bool:
+        """Return whether a ``stop_gradient`` changes the Jacobian of a field in y."""
+        number = functools.partial(slope, self._g)
+        samples = own_rows(by_level(batch)[1])[0]
+
+        def of_node(x: Tree, y: Tree, own: Tree) -> jax.Array:
+            return detached.excess(lambda y: number(x, y, _trees.refitted(own)), y)
+
+        def mean(x: Tree, y: Tree, samples: Tree) -> jax.Array:
+            if not jax.tree.leaves(samples):
+                return of_node(x, y, samples)
+            return jax.lax.map(functools.partial(of_node, x, y), samples).mean(0)
+
+        one = jax.eval_shape(_trees.first, samples)
+        has_stop = detached.has_stop(number, *self.point, one)
+        return has_stop and detached.is_found(jit(mean)(*self.point, samples))
+
     def _norms(self, program: Callable | None, samples: Tree) -> Any:
         # A method may run with an objective that JAX cannot differentiate, or none.
         if program is None or not jax.tree.leaves(samples):
@@ -103,13 +122,13 @@ class Examiner:
             return np.asarray(program(*self.point, samples), float)
 
 
-def _slope(g: Any, x: Tree, y: Tree, samples: Tree) -> Any:
-    """Return that of g along unequal entries, since a softmax ignores equal ones."""
+def _with_gradient(g: Any) -> Any:
+    """Return an objective, or for an equilibrium one whose gradient is the field."""
 
-    def along(gradient: jax.Array) -> jax.Array:
-        return jnp.sum(gradient.ravel() * jnp.cos(jnp.arange(gradient.size)))
+    def linear(x: Tree, y: Tree, samples: Tree) -> Any:
+        return optax.tree.vdot(jax.lax.stop_gradient(field_of(g)(x, y, samples)), y)
 
-    return optax.tree.sum(jax.tree.map(along, jax.grad(g, 1)(x, y, samples)))
+    return linear if isinstance(g, Equilibrium) else g
 
 
 def _gradient_norms(objective: Any, x: Tree, y: Tree, stacked: Tree) -> jax.Array:

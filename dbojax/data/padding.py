@@ -12,6 +12,7 @@ import numpy as np
 from jax.tree_util import keystr, tree_flatten_with_path
 
 from dbojax._helpers import _check, _trees
+from dbojax._joined._derivatives import as_number
 from dbojax._tracing.cache import jit
 from dbojax.base import Batch, Problem, Tree, by_level, has_lower
 from dbojax.data import tables
@@ -130,7 +131,7 @@ def check_padding(problem: Problem, x: Tree, y: Tree, data: Tree) -> None:
     for name, part in zip(Problem._fields, by_level(data), strict=True):
         if name == "lower" and not has_lower(problem):
             continue
-        objective = getattr(problem, name)
+        objective = as_number(getattr(problem, name))
         one = jax.eval_shape(_trees.first, part)
         try:
             shape = jax.eval_shape(objective, x, y, one).shape

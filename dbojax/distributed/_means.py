@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from dbojax._helpers import _check, _precision, _trees
-from dbojax._tracing import cache
+from dbojax._tracing import cache, detached
 from dbojax.base import Problem, Tree
 from dbojax.checkpoint import trees
 from dbojax.distributed import _identity
@@ -51,6 +51,7 @@ class Objectives:
 
     def __init__(self, problem: Problem, x: Tree, y: Tree):
         _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+        _check.minimization(problem, "`minimize`")
         node = Node(problem, _trees.floating(x, "x"), _trees.floating(y, "y"))
         self._identity = _identity_of(node)
         self._point = jax.eval_shape(lambda: list(map(_trees.ravel, node[1:])))
@@ -63,6 +64,7 @@ class Objectives:
             name: cache.jit(_precision.highest(functools.partial(answer, name)))
             for name in QUESTIONS
         }
+        self._node = node
 
     def _reply(self, load: Callable[[], Tree], request: Packet) -> Packet:
         header, (x, y) = request.header, self._point
@@ -78,7 +80,14 @@ class Objectives:
                 fault = "its answer is not finite, even at x0 and y0; check its data"
                 return Packet(own | {"fault": fault})
             own["confirmed"] = True
+        if header["question"] == "values" and self._is_detached(batch, *message[:2]):
+            own["detached"] = True
         return packed(own, answer)
+
+    def _is_detached(self, batch: Tree, x: jax.Array, y: jax.Array) -> bool:
+        if not detached.has_stop(self._node.g, x, y, batch):
+            return False
+        return detached.is_found(cache.jit(self._node.detachment)(batch, x, y))
 
 
 def clients(
@@ -132,7 +141,7 @@ class _Clients(Nodes):
         self.exchange, self.timeout, self.callback = exchange, timeout, callback
         self.identity, self.round, self.shapes = _identity_of(node), 0, {}
         self.start = self.message(Question("values", flat(node.x), flat(node.y)))
-        self.last_fault = ""
+        self.last_fault, self.has_detached = "", False
 
     def mean(self, name: str, message: list) -> Tree:
         """Return the mean answer, once every client has given a usable one."""
@@ -174,6 +183,7 @@ class _Clients(Nodes):
                     doubted.add(client)
                     raise ValueError("the answer is not finite")
                 answers[client], up[client] = answer, len(packet.data)
+                self.has_detached |= bool(packet.header.get("detached"))
             except ValueError as error:
                 absent[client] = str(error)
         if self.callback:
@@ -184,6 +194,10 @@ class _Clients(Nodes):
     def fault(self, x: Any, y: Any) -> str:
         """Name a client of the last mean that was not finite, if there was one."""
         return self.last_fault
+
+    def is_detached(self, x: Any, y: Any) -> bool:
+        """Return whether a client has reported this with any of its values."""
+        return self.has_detached
 
     def digest(self) -> str:
         """Return what the server knows of the objectives, which need data."""

@@ -72,6 +72,7 @@ def optimality(
         [1.0, 0.0]
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    _check.minimization(problem, "`optimality`")
     _check.count(steps, "steps", "steps")
     x, y = _trees.floating(x, "x"), _trees.floating(y, "y")
     n, data = _check.stacked(data, "data"), _trees.arrays(data, "data")

@@ -15,7 +15,7 @@ from dbojax._helpers import _trees, _warnings
 from dbojax._helpers._lower_level import lower_level
 from dbojax._tracing import cache as programs
 from dbojax._tracing import rules
-from dbojax.base import InnerBatches, State, Tree
+from dbojax.base import Equilibrium, InnerBatches, State, Tree
 from dbojax.data import _broken
 from dbojax.runner.batches import Source
 from dbojax.runner.history import History
@@ -23,6 +23,12 @@ from dbojax.runner.history import History
 _LAG = 2  # steps that a NaN may take from a batch to the metrics
 _FIRST = 8  # batches whose gradients are compared; a single minibatch is too noisy
 _LAST = 20  # batches before a failure, in which a NaN is sought
+_DETACHED = (
+    "A `stop_gradient` in the field of this `equilibrium` hides part of its Jacobian, "
+    "so y converges, but x does not reach the solution. Remove it. For a TD target, "
+    "write the field as `jax.grad(loss, 1)(x, y, y, batch)`, with a "
+    "`loss(x, y, target, batch)`."
+)
 
 
 def start_of(method: Any, state: State) -> tuple:
@@ -38,6 +44,16 @@ class Suspects:
     def __init__(self, start: tuple, source: Source, key: jax.Array, history: History):
         self.start, self.source, self.key, self.history = start, source, key, history
         self.draw = source.sampler and programs.jit(source.sampler)
+
+    def check_field(self) -> None:
+        """Warn if a ``stop_gradient`` hides a part of an equilibrium's Jacobian."""
+        if not (self.start and isinstance(self.start[0].lower, Equilibrium)):
+            return
+        is_found = False
+        with _warnings.optional_check():
+            is_found = any(map(self._examiner.is_detached, self._batches(range(1), 1)))
+        if is_found:
+            _warnings.warn(_DETACHED)
 
     def advice(self, step: int, usual: str) -> str:
         """Return the advice after a divergence in this step."""

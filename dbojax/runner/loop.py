@@ -243,8 +243,11 @@ class _Run:
         self.steps = self._steps(step, source, replicated)
         self.steps.donated = jax.tree.leaves(state) if options.donate else []
         self.keys, self.state = _inputs.seeded(key, self.state, options)
-        start = () if options.donate else _suspects.start_of(method, state)
+        start = _suspects.start_of(method, state)
         self.suspects = _suspects.Suspects(start, source, self.keys, history)
+        self.suspects.check_field()
+        if options.donate:
+            self.suspects = _suspects.Suspects((), source, self.keys, history)
 
     def _steps(self, step: Callable, source: batching.Source, replicated: Any) -> Steps:
         """Return the steps, once all processes have agreed on them."""

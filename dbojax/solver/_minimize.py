@@ -195,6 +195,7 @@ def minimize(
         ('success', 2.0)
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    _check.minimization(problem, "`minimize`")
     _check_options(rtol, check_rounds, checkpoint, resume)
     _check_data(data, with_keys, method)
     keyed = problem if with_keys else None

@@ -120,6 +120,9 @@ class PersonalNodes(Nodes):
         answer, up = jax.tree.map(held, sent), _trees.nbytes(sent)
         return ((answer, kept), up, _trees.nbytes(message)) if kept else (answer, up, 0)
 
+    def _detachment(self, x: Vector, y: Vector) -> jax.Array:
+        return self.programs["detachment"]((self.data, y), (x,))
+
     def _placed(self, rows: Vector) -> Vector:
         placement: Any = replicated_like(self.data)
         return nodes.place(rows, placement.mesh) if placement else jax.device_put(rows)
@@ -149,4 +152,14 @@ def _curvature(node: Node, own: tuple, message: tuple) -> tuple[jax.Array, tuple
     return in_turn(functools.partial(_local.curvature, node.g), own, message).min(), ()
 
 
-_ANSWERS = {"solve": _solve, "hypergradient": _hypergradient, "curvature": _curvature}
+def _detachment(node: Node, own: tuple, message: tuple) -> jax.Array:
+    each = in_turn(lambda batch, y, x: node.detachment(batch, x, y), own, message)
+    return nodes.node_mean(each)
+
+
+_ANSWERS = {
+    "solve": _solve,
+    "hypergradient": _hypergradient,
+    "curvature": _curvature,
+    "detachment": _detachment,
+}

@@ -13,7 +13,7 @@ import numpy as np
 from dbojax import nodes
 from dbojax._helpers import _precision, _trees
 from dbojax._tracing import cache as programs
-from dbojax._tracing import fingerprint
+from dbojax._tracing import detached, fingerprint
 from dbojax.base import Traffic, Tree
 from dbojax.nodes import _departures, _sites
 from dbojax.solver._node import Node, Vector  # pickles name Values
@@ -67,7 +67,7 @@ class Nodes:
         self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
         self.programs = {
             name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
-            for name in QUESTIONS
+            for name in (*QUESTIONS, "detachment")
         }
 
     def initial(self) -> Vector:
@@ -115,6 +115,18 @@ class Nodes:
             if found:
                 return f"`problem.{name}` or its gradient is not finite at node {node}."
         return ""
+
+    def is_detached(self, x: Vector, y: Vector) -> bool:
+        """Return whether a ``stop_gradient`` separates g's gradient from its values."""
+        x, y = self.message(Question("values", x, y))
+        row = jax.ShapeDtypeStruct(y.shape[-1:], y.dtype)
+        batch = jax.eval_shape(_trees.first, self.data)
+        if not detached.has_stop(self.node.g, x, row, batch):
+            return False
+        return detached.is_found(self._detachment(x, y))
+
+    def _detachment(self, x: Vector, y: Vector) -> jax.Array:
+        return self.programs["detachment"](self.data, x, y)
 
     def digest(self) -> str:
         """Return a digest of both objectives."""

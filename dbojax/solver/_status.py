@@ -112,6 +112,8 @@ class Check:
     def _measure(self) -> tuple[str, ...]:
         """Return the status, its cause, and any advice."""
         x, y = flat(self.run.x), self.nodes.vector(self.run.y)
+        if self.nodes.is_detached(x, y):
+            return LOWER, f"F cannot be measured: {_messages.DETACHED}"
         end, seen = self._solve_at_end(x, y)
         end, first, rounding = self._compare_with_start(end)
         settings = _search.localized(self.settings, x, self.like)

@@ -97,6 +97,8 @@ class Truth:
         with np.errstate(all="ignore"):
             x = flat(_mean(x)).clip(low, high)
             y = self.nodes.vector(y if self.personal else _mean(y))
+            if self.nodes.is_detached(x, y):
+                return Measurement(fault=_messages.DETACHED)
             start = _newton.first_solve(
                 self.settings, x, y, _lower.Accuracy(0, exact=True)
             )
@@ -212,6 +214,7 @@ def true_scores(
         4.0
     """
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    _check.minimization(problem, "`true_scores`")
     _check.kind(method, Algorithm, "method", "dbo.algorithms.c2dfb(problem, ...)")
     _check.that(not callable(data), "`data` must be all data, not a sampler.")
     level = lower_level(method)

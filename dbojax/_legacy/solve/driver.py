@@ -210,6 +210,7 @@ def _assess(
 
 def _check_settings(problem, steps, seeds, patience, batch_size, message):
     _check.kind(problem, Problem, "problem", "dbo.Problem(upper=f, lower=g)")
+    _check.minimization(problem, "`solve`")
     if message is not None:
         _check.kind(message, Compressor, "message", "dbo.compressors.top_k(0.2)")
     _check.that(steps >= 20, f"`steps` must be at least 20; got {steps}.")

@@ -1,0 +1,87 @@
+"""Find a ``stop_gradient`` that separates a function's gradient from its values.
+
+The gradient is compared with that of the same equations without ``stop_gradient``.
+Unlike a difference of values, this suffers neither from large constants nor from kinks,
+and custom derivative rules act on both sides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.extend.core import ClosedJaxpr, Jaxpr, jaxpr_as_fun
+
+from dbojax._helpers import _precision, _trees
+from dbojax._tracing import jaxprs
+from dbojax.base import Tree
+
+# The comparison is made near y, because both gradients may vanish at a solution. It is
+# repeated near 0, because the gradient of a saturated softmax is mostly rounding error.
+_FACTORS = 1.0, 0.03
+
+
+def has_stop(f: Callable, *args: Tree) -> bool:
+    """Return whether the program of a function has a ``stop_gradient`` anywhere."""
+    return jaxprs.contains(jax.make_jaxpr(f)(*args).jaxpr, "stop_gradient")
+
+
+@_precision.highest
+def excess(f: Callable[[Tree], jax.Array], y: Tree) -> jax.Array:
+    """Return by how much ``stop_gradient`` changes the gradient beyond rounding.
+
+    There is a number for each of two points. `is_found` takes these, or their mean over
+    the nodes. They are NaN where JAX has no derivative of what is detached.
+    """
+    program = jax.make_jaxpr(f)(y)
+    attached = jaxpr_as_fun(_attached(program))
+    types = {v.aval.dtype for e in jaxprs.equations(program.jaxpr) for v in _arrays(e)}
+    eps = (jnp.finfo(t).eps for t in types if jnp.issubdtype(t, jnp.floating))
+    tolerance = max(1e-3, 10 * float(max(eps, default=0)))
+
+    def at(factor: jax.Array) -> jax.Array:
+        point = _trees.scaled(factor, jax.tree.map(_perturbed, y))
+        given = jax.grad(f)(point)
+        try:
+            whole = jax.grad(lambda y: attached(*jax.tree.leaves(y))[0])(point)
+        except (ValueError, TypeError, NotImplementedError):  # e.g. of a `while_loop`
+            return jnp.nan * factor
+        gap = _trees.norm(_trees.difference(whole, given))
+        return gap - tolerance * _trees.norm(given)
+
+    return jax.lax.map(at, jnp.array(_FACTORS))
+
+
+def is_found(excesses: Any) -> bool:
+    """Return whether the gradients differ at each point where both are finite."""
+    known = np.asarray(excesses)[np.isfinite(excesses)]
+    return bool(known.size and (known > 0).all())
+
+
+def _perturbed(leaf: jax.Array) -> jax.Array:
+    """Move each entry, but keep its sign, on which the domain may depend."""
+    noise = jnp.cos(jnp.arange(leaf.size) ** 1.5).reshape(leaf.shape)
+    return jnp.where(leaf == 0, noise / 10, leaf * (1 + noise / 4)).astype(leaf.dtype)
+
+
+def _arrays(equation: Any) -> list:
+    return [v for v in equation.outvars if hasattr(v.aval, "dtype")]
+
+
+def _attached(part: Any) -> Any:
+    """Replace each ``stop_gradient`` by a copy, in a program or in a parameter."""
+
+    def of(equation: Any) -> Any:
+        if equation.primitive.name == "stop_gradient":
+            return equation.replace(primitive=jax.lax.copy_p)
+        params = {name: _attached(value) for name, value in equation.params.items()}
+        return equation.replace(params=params)
+
+    if isinstance(part, Jaxpr):
+        return part.replace(eqns=list(map(of, part.eqns)))
+    if isinstance(part, ClosedJaxpr):
+        return part.replace(jaxpr=_attached(part.jaxpr))
+    return tuple(map(_attached, part)) if type(part) is tuple else part
