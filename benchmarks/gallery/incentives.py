@@ -23,7 +23,7 @@ from examples.incentives import run as example
 
 PAGE = report.ROOT / "docs" / "games.md"
 TUNING_SEED = 100
-UPPER_STEPS, LOWER_STEPS = (3e-4, 1e-3, 3e-3), (15.0, 30.0, 60.0)
+UPPER_STEPS, LOWER_STEPS = (1e-3, 3e-3, 1e-2), (15.0, 30.0, 60.0)
 
 
 def fit(method: dbo.Algorithm, seed: int) -> tuple[np.ndarray, float]:
@@ -71,7 +71,6 @@ def compare() -> list[dict[str, str]]:
         of_runs("EF-SOBA+", dbo.algorithms.ef_soba_plus(example.PROBLEM, STEPS)),
         of_runs("SOBA, tuned", tuned_soba()),
         row("Pooled counts", [rooms.planned(TARGET, moves) for moves in models]),
-        row("One tuned bonus", [rooms.at_target(TARGET)]),
     ]
 
 

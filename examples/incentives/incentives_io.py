@@ -64,7 +64,9 @@ def _draw_rooms(ax: Axes, target: int) -> None:
     }
     for label, (cells, marker, color, size) in marks.items():
         row, column = rooms.PLACES[cells].T
-        ax.scatter(column, row, size, color, marker, ec="0.1", zorder=4, label=label)
+        ax.scatter(
+            column, row, size, color, marker=marker, ec="0.1", zorder=4, label=label
+        )
     ends = 0.25, len(rooms.SIGNS) - 1.25  # with thin outer walls
     ax.set(xlim=ends, ylim=ends[::-1], xticks=[], yticks=[], frame_on=False)
 

@@ -1,5 +1,6 @@
 """The incentives example and the page on games: mathematics, sampling and commands."""
 
+import itertools
 import re
 import runpy
 import sys
@@ -10,7 +11,9 @@ import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
+import scipy.optimize
 
 import dbojax as dbo
 
@@ -64,6 +67,7 @@ def test_the_exact_response_and_its_gradient(rooms):
     assert found.gradient @ move == pytest.approx(change, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_the_sampled_problem_has_the_exact_solution_loss_and_hypergradient(
     rooms, example
 ):
@@ -131,6 +135,69 @@ def test_the_step_of_the_page_is_that_of_the_example(rooms, example):
     chex.assert_trees_all_equal(shown, used)
     assert used[0].y.any()
     assert (used[1] != explorers).any()
+
+
+def test_probability_ratios_have_the_hessian_of_the_return():
+    """All episodes of three steps; the state is the previous action."""
+    logits, rewards = np.random.default_rng(0).normal(size=(2, 2, 2))
+    actions = np.array(list(itertools.product((0, 1), repeat=3))).T
+    states = np.vstack([0 * actions[:1], actions[:-1]])
+    reward = rewards[states, actions]
+
+    def logp(logits):
+        return jax.nn.log_softmax(logits)[states, actions]
+
+    stored = logp(logits)
+    chance = jnp.exp(stored.sum(0))
+
+    def exact(logits):
+        return jnp.exp(logp(logits).sum(0)) @ reward.sum(0)
+
+    def by_ratios(logits):
+        return chance @ (jnp.exp((logp(logits) - stored).cumsum(0)) * reward).sum(0)
+
+    def usual(logits):
+        return chance @ (logp(logits).sum(0) * reward.sum(0))
+
+    forms = exact, by_ratios, usual
+    hessians = jax.jit(lambda at: [jax.hessian(f)(at) for f in forms])(logits)
+    np.testing.assert_allclose(hessians[1], hessians[0], atol=1e-12)
+    assert np.abs(hessians[2] - hessians[0]).max() > 0.01
+
+
+@pytest.mark.slow
+def test_the_objectives_for_a_model_lead_to_the_same_bonuses():
+    rng, discount = np.random.default_rng(0), 0.8
+    moves = rng.dirichlet(np.full(5, 0.3), (5, 2))
+    reward, wanted = rng.normal(size=(2, 5, 2))
+    x0, y0, data = np.zeros(5), np.zeros((5, 2)), reward[None]
+
+    def upper(x, q, reward):
+        return 0.05 * x @ x - jnp.sum(jax.nn.softmax(q) * wanted)
+
+    def backup(x, q, reward):
+        return reward + x[:, None] + discount * moves @ jax.nn.logsumexp(q, 1)
+
+    def negative_return(x, logits, reward):
+        policy, logp = jax.nn.softmax(logits), jax.nn.log_softmax(logits)
+        chain = jnp.einsum("sa,sat->st", policy, moves)
+        gain = (policy * (reward - logp)).sum(1) + x
+        return -jnp.linalg.solve(jnp.eye(5) - discount * chain, gain).mean()
+
+    def residual(x, q, reward):
+        return jnp.sum((q - backup(x, q, reward)) ** 2)
+
+    def loss(x):
+        q = jax.lax.fori_loop(0, 100, lambda _, q: backup(x, q, reward), y0)
+        return upper(x, q, reward)
+
+    exact = jax.jit(jax.value_and_grad(loss))
+    best = scipy.optimize.minimize(exact, x0, jac=True, tol=1e-8).x
+    result = dbo.minimize(dbo.Problem(upper, negative_return), x0, y0, data)
+    own = dbo.algorithms.personal(dbo.Problem(upper, residual), upper_step=optax.sgd(1))
+    state, _ = dbo.run(own, KEY, own.init(x0[None], y0[None]), data, 200)
+    for x in result.x, state.x[0]:
+        assert np.linalg.norm(x - best) < 0.02 * np.linalg.norm(best)
 
 
 @pytest.mark.parametrize(
