@@ -216,6 +216,49 @@ def ef_soba_plus(nodes, x, y, leaves, signs, C=identity, delta=1):
         yield x, *v, monitor.p
 
 
+def optimistic(nodes, x, y, leaves, signs, C=identity, delta=1):
+    """EF-SOBA+ for a field; `signs` holds u and w, and a node its `jacobian`."""
+    c, N, d, phi = SERVER, len(signs), len(y), min(1, delta / 0.6)
+    v, (last, h), ell = np.array([y, 0 * y]), np.zeros((2, 2, d)), np.zeros(d)
+    adam, monitor = Adam(x, leaves, 0.2 / phi), Monitor(c, N)
+    exchange, typical = with_server(C, phi), 0
+
+    for t, (u, w) in enumerate(signs):
+        S = np.exp(-ell / 2)
+        rows = list(zip(*(soba_directions(n, x, *v) for n in nodes), strict=True))
+        scales = np.where(adam.D(), adam.D(), 1), 1 / S, 1 / S
+        dx, *dv = map(exchange, "xyz", rows, scales)
+        slopes = [node.upper(x, v[0])[1] for node in nodes]
+        r = np.mean([rows[1], rows[2], slopes], 1) @ v[1]
+
+        own = [S[:, None] * node.jacobian * S for node in nodes]
+        M, units = np.mean(own, 0), [typical or rms(m @ u) for m in own]
+        probes = [(w @ m if t // 4 % 2 else m @ u) for m in own]
+        if t:
+            sample = w @ M @ unit(u)
+            along = w @ M @ unit(last[0] / S) + unit(last[1] / S) @ M @ u
+            largest = max(abs(sample + along), 0.95 * monitor.L)
+            typical = np.sqrt(0.95 * typical**2 + 0.05 * sample**2)
+        else:
+            largest, typical = 3 * np.mean(units), np.mean(units)
+
+        f = np.mean([node.value(x, v[0]) for node in nodes])
+        monitor.observe(t, largest, 0, r, adam.U(x) @ adam.rms(adam.D()), 0, f)
+        eta = phi * 0.5 * warm(c, t + 1) / monitor.L
+        for j in range(2):
+            new = avg(h[j], unit(S * dv[j]), 1 / c.t_h, t)
+            push = -min(1, 200 * norm((h[j] + new) / 2) ** 2) * eta * S**2 * dv[j]
+            v[j] += 2 * push - last[j]
+            h[j], last[j] = new, push
+        x = x + adam.move(x, dx, monitor, t, t)
+
+        sent = [C(q[t % 4 :: 4] / size) for q, size in zip(probes, units, strict=True)]
+        squares = np.minimum(C(np.mean(sent, 0)) ** 2, d)
+        ell[t % 4 :: 4] += np.log1p(probe_weight(c, t) * (squares - 1))
+        ell = normalized(ell)
+        yield x, *v.copy(), monitor.p
+
+
 class Choco:
     """Gossip of public copies, whose changes are compressed in the units G."""
 

@@ -25,8 +25,10 @@ from dbojax.algorithms._plus.measurements import Curvatures, direction_of, inner
 from dbojax.algorithms._plus.rule import Measured, Site
 from dbojax.base import Calls, Tree
 
-SERVER = automatic.SERVER._replace(step=0.6, trust=80)
-_DECAY = 0.9
+# Optimistic steps are stable up to 0.58 / |M|. Without momentum, they cannot afford to
+# shrink for noise; they do where the directions flip, which has far less agreement.
+SERVER = automatic.SERVER._replace(step=0.5, trust=200)
+_MEMORY = 0.95  # of the norms, each of which rests on a single random number
 
 
 def optimistic(c: Constants) -> optax.GradientTransformationExtraArgs:
@@ -84,14 +86,20 @@ class Optimistic(automatic.Automatic):
 
     def remembered(self, old: Curvatures, found: Curvatures) -> Curvatures:
         latest = abs(found.y + found.z)  # one of them is 0
-        typical = jnp.hypot(0.95**0.5 * old.y, 0.05**0.5 * latest)
+        typical = jnp.hypot(_MEMORY**0.5 * old.y, (1 - _MEMORY) ** 0.5 * latest)
         return old._replace(
-            largest=jnp.maximum(abs(found.largest), _DECAY * old.largest),
+            largest=jnp.maximum(abs(found.largest), _MEMORY * old.largest),
             y=jnp.where(old.y > 0, typical, latest),
         )
 
     def transform(self) -> Any:
         return optimistic(self.constants)
+
+    def arguments(
+        self, curvatures: Curvatures, log_norms: Tree, warm_up: Any, speed: Any
+    ) -> list[dict[str, Tree]]:
+        # A delay amplifies a rotation, so the steps shrink in proportion to it.
+        return super().arguments(curvatures, log_norms, warm_up, speed**2)
 
     def rescaled(self, log_norms: Tree, means: Signals, step: jax.Array) -> Tree:
         squares = jnp.minimum(means["probe"] ** 2, float(_trees.size(log_norms)))
