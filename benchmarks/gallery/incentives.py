@@ -32,13 +32,10 @@ def fit(method: dbo.Algorithm, seed: int) -> tuple[np.ndarray, float]:
 
 
 def soba(upper_step: float, lower_step: float) -> dbo.Algorithm:
-    def decaying(size: float) -> optax.GradientTransformation:
-        return optax.sgd(optax.cosine_decay_schedule(size, STEPS))
-
     return dbo.algorithms.soba(
         example.PROBLEM,
         channel=dbo.channels.server(),
-        upper_step=decaying(upper_step),
+        upper_step=optax.cosine_decay_schedule(upper_step, STEPS),
         lower_step=lower_step,
     )
 
@@ -66,11 +63,18 @@ def compare() -> list[dict[str, str]]:
         found, sent = zip(*map(functools.partial(fit, method), SEEDS), strict=True)
         return row(name, list(found), sent[0])
 
-    models = [rooms.counted(SAMPLES, seed) for seed in SEEDS]
+    # As many transitions as the sites' explorers make, for each cell and action.
+    equal = STEPS * rooms.SITES * example.TRANSITIONS // 4
+
+    def pooled(samples: int) -> dict[str, str]:
+        found = [rooms.planned(TARGET, rooms.counted(samples, seed)) for seed in SEEDS]
+        return row(f"Pooled counts, {samples / equal:.0%} of the transitions", found)
+
     return [
         of_runs("EF-SOBA+", dbo.algorithms.ef_soba_plus(example.PROBLEM, STEPS)),
-        of_runs("SOBA, tuned", tuned_soba()),
-        row("Pooled counts", [rooms.planned(TARGET, moves) for moves in models]),
+        of_runs("Uncompressed SOBA, tuned", tuned_soba()),
+        pooled(equal),
+        pooled(SAMPLES),
     ]
 
 
