@@ -162,10 +162,10 @@ def equilibrium(field: Callable[[Tree, Tree, Tree], Tree]) -> Equilibrium:
       ``fg2u``, ``fg2u_plus``, and ``personal`` with a ``hyper``.
 
     Whatever needs the value of g or a symmetric Hessian raises a ``ValueError``: the
-    penalty, Moreau envelopes, finite differences, C²DFB, C²DFB+, ``adaptive``,
-    sub-models, a fixed x, :func:`minimize`, :func:`true_scores` and :func:`optimality`.
-    So does every method if a function wraps the result. Add a regularizer's gradient
-    inside the field instead.
+    penalty, Moreau envelopes, finite differences, C²DFB, C²DFB+, RABO, RAFBO,
+    ``adaptive``, sub-models, a fixed x, :func:`minimize`, :func:`true_scores` and
+    :func:`optimality`. So does every method if a function wraps the result. Add a
+    regularizer's gradient inside the field instead.
 
     Args:
         field: function ``(x, y, batch)`` of one node, whose result has the structure

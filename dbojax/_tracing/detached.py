@@ -12,7 +12,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.extend.core import ClosedJaxpr, Jaxpr, jaxpr_as_fun
 
 from dbojax._helpers import _precision, _trees
@@ -20,45 +19,38 @@ from dbojax._tracing import jaxprs
 from dbojax.base import Tree
 
 # The comparison is made near y, because both gradients may vanish at a solution. It is
-# repeated near 0, because the gradient of a saturated softmax is mostly rounding error.
+# repeated near 0, where a saturated softmax shows the scale of its rounding errors.
 _FACTORS = 1.0, 0.03
-
-
-def has_stop(f: Callable, *args: Tree) -> bool:
-    """Return whether the program of a function has a ``stop_gradient`` anywhere."""
-    return jaxprs.contains(jax.make_jaxpr(f)(*args).jaxpr, "stop_gradient")
 
 
 @_precision.highest
 def excess(f: Callable[[Tree], jax.Array], y: Tree) -> jax.Array:
     """Return by how much ``stop_gradient`` changes the gradient beyond rounding.
 
-    There is a number for each of two points. `is_found` takes these, or their mean over
-    the nodes. They are NaN where JAX has no derivative of what is detached.
+    A positive number, or a positive mean over the nodes, is a finding. It is NaN if the
+    gradients are nowhere finite, or if JAX has no derivative of what is detached.
     """
     program = jax.make_jaxpr(f)(y)
+    if not jaxprs.contains(program.jaxpr, "stop_gradient"):
+        return jnp.zeros(())
     attached = jaxpr_as_fun(_attached(program))
     types = {v.aval.dtype for e in jaxprs.equations(program.jaxpr) for v in _arrays(e)}
     eps = (jnp.finfo(t).eps for t in types if jnp.issubdtype(t, jnp.floating))
     tolerance = max(1e-3, 10 * float(max(eps, default=0)))
 
-    def at(factor: jax.Array) -> jax.Array:
+    def norms(factor: jax.Array) -> jax.Array:
         point = _trees.scaled(factor, jax.tree.map(_perturbed, y))
         given = jax.grad(f)(point)
-        try:
-            whole = jax.grad(lambda y: attached(*jax.tree.leaves(y))[0])(point)
-        except (ValueError, TypeError, NotImplementedError):  # e.g. of a `while_loop`
-            return jnp.nan * factor
+        whole = jax.grad(lambda y: attached(*jax.tree.leaves(y))[0])(point)
         gap = _trees.norm(_trees.difference(whole, given))
-        return gap - tolerance * _trees.norm(given)
+        both = jnp.stack([gap, _trees.norm(given)])
+        return jnp.where(jnp.isfinite(both).all(), both, jnp.nan)
 
-    return jax.lax.map(at, jnp.array(_FACTORS))
-
-
-def is_found(excesses: Any) -> bool:
-    """Return whether the gradients differ at each point where both are finite."""
-    known = np.asarray(excesses)[np.isfinite(excesses)]
-    return bool(known.size and (known > 0).all())
+    try:
+        gap, size = jnp.nanmax(jax.lax.map(norms, jnp.array(_FACTORS)), axis=0)
+    except (ValueError, TypeError, NotImplementedError):  # e.g. of a `while_loop`
+        return jnp.full((), jnp.nan)
+    return gap - tolerance * size
 
 
 def _perturbed(leaf: jax.Array) -> jax.Array:

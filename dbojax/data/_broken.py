@@ -110,9 +110,7 @@ class Examiner:
                 return of_node(x, y, samples)
             return jax.lax.map(functools.partial(of_node, x, y), samples).mean(0)
 
-        one = jax.eval_shape(_trees.first, samples)
-        has_stop = detached.has_stop(number, *self.point, one)
-        return has_stop and detached.is_found(jit(mean)(*self.point, samples))
+        return float(jit(mean)(*self.point, samples)) > 0
 
     def _norms(self, program: Callable | None, samples: Tree) -> Any:
         # A method may run with an objective that JAX cannot differentiate, or none.

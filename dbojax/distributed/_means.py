@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from dbojax._helpers import _check, _precision, _trees
-from dbojax._tracing import cache, detached
+from dbojax._tracing import cache
 from dbojax.base import Problem, Tree
 from dbojax.checkpoint import trees
 from dbojax.distributed import _identity
@@ -64,7 +64,7 @@ class Objectives:
             name: cache.jit(_precision.highest(functools.partial(answer, name)))
             for name in QUESTIONS
         }
-        self._node = node
+        self._detachment = cache.jit(node.detachment)
 
     def _reply(self, load: Callable[[], Tree], request: Packet) -> Packet:
         header, (x, y) = request.header, self._point
@@ -80,14 +80,9 @@ class Objectives:
                 fault = "its answer is not finite, even at x0 and y0; check its data"
                 return Packet(own | {"fault": fault})
             own["confirmed"] = True
-        if header["question"] == "values" and self._is_detached(batch, *message[:2]):
+        if header["question"] == "values" and self._detachment(batch, *message[:2]) > 0:
             own["detached"] = True
         return packed(own, answer)
-
-    def _is_detached(self, batch: Tree, x: jax.Array, y: jax.Array) -> bool:
-        if not detached.has_stop(self._node.g, x, y, batch):
-            return False
-        return detached.is_found(cache.jit(self._node.detachment)(batch, x, y))
 
 
 def clients(

@@ -120,8 +120,9 @@ class PersonalNodes(Nodes):
         answer, up = jax.tree.map(held, sent), _trees.nbytes(sent)
         return ((answer, kept), up, _trees.nbytes(message)) if kept else (answer, up, 0)
 
-    def _detachment(self, x: Vector, y: Vector) -> jax.Array:
-        return self.programs["detachment"]((self.data, y), (x,))
+    def is_detached(self, x: Vector, y: Vector) -> bool:
+        """Return whether a ``stop_gradient`` separates g's gradient from its values."""
+        return self.answered(Question("detachment", x, y), None)[0] > 0
 
     def _placed(self, rows: Vector) -> Vector:
         placement: Any = replicated_like(self.data)
@@ -152,9 +153,9 @@ def _curvature(node: Node, own: tuple, message: tuple) -> tuple[jax.Array, tuple
     return in_turn(functools.partial(_local.curvature, node.g), own, message).min(), ()
 
 
-def _detachment(node: Node, own: tuple, message: tuple) -> jax.Array:
+def _detachment(node: Node, own: tuple, message: tuple) -> tuple[jax.Array, tuple]:
     each = in_turn(lambda batch, y, x: node.detachment(batch, x, y), own, message)
-    return nodes.node_mean(each)
+    return nodes.node_mean(each), ()
 
 
 _ANSWERS = {

@@ -13,7 +13,7 @@ import numpy as np
 from dbojax import nodes
 from dbojax._helpers import _precision, _trees
 from dbojax._tracing import cache as programs
-from dbojax._tracing import detached, fingerprint
+from dbojax._tracing import fingerprint
 from dbojax.base import Traffic, Tree
 from dbojax.nodes import _departures, _sites
 from dbojax.solver._node import Node, Vector  # pickles name Values
@@ -118,15 +118,8 @@ class Nodes:
 
     def is_detached(self, x: Vector, y: Vector) -> bool:
         """Return whether a ``stop_gradient`` separates g's gradient from its values."""
-        x, y = self.message(Question("values", x, y))
-        row = jax.ShapeDtypeStruct(y.shape[-1:], y.dtype)
-        batch = jax.eval_shape(_trees.first, self.data)
-        if not detached.has_stop(self.node.g, x, row, batch):
-            return False
-        return detached.is_found(self._detachment(x, y))
-
-    def _detachment(self, x: Vector, y: Vector) -> jax.Array:
-        return self.programs["detachment"](self.data, x, y)
+        sent = self.message(Question("values", x, y))
+        return float(self.mean("detachment", sent)) > 0
 
     def digest(self) -> str:
         """Return a digest of both objectives."""

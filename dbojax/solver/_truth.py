@@ -189,7 +189,8 @@ def true_scores(
 
     Args:
         problem: objectives of one node; the lower one is strongly convex in y, which
-            has no constraints.
+            has no constraints. An :func:`equilibrium` is refused. A detached TD target
+            gives NaN, like any ``stop_gradient`` that changes the gradient of g in y.
         method: reads x and y from a state, and knows whether each node has its own y.
         data: all data, stacked over the nodes, also if the run takes minibatches.
         bounds: ``(low, high)`` of x; by default those that the method's factory got.

@@ -32,7 +32,11 @@ def lower(x, y, batch):
     return (fit + jnp.exp(x["decay"]) * y @ y) / 2
 
 
-PROBLEM = dbo.Problem(upper, lower)
+def field(x, y, batch):
+    return jax.grad(lower, 1)(x, y, batch) + jnp.roll(y, 1) - jnp.roll(y, -1)
+
+
+PROBLEM, GAME = dbo.Problem(upper, lower), dbo.Problem(upper, dbo.equilibrium(field))
 
 
 def load(client, t, directory=None):
@@ -76,6 +80,12 @@ METHODS = {
         PROBLEM, compressor=C.random_k(0.5), oracle=noisy(), clip=0.3, **STEPS
     ),
     "ef_soba_plus, replicas": lambda: A.ef_soba_plus(PROBLEM, ROUNDS, participants=2),
+    "ef_soba_plus with a field, replicas": lambda: A.ef_soba_plus(
+        GAME, ROUNDS, participants=2
+    ),
+    "soba with a field": lambda: A.soba(
+        GAME, channel=CH.server(), participants=2, **STEPS
+    ),
     "ef_soba_plus with a penalty, replicas": lambda: A.ef_soba_plus(
         PROBLEM, ROUNDS, participants=2, lower_step=0.05
     ),

@@ -1,0 +1,1 @@
+"""EF-SOBA+ on lower levels that are equilibria."""
