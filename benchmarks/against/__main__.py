@@ -1,7 +1,7 @@
 """Run the same programs on two versions, and list those that have got worse.
 
-    python -m benchmarks.against a8ae24e0              # a commit, and the working tree
-    python -m benchmarks.against 80c7b083 a8ae24e0     # two commits
+    python -m benchmarks.against cf13f6cc              # a commit, and the working tree
+    python -m benchmarks.against a8ae24e0 cf13f6cc     # two commits
     python -m benchmarks.against HEAD --system rafbo_plus
 
 Each program of `programs.py` trains with five seeds, which draw its start, minibatches

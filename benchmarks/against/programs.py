@@ -30,6 +30,8 @@ PROGRAMS = (
     c2dfb("skewed digits at 16 sites", "decay", steps=40),
     c2dfb("rare class at 16 sites", "weights", compressor="dense", graph="star"),
     c2dfb("regression at 16 sites", "features", 1, steps=200, upper_rate=0.01),
+    c2dfb("example weights", steps=200),
+    c2dfb("item offsets", graph="star"),
     ef_soba("quadratic", steps=1000, compressor=SPARSE),
     ef_soba("ill-conditioned", "decay", steps=1000),
     ef_soba("rare class", "weights", participants=3),

@@ -16,7 +16,7 @@ import jax
 from benchmarks.against.training import Program, rows_of
 from benchmarks.common.versions import environment
 
-_SOURCES = "data.py", "tasks.py", "training.py", "../common/rates.py"
+_SOURCES = "data.py", "sparse.py", "tasks.py", "training.py", "../common/rates.py"
 _LIBRARIES = "jax", "jaxlib", "optax", "flax", "numpy"
 # Compiling takes most of the time of such small programs.
 _FLAGS = "--xla_backend_optimization_level=1 --xla_cpu_multi_thread_eigen=false"

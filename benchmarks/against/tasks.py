@@ -10,7 +10,7 @@ import numpy as np
 import optax
 
 import dbojax as dbo
-from benchmarks.against.data import SETS, Rows
+from benchmarks.against.data import SETS
 
 WIDTH, BATCH = 32, 16
 QUADRATICS = {
@@ -28,6 +28,7 @@ class Task(NamedTuple):
     sampler: Callable[[jax.Array, jax.Array], Any]  # (key, step) -> batch
     loss: Callable[[Any, Any], jax.Array]  # of the x and y of all sites
     labels: Callable[[], tuple[Any, Any]] | None = None
+    bounds: tuple[float, float] | None = None  # of x
 
 
 class Network(nn.Module):
@@ -59,9 +60,9 @@ def _initial(network: Network, inputs: np.ndarray, seed: int) -> Any:
     return jax.tree.map_with_path(leaf, shapes["params"])
 
 
-def _minibatch(key: jax.Array, rows: Rows) -> Rows:
+def minibatch(key: jax.Array, rows: tuple, size: int = BATCH) -> tuple:
     n, count = rows[0].shape[:2]
-    chosen, sites = jax.random.randint(key, (n, BATCH), 0, count), np.arange(n)[:, None]
+    chosen, sites = jax.random.randint(key, (n, size), 0, count), np.arange(n)[:, None]
     return jax.tree.map(lambda a: jnp.asarray(a)[sites, chosen], rows)
 
 
@@ -105,7 +106,7 @@ def learning(name: str, role: str, depth: int, style: str) -> Task:
 
     def sampler(key, step):
         first, second = jax.random.split(jax.random.fold_in(key, step))
-        return dbo.Batch(_minibatch(first, data.upper), _minibatch(second, data.lower))
+        return dbo.Batch(minibatch(first, data.upper), minibatch(second, data.lower))
 
     def loss(x, y):
         return jax.vmap(upper)(x, y, data.held).mean()

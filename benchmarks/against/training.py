@@ -10,7 +10,7 @@ import numpy as np
 import optax
 
 import dbojax as dbo
-from benchmarks.against import tasks
+from benchmarks.against import sparse, tasks
 from benchmarks.common.rates import climbed
 
 C = dbo.compressors
@@ -36,7 +36,7 @@ class Program(NamedTuple):
     """A user's program. An option that is None keeps the method's default."""
 
     system: str
-    data: str  # one of `tasks.QUADRATICS` or `data.SETS`
+    data: str  # one of `tasks.QUADRATICS`, `sparse.TASKS` or `data.SETS`
     x: str | None = None  # its role in `tasks.learning`
     depth: int = 0
     style: str = ""
@@ -69,8 +69,8 @@ def _method(p: Program, task: tasks.Task, rate: jax.Array) -> dbo.Algorithm:
         )
     elif p.graph:
         options["graph"] = getattr(dbo.topology, p.graph)(task.sites)
-    if p.bounds:
-        options["bounds"] = -p.bounds, p.bounds
+    if p.bounds or task.bounds:
+        options["bounds"] = task.bounds or (-p.bounds, p.bounds)
     if p.upper_rate:
         schedule = optax.warmup_cosine_decay_schedule(0, p.upper_rate, 30, p.steps)
         options["upper_step"] = optax.adam(schedule)
@@ -118,6 +118,8 @@ def _trainer(p: Program) -> Callable[[float, int], list[float]]:
     """Return ``(rate, seed) -> [first loss, last loss]``, which compiles once."""
     if p.data in tasks.QUADRATICS:
         task = tasks.quadratic(p.data)
+    elif p.data in sparse.TASKS:
+        task = sparse.TASKS[p.data]()
     else:
         task = tasks.learning(p.data, p.x or "decay", p.depth, p.style)
     has_submodels, sampler = p.system == "rafbo_plus", task.sampler

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
+from benchmarks.against import sparse
 from dbojax.runner.diagnostics import problems_of
 
 A, T = dbo.algorithms, dbo.topology
@@ -49,6 +50,47 @@ def test_a_leaf_that_no_node_uses_stays(key):
     np.testing.assert_allclose(state.x[1].mean(0), idle, 1e-9)
     np.testing.assert_allclose(state.x[0].mean(0), task.exact.x_star, atol=0.02)
     assert history.problems() == []
+
+
+@pytest.mark.slow
+@jax.enable_x64(False)
+def test_example_weights_are_learned_from_minibatches(key):
+    task = sparse.example_weights()
+    method = A.c2dfb_plus(task.problem, 200, graph=T.ring(16), bounds=task.bounds)
+    state = method.init(*dbo.replicate(task.start(0), 16))
+    state, _ = dbo.run(method, key, state, task.sampler, 200)
+    assert task.loss(*method.solution(state)) < 0.75  # equal weights give over 1
+
+
+@pytest.mark.slow
+def test_entries_with_a_tiny_gradient_stay_despite_noise(key):
+    task = dbo.tasks.quadratic(n=16, dx=8, dy=12)
+    weak = (lambda x, y, b, f=f: f(x[:8] + 1e-6 * x[8:], y, b) for f in task.problem)
+
+    def sampler(key, step):
+        noise = jax.random.normal(jax.random.fold_in(key, step), task.batch.upper.shape)
+        return task.batch._replace(upper=task.batch.upper + noise)
+
+    method = A.c2dfb_plus(dbo.Problem(*weak), 300, graph=T.ring(16))
+    state = method.init(*dbo.replicate((jnp.ones(16), task.y0), 16))
+    state, _ = dbo.run(method, key, state, sampler, 300)
+    x = state.x.mean(0)
+    assert np.sqrt(np.mean((x[8:] - 1) ** 2)) < 0.01
+    np.testing.assert_allclose(x[:8], task.exact.x_star, atol=0.2)
+
+
+@pytest.mark.slow
+def test_the_advice_on_the_penalty_helps_on_a_complete_graph(key):
+    def run(**options):
+        graph = T.complete(32)
+        method = A.c2dfb_plus(PROBLEM, 300, graph=graph, lower_step=0.05, **options)
+        state, history = dbo.run(method, key, first(method), TASK.batch, 300)
+        return left(state), " ".join(history.problems())
+
+    gap, finding = run()
+    assert "`penalty=2`" in finding
+    assert "on this graph" not in finding
+    assert run(penalty=2)[0] < gap / 4
 
 
 @pytest.mark.slow
