@@ -7,16 +7,13 @@ with its flags. What stays is that JAX rejects forward mode through such a rule.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
-import scipy  # loads `scipy.sparse` at its first use
-from jax.extend.core import Jaxpr, Literal, jaxprs_in_params
+from jax.extend.core import Jaxpr, jaxprs_in_params
 from jax.interpreters.partial_eval import dce_jaxpr
 
-from dbojax._tracing.jaxprs import contains, equations, uses
+from dbojax._tracing.jaxprs import contains, equations
 from dbojax.base import Tree
 
 _ROUNDING = "dbojax_rounding"
@@ -92,46 +89,6 @@ def read_leaves(f: Callable, v: Tree, *others: Tree) -> list[bool]:
     program = jax.make_jaxpr(f)(v, *others).jaxpr
     _, used = dce_jaxpr(program, [True] * len(program.outvars))
     return used[: len(jax.tree.leaves(v))]
-
-
-def unreached(f: Callable, state: Tree, *others: Tree) -> list[bool]:
-    """Return for each leaf of a result whether it ignores that leaf of the arguments.
-
-    Args:
-        f: ``(state, *others) -> (result, new state)``, which is called repeatedly.
-        state: the first state, through which earlier arguments can reach a result.
-        others: the arguments, which are trees like the result.
-    """
-    program, (result, _) = jax.make_jaxpr(f, return_shape=True)(state, *others)
-    count, kept = len(jax.tree.leaves(result)), len(jax.tree.leaves(state))
-
-    def own(reached: np.ndarray) -> np.ndarray:
-        blocks = reached[:count].reshape(count, len(others), count)
-        return np.asarray(blocks.diagonal(0, 0, 2).any(0))
-
-    is_regular = len(program.out_avals) == count + kept
-    direct = uses(_without_norms(program.jaxpr), range(count))[:, kept:]
-    if not is_regular or own(direct).all():
-        return [False] * count
-    table = uses(program.jaxpr, range(count + kept))
-    through, reached = scipy.sparse.csr_array(table[:, :kept]), table[:, kept:]
-    while (more := through @ reached[count:] & ~reached).any():
-        reached |= more
-    return (~own(reached)).tolist()
-
-
-def _without_norms(program: Jaxpr) -> Jaxpr:
-    """Return a program in which square roots of single numbers read nothing.
-
-    A norm reads all leaves, so each result that uses it would cost a whole search.
-    """
-
-    def cut(equation: Any) -> Any:
-        if equation.primitive.name != "sqrt" or (aval := equation.invars[0].aval).shape:
-            return equation
-        return equation.replace(invars=[Literal(np.ones((), aval.dtype), aval)])
-
-    return program.replace(eqns=list(map(cut, program.eqns)))
 
 
 def _holds_python(program: Jaxpr) -> bool:

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _joined
-from dbojax._tracing.rules import unreached
+from dbojax._tracing.sources import unreached
 from dbojax.base import State, Tree
 
 
@@ -18,9 +18,10 @@ def without_frozen(
 ) -> Tree:
     """Return the decoded steps, with zeros in the leaves that the optimizer freezes.
 
-    A leaf is frozen if neither its own gradient nor its own value reaches its update,
-    also through the state, and the first update for gradients of one is zero. All
-    workers know that without a message.
+    A leaf is frozen if its first update is zero, and its updates read no gradient or
+    parameter but those of other leaves, reduced to a number such as a global norm. All
+    workers know that without a message. An optimizer whose ``init`` cannot be traced
+    freezes nothing.
 
     Args:
         optimizer: the transform that has computed the steps.
@@ -34,7 +35,11 @@ def without_frozen(
     like = jax.tree.map(
         lambda a: jax.ShapeDtypeStruct(a.shape, a.dtype), _joined.shapes(steps)
     )
-    idle = unreached(update, jax.eval_shape(optimizer.init, like), like, like)
+    try:
+        state = jax.eval_shape(optimizer.init, like)
+    except jax.errors.JAXTypeError:  # it reads the values, e.g. with NumPy
+        return steps
+    idle = unreached(update, state, like, like)
     if not any(idle):
         return steps
     ones = jax.tree.map(jnp.ones_like, like)

@@ -35,6 +35,7 @@ def delayed(steps):
 def test_only_frozen_leaves_are_found():
     constant = optax.stateless(lambda updates, _: optax.tree.ones_like(updates))
     tied = optax.stateless(lambda u, _: u | {"body": u["head"][:20]})
+    summed = optax.stateless_with_tree_map(lambda a, _: jnp.full_like(a, a.sum()))
     freeze, adam = optax.freeze(MASK), optax.adam(optax.linear_schedule(0.0, 1.0, 5))
     for optimizer, moving in (
         (FROZEN, ["head"]),
@@ -44,6 +45,12 @@ def test_only_frozen_leaves_are_found():
         (optax.chain(freeze, optax.clip_by_global_norm(1.0), adam), ["head"]),
         (optax.MultiSteps(FROZEN, 2), ["head"]),
         (tied, ["body", "head"]),
+        (optax.chain(adam, tied), ["body", "head"]),
+        (optax.chain(optax.clip_by_global_norm(1.0), tied, adam), ["body", "head"]),
+        (optax.chain(tied, delayed(3)), ["body", "head"]),
+        (optax.chain(summed, adam), ["body", "head"]),
+        (FROZEN._replace(update=jax.jit(FROZEN.update)), ["head"]),
+        (optax.conditionally_mask(FROZEN, lambda step: step > 3), ["head"]),
         (optax.set_to_zero(), []),
         (adam, ["body", "head"]),  # its first update is zero
         (delayed(3), ["body", "head"]),
@@ -54,18 +61,53 @@ def test_only_frozen_leaves_are_found():
         assert [name for name in steps if steps[name].any()] == moving
 
 
-def test_in_a_loop():
-    tx = dbo.optim.cd_adam_plus(FROZEN, nodes=N, axis_name=None)
+def test_leaves_of_one_number_are_frozen_and_tied_like_others():
+    start = {"frozen": jnp.ones(()), "source": jnp.ones(()), "tied": jnp.ones(())}
+    optimizer = optax.chain(
+        optax.freeze({"frozen": True, "source": False, "tied": False}),
+        optax.stateless(lambda u, _: u | {"tied": u["source"]}),
+        optax.clip_by_global_norm(1.0),
+        optax.adam(optax.linear_schedule(0.0, 1.0, 5)),
+    )
+    steps = jax.jit(lambda steps: without_frozen(optimizer, steps))(start)
+    assert steps == start | {"frozen": 0}
 
+
+def test_a_tied_leaf_follows_its_source_after_a_warm_up():
+    tied = optax.stateless(lambda u, _: u | {"body": u["head"][:20]})
+    inner = optax.chain(optax.adam(optax.linear_schedule(0.0, 0.05, 10)), tied)
+    params = trained(dbo.optim.cd_adam_plus(inner, nodes=N, axis_name=None))
+    np.testing.assert_allclose(params["body"], TARGETS["head"].mean(0)[:20], atol=0.02)
+
+
+def test_an_optimizer_may_read_its_start_and_any_extra_argument():
+    def update(updates, mask, params=None, *, steps):
+        return -steps * mask * updates, mask
+
+    pruned = optax.GradientTransformationExtraArgs(
+        lambda params: jnp.asarray(np.abs(params) >= np.median(np.abs(params))), update
+    )
+    exact = [dbo.compressors.identity()] * 2
+    tx = dbo.optim.cd_adam_plus(pruned, *exact, nodes=2, axis_name=None)
+    w = jnp.arange(4.0)
+    updates, _ = jax.jit(tx.update)(jnp.ones((2, 4)), tx.init(w), w, steps=9)
+    np.testing.assert_allclose(updates, [0, 0, -9, -9])
+
+
+def test_in_a_loop():
+    params = trained(dbo.optim.cd_adam_plus(FROZEN, nodes=N, axis_name=None))
+    np.testing.assert_array_equal(params["body"], START["body"])
+    np.testing.assert_allclose(params["head"], TARGETS["head"].mean(0), atol=1e-3)
+
+
+def trained(tx):
     def step(_, carry):
         params, state = carry
         gradients = jax.vmap(jax.grad(loss), (None, 0))(params, TARGETS)
         updates, state = tx.update(gradients, state, params)
         return optax.apply_updates(params, updates), state
 
-    params, _ = jax.lax.fori_loop(0, 300, step, (START, tx.init(START)))
-    np.testing.assert_array_equal(params["body"], START["body"])
-    np.testing.assert_allclose(params["head"], TARGETS["head"].mean(0), atol=1e-3)
+    return jax.lax.fori_loop(0, 300, step, (START, tx.init(START)))[0]
 
 
 def rounds(protocol, batches, count=3):
