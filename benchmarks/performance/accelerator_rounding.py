@@ -31,8 +31,9 @@ from jax._src.interpreters import mlir
 from jax._src.lib.mlir.dialects import hlo
 
 from dbojax import bench, cli
+from dbojax._tracing import executables
 from dbojax.bench import command, statistics
-from dbojax.bench.engine import executables, executors, serving, store
+from dbojax.bench.engine import executors, serving, store
 
 MANTISSAS = {"gpu": 10, "tpu": 7}  # bits
 _IN_WORKER = contextlib.ExitStack()
@@ -66,7 +67,7 @@ def rounding_of(device: str) -> Iterator[None]:
     with (
         mock.patch.dict(rules, {each: rounded(each) for each in primitives}),
         # Without workers, the benchmark would find the programs of another rounding.
-        mock.patch.dict(executables._known, clear=True),
+        mock.patch.dict(executables._kept, clear=True),
         # Workers are replaced when the environment changes.
         mock.patch.dict(os.environ, DBOJAX_ROUNDING=device),
         mock.patch.object(serving, "enter", functools.partial(_enter, device)),

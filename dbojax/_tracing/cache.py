@@ -19,7 +19,7 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from dbojax._helpers import _check, _thread_pool, _trees
-from dbojax._tracing import callbacks, hoisting, jaxprs
+from dbojax._tracing import callbacks, executables, hoisting, jaxprs
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import Tree
 
@@ -33,7 +33,7 @@ _PLAIN = type(None), int, str, np.dtype  # types of most parameters
 class Program:
     """A traced function, without the arrays that it reads from elsewhere.
 
-    Equal programs are equal static arguments of ``jax.jit``, which compiles them once.
+    Equal programs share one jitted function, and so are compiled once.
     """
 
     def __init__(self, jaxpr: Jaxpr, results: Any, check: Callable | None = None):
@@ -67,7 +67,7 @@ class Program:
         """Compute the results once, also while the caller is traced."""
         self.check = None
         with _thread_pool.own_program():
-            return _compiled(None).lower(self, read, *args).compile()(read, *args)
+            return _compiled(self, None).lower(read, *args).compile()(read, *args)
 
     def uses(self, arguments: int) -> np.ndarray:
         """Return which results depend on the last arguments: (results, arguments)."""
@@ -221,13 +221,13 @@ class Jitted:
         """Call the function."""
         program, read = self._trace(args)
         with _thread_pool.own_program():
-            return _compiled(self._donate)(program, read, *args)
+            return _compiled(program, self._donate)(read, *args)
 
     def lower(self, *args: Tree) -> jax.stages.Lowered:
         """Return the program for arguments, or for their shapes, before it runs."""
         program, read = self._trace(args)
         with _thread_pool.own_program():
-            return _compiled(self._donate).lower(program, read, *args)
+            return _compiled(program, self._donate).lower(read, *args)
 
     def read(self, *args: Tree) -> list:
         """Return the arrays that the function reads from elsewhere.
@@ -284,7 +284,9 @@ def _kinds(args: tuple) -> tuple[Any, tuple]:
     return structure, tuple(map(jax.typeof, leaves))
 
 
-@functools.cache
-def _compiled(donate: int | None) -> Any:
-    donated = () if donate is None else donate + 2  # after the program and its arrays
-    return jax.jit(Program.__call__, static_argnums=0, donate_argnums=donated)
+def _compiled(program: Program, donate: int | None) -> Any:
+    donated = () if donate is None else donate + 1  # after the program's arrays
+    call = functools.partial(Program.__call__, program)
+    return executables.kept(
+        (program, donate), lambda: jax.jit(call, donate_argnums=donated)
+    )

@@ -18,6 +18,7 @@ from dbojax._helpers import _check, _thread_pool, _trees
 from dbojax._helpers._traits import declared
 from dbojax._tracing import cache as programs
 from dbojax._tracing import callbacks as host_calls
+from dbojax._tracing import executables
 from dbojax.base import State, Tree
 from dbojax.nodes import _participants
 from dbojax.runner import batches as batching
@@ -144,22 +145,12 @@ class Steps:
         program = self.program.calling(self.called) if self.called else self.program
         placement = self.replicated and tuple(leaf.sharding for leaf in leaves)
         replicas = self._replicas(structure.unflatten(leaves))
-        chunk = _jitted(self.replicated, placement, replicas)
+        loop = program, structure, self.history.measure, capacity, self.source.on_host
+        given = loop, self.replicated, placement, replicas
+        chunk = executables.kept(given, lambda: _jitted(*given))
         first = length = np.int32(0)
         with _thread_pool.own_program():
-            return chunk.lower(
-                program,
-                structure,
-                self.history.measure,
-                capacity,
-                self.source.on_host,
-                leaves,
-                self.arrays,
-                key,
-                data,
-                first,
-                length,
-            ).compile()
+            return chunk.lower(leaves, self.arrays, key, data, first, length).compile()
 
 
 @jax.jit
@@ -192,16 +183,14 @@ def _batch(on_host: bool, data: Tree, t) -> Tree:
     return jax.tree.map(lambda rows: rows[t - first], rows)
 
 
-@functools.cache
-def _jitted(replicated, placement, replicas) -> Any:
+def _jitted(loop, replicated, placement, replicas) -> Any:
     """Return ``_chunk`` under ``jit``, whose results have the placement of the state.
 
-    So the program fits the next chunk as well.
+    So the program fits the next chunk as well. ``loop`` has the first five arguments.
     """
     return jax.jit(
-        functools.partial(_chunk, placement=placement, replicas=replicas),
-        static_argnums=range(5),
-        donate_argnums=5,
+        functools.partial(_chunk, *loop, placement=placement, replicas=replicas),
+        donate_argnums=0,
         out_shardings=(placement and list(placement), replicated, None),
     )
 

@@ -15,6 +15,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax import bench
+from dbojax._tracing import executables as guard
 from dbojax._tracing import jaxprs
 from dbojax.bench import command, comparing, presets
 from dbojax.bench.engine import executables, layout, parcels, stacking, training
@@ -138,7 +139,7 @@ def test_on_eight_gpus_only_large_nodes_or_the_option_get_a_mesh(monkeypatch):
 @pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_seconds_leave_out_the_first_call_of_a_program(monkeypatch, devices):
     machine(monkeypatch, devices=devices)
-    monkeypatch.setattr(executables, "_known", {})
+    monkeypatch.setattr(guard, "_kept", {})
     clock, steps, bound = np.zeros(2), collections.Counter(), stacking.Call.bound
 
     def timed(call):
@@ -242,15 +243,16 @@ def test_a_jitted_function_arrives_whole():
 
 @pytest.mark.slow
 def test_executables_are_freed_before_the_mappings_run_out(monkeypatch):
-    monkeypatch.setattr(executables, "_known", {})
+    monkeypatch.setattr(guard, "_kept", {})
     client, argument = jax.devices()[0].client, jnp.ones(3)
     functions = [jax.jit(lambda v, k=k: v**k) for k in range(5)]
     for f in functions[:4]:
         executables.compiled(f, argument)
     before = len(client.live_executables())
-    monkeypatch.setattr(executables, "_free_mappings", lambda: 100)
-    assert executables.compiled(functions[4], argument)(argument).sum() == 3
+    monkeypatch.setattr(guard, "_free_mappings", lambda: 100)
+    last = executables.compiled(functions[4], argument)
     assert len(client.live_executables()) <= before - 3
+    assert last(argument).sum() == 3
 
 
 @pytest.mark.slow
@@ -325,7 +327,7 @@ def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
     monkeypatch, compilations
 ):
     machine(monkeypatch)
-    monkeypatch.setattr(executables, "_known", {})
+    monkeypatch.setattr(guard, "_kept", {})
     experiment = toys.experiment(
         methods=["soba", "ma_soba"], tune=9, seeds=3, controls="first", batch_size=2,
         steps=22,

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax._tracing import cache, constants
+from dbojax._tracing import cache, constants, executables
 from dbojax.runner import _chunks
 
 
@@ -23,9 +23,7 @@ def loops(monkeypatch):
         return chunk(*args, **kwargs)
 
     monkeypatch.setattr(_chunks, "_chunk", counted)
-    monkeypatch.setattr(
-        _chunks, "_jitted", functools.cache(_chunks._jitted.__wrapped__)
-    )
+    monkeypatch.setattr(executables, "_kept", {})
     return built
 
 

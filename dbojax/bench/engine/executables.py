@@ -1,43 +1,33 @@
-"""Compile each program once, and free all before they exhaust the process."""
+"""Compile each program of a benchmark once."""
 
 from __future__ import annotations
 
-import gc
 import os
-from pathlib import Path
+import weakref
 from typing import Any
 
 import jax
 import jaxlib.version
 
 from dbojax._helpers import _thread_pool
+from dbojax._tracing.executables import kept
 
 _MOST = 96  # executables of a process; a row has two to four
-_SPARE_MAPPINGS = 2500  # of Linux's limit; an executable can take several hundred
-
-_known: dict[Any, jax.stages.Compiled] = {}
 
 
 def compiled(jitted: Any, *args: Any) -> jax.stages.Compiled:
     """Compile a function for arguments or their shapes."""
     leaves, structure = jax.tree.flatten(args)
     kinds = tuple((a.shape, a.dtype, getattr(a, "sharding", None)) for a in leaves)
-    if (found := _known.get(key := (jitted, structure, kinds))) is None:
-        if len(_known) >= _MOST or _free_mappings() < _SPARE_MAPPINGS:
-            _known.clear()
-            jax.clear_caches()  # which hold the executables, too
-            gc.collect()
+
+    def make() -> jax.stages.Compiled:
         with _thread_pool.own_program():
-            found = _known[key] = jitted.lower(*args).compile(_options())
-    return found
+            executable = jitted.lower(*args).compile(_options())
+        # The function outlives it, and JAX's caches would keep its mappings.
+        weakref.finalize(executable, jitted.clear_cache).atexit = False
+        return executable
 
-
-def _free_mappings() -> float:
-    try:
-        limit = int(Path("/proc/sys/vm/max_map_count").read_text())
-        return limit - Path("/proc/self/maps").read_bytes().count(b"\n")
-    except OSError:
-        return float("inf")
+    return kept((jitted, structure, kinds), make, _MOST)
 
 
 def _options() -> dict[str, Any] | None:
