@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import io
 import logging
 import os
 import shutil
+import zipfile
 from collections.abc import Iterator, Sequence
 from typing import IO, Any
 
@@ -112,15 +114,57 @@ def is_committed(path: epath.Path) -> bool:
 
 def open_part(path: epath.Path) -> Part:
     """Read and verify the manifest of a part."""
-    manifest = Manifest.loads((path / "manifest.json").read_text("utf-8"))
+    with _fetching(path):
+        text = (path / "manifest.json").read_text("utf-8")
+    manifest = Manifest.loads(text)
     return Part(manifest, functools.partial(_read, path, manifest))
+
+
+def is_failed_read(error: BaseException) -> bool:
+    """Return whether an error says nothing about a part, which may thus be intact.
+
+    Any other error of reading a part means that it is damaged.
+    """
+    if isinstance(error, zipfile.BadZipFile):  # which hides the errors of its file
+        error = error.__context__ or error
+    absent = FileNotFoundError | IsADirectoryError | NotADirectoryError
+    is_damage = isinstance(error, absent)
+    # EINVAL is a wrong offset in an archive.
+    return isinstance(error, OSError) and not is_damage and error.errno != errno.EINVAL
+
+
+@contextlib.contextmanager
+def _fetching(path: epath.Path) -> Iterator[None]:
+    """Raise an ``OSError`` for any error of the storage."""
+    try:
+        yield
+    except (OSError, UnicodeDecodeError):
+        raise
+    except Exception as error:  # such as gcsfs's for the statuses 429 and 503
+        raise OSError(f"{path}: {error!r}") from error
+
+
+class _Source:
+    """An open file whose reads raise as in `_fetching`."""
+
+    def __init__(self, path: epath.Path):
+        with _fetching(path):
+            self.path, self.file = path, path.open("rb")
+
+    def read(self, *size: int) -> bytes:
+        with _fetching(self.path):
+            return self.file.read(*size)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.file, name)
 
 
 def _read(
     path: epath.Path, manifest: Manifest, positions: Sequence[int]
 ) -> list[np.ndarray]:
     arrays = []
-    with (path / "arrays.npz").open("rb") as file, np.load(file) as members:
+    source: Any = _Source(path / "arrays.npz")
+    with source.file, np.load(source) as members:
         for position in positions:
             piece, data = manifest.pieces[position], members[str(position)]
             leaf = manifest.leaves[piece.leaf]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 import secrets
@@ -81,8 +82,10 @@ def read(directory: str, remote: Remote, reader: Callable[[Path], T]) -> T:
         [path] = locate(directory, [remote])
         try:
             return reader(path)
-        except (OSError, ValueError, EOFError):
-            if path != cache() / directory / remote.name:
+        except (OSError, ValueError, EOFError) as error:
+            # A failing disk has an errno, unlike a damaged archive.
+            is_damaged = getattr(error, "errno", None) in (None, errno.EINVAL)
+            if not is_damaged or path != cache() / directory / remote.name:
                 raise
             path.unlink(missing_ok=True)
             if last:

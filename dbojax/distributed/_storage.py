@@ -25,8 +25,9 @@ def write(place: epath.Path, pool: Pool, step: int, ledger: Ledger, keep: int) -
     lists: list[list] = [list(map(ledger.shares.variates.get, range(len(ledger.tags))))]
     if views := views_of(ledger.state):
         lists.append(views)
-    save(place, step, _with_index(ledger, pool.write(lists)), keep=keep)
-    pool.keep_only(index for _, index in _tagged.saves(place, ".index"))
+    index = pool.write(lists)
+    save(place, step, _with_index(ledger, index), keep=keep)
+    pool.keep_only([index, *(own for _, own in _tagged.saves(place, ".index"))])
 
 
 def _with_index(ledger: Ledger, index: np.ndarray) -> Ledger:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -11,12 +10,11 @@ import numpy as np
 from etils import epath
 
 from dbojax.base import State
-from dbojax.checkpoint import listing, loading, save
+from dbojax.checkpoint import listing, loading, save, store
 from dbojax.checkpoint.manifest import Entry, Leaf
 from dbojax.federated._client_side import WithFeedback
 
 INITIAL = 0  # the tag of `protocol.init_client()`
-_OF_DAMAGE = errno.ENOENT, errno.EINVAL  # a missing file; a wrong offset in an archive
 
 
 class Tagged(NamedTuple):
@@ -43,7 +41,7 @@ def template(like: State) -> _Kept:
 def saves(place: epath.Path, name: str = ".tags") -> list[tuple[Entry, np.ndarray]]:
     """Return the checkpoints of a client or a server with one leaf, latest first.
 
-    Damaged ones are left out. A failing disk raises, since it may recover.
+    Damaged ones are left out. A failing disk or bucket raises, since it may recover.
     """
     found = []
     for entry in sorted(listing.entries(place), key=lambda e: (-e.step, -e.serial)):
@@ -52,8 +50,8 @@ def saves(place: epath.Path, name: str = ".tags") -> list[tuple[Entry, np.ndarra
             names = [manifest.leaves[piece.leaf].name for piece in manifest.pieces]
             found.append((entry, read([names.index(name)])[0]))
         except Exception as error:  # damaged files raise all kinds
-            if isinstance(error, OSError) and error.errno not in _OF_DAMAGE:
-                raise
+            if store.is_failed_read(error):
+                raise OSError(f"{place} could not be read: {error}") from error
     return found
 
 

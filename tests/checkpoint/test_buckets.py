@@ -6,10 +6,13 @@ its own, since `dbo.training` deletes its files whenever the garbage is collecte
 """
 
 import io
+import itertools
 import socket
 import subprocess
 import sys
+import warnings
 
+import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -19,8 +22,15 @@ from etils.epath import backend, gpath
 
 import dbojax as dbo
 from dbojax.checkpoint import paths, store, trees
+from dbojax.distributed import rounds
 
 PLACE = "gs://bucket/run"
+FAULTS = []  # for each of the next requests, None or the error that it raises
+
+
+def request():
+    if FAULTS and (error := FAULTS.pop(0)):
+        raise error
 
 
 def refuse(*arguments, **options):
@@ -41,17 +51,30 @@ def mock_for_good():
     objects = {}
 
     def put(path, content):
+        request()
         objects[path] = content
         bucket.invalidate_cache(bucket._parent(path))
 
     class Upload(io.BytesIO):
         def close(self):
             if not self.closed:
-                put(self.path, self.getvalue())
-            super().close()
+                content = self.getvalue()
+                super().close()
+                put(self.path, content)
 
         def seek(self, *arguments):
             raise RuntimeError("TensorFlow's files cannot seek while they are written.")
+
+    class Download(io.BytesIO):
+        is_fetched = False
+
+        def read(self, *size):
+            if not self.is_fetched:  # gcsfs fetches a small object at its first read
+                request()
+            self.is_fetched = True
+            return super().read(*size)
+
+        read1 = read
 
     def described(path):
         name = path.partition("/")[2]
@@ -61,6 +84,7 @@ def mock_for_good():
         cachable, _request = False, refuse
 
         async def _call(self, method, form, bucket=None, name=None, **query):
+            request()
             if form == "b/{}/o":
                 start = f"{bucket}/{query.get('prefix') or ''}"
                 found = sorted(p for p in objects if p.startswith(start))
@@ -84,6 +108,7 @@ def mock_for_good():
 
         async def _rm_files(self, paths):
             for path in paths:
+                request()
                 objects.pop(path, None)
                 self.invalidate_cache(self._parent(path))
             return []
@@ -93,9 +118,10 @@ def mock_for_good():
             if "w" in mode:
                 (file := Upload()).path = path
                 return file
+            request()
             if path not in objects:
                 raise FileNotFoundError(path)
-            return io.BytesIO(objects[path])
+            return Download(objects[path])
 
     bucket = Bucket(token="anon", project="none", endpoint_url="http://127.0.0.1:9")
     monkeypatch.setattr(backend.fsspec_backend, "_get_filesystem", lambda name: bucket)
@@ -159,9 +185,93 @@ def runs_and_training_resume(objects):
     np.testing.assert_allclose(derivative("gs://bucket/training"), 1 - 0.8**9)
 
 
+def after_each_fault(objects, action):
+    """Let each request of an action fail in turn; yield whether the action has ended.
+
+    The errors are those of gcsfs for the statuses 503 and 403, and of a lost link.
+    """
+    from gcsfs.retry import HttpError
+
+    before, rng = dict(objects), np.random.default_rng(0)
+    for number in itertools.count():
+        objects.clear()
+        objects.update(before)
+        paths.children(paths.resolve(PLACE))  # forgets the listings
+        kinds = HttpError({"code": 503}), OSError("Forbidden"), ConnectionResetError()
+        FAULTS[:] = [None] * number + [kinds[rng.integers(3)]]
+        try:
+            action()
+            has_ended = True
+        except (HttpError, OSError):
+            has_ended = False
+        was_last = bool(FAULTS)
+        FAULTS.clear()
+        yield has_ended
+        if was_last:
+            assert has_ended
+            assert number > 20
+            return
+
+
+def no_fault_harms_a_server(objects):
+    targets = np.random.default_rng(0).normal(size=(3, 20))
+    channel = dbo.channels.ef21(dbo.compressors.top_k(0.5))
+    tx = [dbo.communicate(channel, nodes=3), optax.sgd(0.1)]
+    loss = lambda w, target: jnp.sum((w - target) ** 2)  # noqa: E731
+    protocol = dbo.optim.protocol(tx, loss, np.zeros(20), views=True)
+    load = lambda client, t, directory: targets[client]  # noqa: E731
+
+    def stored(server):
+        return server._ledger.state, server._ledger.shares
+
+    def play(server, clients):
+        requests = server.requests(clients).items()
+        server.finish(
+            {c: rounds.reply(protocol, load, c, "", r, PLACE) for c, r in requests}
+        )
+        server.save()
+
+    server, states = rounds.Server(protocol, PLACE), {}
+    for clients in [0, 1, 2], [0], [1], [2]:
+        before = dict(objects)
+        play(server, clients)
+        states[server.round] = stored(server)
+    objects.clear()
+    objects.update(before)
+
+    for has_ended in after_each_fault(
+        objects, lambda: play(rounds.Server(protocol, PLACE), [2])
+    ):
+        server = rounds.Server(protocol, PLACE)
+        assert server.round >= 3 + has_ended
+        chex.assert_trees_all_equal(stored(server), states[server.round])
+        if server.round == 3:  # the client has kept its state, too
+            play(server, [2])
+            chex.assert_trees_all_equal(stored(server), states[4])
+
+
+def no_fault_harms_a_run(objects):
+    def run(steps):
+        given = lambda key, x, _: (x + 1, {"x": x}), jax.random.key(0), jnp.zeros(())
+        return dbo.run(*given, None, steps, every=2, checkpoint=PLACE)[1]
+
+    seconds = run(4)["seconds"].tolist()
+    for has_ended in after_each_fault(objects, lambda: run(6)):
+        assert restored() >= 4 + 2 * has_ended
+        history = run(6)
+        assert history["x"].tolist() == list(range(6))
+        assert history["seconds"][:4].tolist() == seconds  # no step was repeated
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "check", [saves_are_kept_set_aside_and_seen_as_on_a_disk, runs_and_training_resume]
+    "check",
+    [
+        saves_are_kept_set_aside_and_seen_as_on_a_disk,
+        runs_and_training_resume,
+        no_fault_harms_a_server,
+        no_fault_harms_a_run,
+    ],
 )
 def test_a_bucket_is_like_a_disk(check):
     command = [sys.executable, "-m", "tests.checkpoint.test_buckets", check.__name__]
@@ -183,4 +293,5 @@ def test_a_directory_named_like_a_scheme_stays_on_the_disk(tmp_path, monkeypatch
 
 if __name__ == "__main__":
     jax.config.update("jax_enable_x64", True)
+    warnings.simplefilter("error", UserWarning)  # such as that of a lost file
     globals()[sys.argv[1]](mock_for_good())

@@ -1,6 +1,8 @@
 """A save writes what its participants have changed, and survives kills and damage."""
 
+import errno
 import functools
+import re
 import shutil
 import warnings
 from unittest import mock
@@ -9,6 +11,7 @@ import chex
 import numpy as np
 import optax
 import pytest
+from etils import epath
 
 import dbojax as dbo
 from benchmarks.common.clients import in_memory
@@ -108,6 +111,58 @@ def test_the_older_checkpoint_keeps_its_vectors(tmp_path):
     with pytest.warns(UserWarning, match="Restoring step 2"):
         server = rounds.Server(protocol(), tmp_path)
     chex.assert_trees_all_equal(stored(server), states[1])
+
+
+class BusyError(Exception):
+    """Like gcsfs's error for the statuses 429 and 503, this is no OSError."""
+
+
+def failing(error, step):
+    """Let the manifest of a step raise an error, as in a bucket."""
+    kind = type(epath.Path())
+    plain = kind.read_text
+
+    def read_text(path, *arguments):
+        if f"save-{step}-" in str(path):
+            raise error
+        return plain(path, *arguments)
+
+    return mock.patch.object(kind, "read_text", read_text)
+
+
+def test_only_a_missing_file_counts_as_damage(tmp_path):
+    server, states = rounds.Server(protocol(), tmp_path), []
+    for step in 1, 2:
+        one_round(server, load, [0, 1])
+        with failing(BusyError(), step), pytest.raises(OSError, match="BusyError"):
+            server.save()
+        states.append(stored(server))
+    chex.assert_trees_all_equal(stored(rounds.Server(protocol(), tmp_path)), states[1])
+    with failing(BusyError(), 2), pytest.raises(OSError, match="BusyError"):
+        rounds.Server(protocol(), tmp_path)
+    without_errno = FileNotFoundError("manifest.json")
+    with failing(without_errno, 2), pytest.warns(UserWarning, match="Restoring step 1"):
+        server = rounds.Server(protocol(), tmp_path)
+    chex.assert_trees_all_equal(stored(server), states[0])
+
+
+def test_an_unread_save_is_skipped_only_if_a_later_one_opens(tmp_path):
+    for step in 1, 2:
+        dbo.save(tmp_path, step, float(step))
+    for error in BusyError(), OSError(errno.EIO, "Input/output error"):
+        with failing(error, 1):
+            assert dbo.restore(tmp_path, 0.0) == (2, 2.0)
+        with failing(error, 2), pytest.raises(OSError, match="could not be read"):
+            dbo.restore(tmp_path, 0.0)
+
+
+def test_the_first_departure_of_a_client_is_logged(tmp_path, caplog):
+    server = rounds.Server(protocol(n=3), tmp_path, gone_after=1)
+    for connected in [[0, 1, 2]] + [[0, 1]] * 4 + [[0, 1, 2]] + [[0, 1]] * 12:
+        one_round(server, load, connected)
+    assert server.departed == (2,)
+    [message] = [r.getMessage() for r in caplog.records if r.name == "dbojax"]
+    assert re.search(r"\[2\].*`gone_after`", message)
 
 
 @pytest.mark.parametrize("views", [False, True])

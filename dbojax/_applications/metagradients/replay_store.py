@@ -54,6 +54,8 @@ def _attempt(path: epath.Path, read: Callable) -> list[np.ndarray] | None:
     try:
         return read(path)
     except Exception as error:  # damaged files raise all kinds
+        if store.is_failed_read(error):
+            raise
         if path.exists():
             message = f"{path} is damaged, and is computed again: {error}"
             _warnings.warn(message)

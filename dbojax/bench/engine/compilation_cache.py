@@ -46,7 +46,8 @@ def _is_cut(path: Path) -> bool:
         decode = _private_jax.cache_decoder()
     except _private_jax.MOVED:
         return False
+    content = path.read_bytes()
     try:
-        return not decode(path.read_bytes())
+        return not decode(content)
     except Exception:  # each of JAX's three codecs has errors of its own
         return True
