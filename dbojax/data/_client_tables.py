@@ -21,6 +21,11 @@ SUFFIXES = ".csv", ".tsv", ".tab", ".parquet", ".pq", ".xlsx", ".xls"
 _SILENT = re.compile(r"(?i)(?<=train)[\W_]?val$|\.(snappy|zstd|gz(ip)?)$")
 # Hive and Spark keep the output of unfinished jobs in _temporary.
 _NO_TABLES = {"readme.txt", "license.txt", "_temporary"}
+# A word that editors and people append to the suffix of an earlier version.
+_BACKUP = re.compile(
+    r"(?i)[._ -](bak|bck|bkp?|backup|old|orig|original|prev|previous|save|copy|tmp|~)"
+    r"(?![a-z])"
+)
 _TITLES = {
     TRAIN: "Training data",
     VALIDATION: "Validation data, which join the training rows",
@@ -49,6 +54,7 @@ def read(
     table_at = functools.cache(lambda file: table_files.read(path / file, label))
     compared = _repeats.Tables(table_at, ignore)
     _check_no_copies(stems, compared)
+    _check_no_backups(stems)
     places = _table_paths.places(stems, column != table_files.CLIENT, compared, notes)
     has_training = any(place.part != TEST for place in places.values())
     _check.that(has_training, f"{path} has only test tables.")
@@ -86,6 +92,19 @@ def _check_no_copies(stems: Stems, tables: _repeats.Tables) -> None:
                 "twice. Move one out of the directory.",
             )
         namesakes.append(file)
+
+
+def _check_no_backups(stems: Stems) -> None:
+    """Check that no a.csv.bak lies beside an a.csv, whatever their rows are."""
+    backups = [f for f in stems if _BACKUP.search(f.name, len(stems[f][-1]))]
+    current = {tuple(stems[file]): file for file in stems if file not in backups}
+    for file in backups:
+        other = current.get(tuple(stems[file]))
+        _check.that(
+            other is None,
+            f"{file} is named like a backup of {other}, but would be read with it. "
+            "Move it out of the directory, or rename it if it has further rows.",
+        )
 
 
 def _described(places: Places) -> Iterator[str]:

@@ -23,6 +23,7 @@ _AMOUNT = (
     r"|(\d\d?|\d{4})[./-](\d\d?|\pL+)[./-]\d{1,4}( .*)?"
 )
 _VECTOR = rf"\[\[*\s*{_cells.NUMBER}[,\s].*\]"
+_PAIR, _CLOCK = rf"\d+:{_cells.NUMBER}", r"\d\d?:[0-5]\d"
 _ZEROS = re.compile(r"^(-?\d+)[.,]00?$")
 _IDENTIFIER = re.compile(r"(?i:(.*[\W_])?(id|no|nr|index)\.?)|.*[a-z]I[dD]")
 
@@ -111,6 +112,22 @@ def fit(name: str, cells: Cells, mark: str = "") -> Column:
     if is_long and _differ_in_words(texts.filter(known), repeat):
         return _text(cells)
     return _categories(list(names(texts, codes).values())) if repeat else _IDENTIFYING
+
+
+def holds_pairs(cells: Cells) -> bool:
+    """Return whether the cells are ``index:value`` pairs, and not times of the day."""
+    texts, _ = _cells.distinct(cells)
+    known = texts.filter(~_cells.missing(texts))
+    return bool(matches(known, _PAIR).all() and not matches(known, _CLOCK).all())
+
+
+def numbers_rows(cells: Cells) -> bool:
+    """Return whether a column counts the rows, in any order."""
+    found = _cells.numbers(cells)
+    if not found:
+        return False
+    rising = np.diff(found.values), np.diff(np.sort(found.values))
+    return any(np.mean(steps == 1) > 0.5 for steps in rising)
 
 
 def _numeric(kind: str, role: str, found: _cells.Values) -> Column:

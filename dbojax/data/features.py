@@ -88,6 +88,7 @@ def contents(
     roles |= {name: column.role for name, column in columns.items()}
     unused = [f"{name!r} ({c.role})" for name, c in columns.items() if not c.width]
     notes += [f"Left out the columns {listed(unused)}."] * bool(unused)
+    _check_no_pairs(train, columns)
     columns = {name: column for name, column in columns.items() if column.width}
     _check.that(
         columns,
@@ -116,6 +117,19 @@ def contents(
     roles = {name: roles[name] for name in train.columns}
     origin = Origin(encoder, np.asarray(train.lines), train.files)
     return Contents(parts, notes, sites, roles, label_type, spellings, origin)
+
+
+def _check_no_pairs(table: Table, columns: dict[str, Column]) -> None:
+    """Check that the only features are not sparse ones, which would be left out."""
+    unused = [name for name, column in columns.items() if column.kind == "identifier"]
+    pairs = [name for name in unused if _columns.holds_pairs(table.columns[name])]
+    features = (table.columns[name] for name in columns if columns[name].width)
+    _check.that(
+        not pairs or not all(map(_columns.numbers_rows, features)),
+        f"The columns {listed(map(repr, pairs))} of {table.path} hold `index:value` "
+        "pairs, which are not read in a table. Give each index its own column, or "
+        "save LIBSVM's format: in each line the label and the pairs, between spaces.",
+    )
 
 
 def _natural_order(name: str) -> tuple[str, str]:

@@ -133,7 +133,8 @@ def read(
     training rows: ``a/data.csv`` beside ``a/train.csv`` and ``a/test.csv``, several
     folds such as ``fold0`` and ``fold1``, and copies such as ``a.csv`` beside
     ``a.parquet``. A copy under another name passes, and so can a partial copy of a
-    table with few distinct rows.
+    table with few distinct rows. A backup such as ``a.csv.bak`` or ``a.csv.old`` is
+    refused beside ``a.csv``, whatever its rows are.
 
     Args:
         source: see :func:`load`.

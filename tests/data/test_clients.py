@@ -259,6 +259,17 @@ def test_an_inexact_copy_is_refused(tmp_path, kind):
         read(written(tmp_path, tables))
 
 
+@pytest.mark.parametrize(
+    "name", ["a.csv.bak", "a.csv.OLD", "a.csv.bak.1", "a.csv.orig2", "a.csv.~1~"]
+)
+def test_a_backup_is_refused_whatever_its_rows_are(tmp_path, name):
+    rng = np.random.default_rng(0)
+    tables = {own: drawn(rng, 50) for own in (name, "old.csv", "b.csv.bak")}
+    assert set(read(written(tmp_path, tables)).clients) == {"a", "old", "b"}
+    with pytest.raises(ValueError, match=f"{name} is named like a backup of a.csv"):
+        read(written(tmp_path, {"a.csv": drawn(rng, 50)}))
+
+
 def test_clients_named_like_folds_parse_each_cell_once(tmp_path, monkeypatch):
     names = [f"split_{i}/{part}.csv" for i in range(16) for part in ("train", "test")]
     parsed = []

@@ -174,3 +174,16 @@ def test_late_surprises_do_not_depend_on_the_first_rows(read):
     assert found.train.inputs.toarray()[-1, -1] == 1  # the median
     with pytest.raises(ValueError, match="line 124: column 'x' holds 'ten'"):
         read(start + '1,"one\ntwo",a\nten,one,b\n', label="y")
+
+
+def test_pairs_are_refused_if_they_are_the_only_features(read):
+    rng = np.random.default_rng(0)
+    values, y = rng.normal(size=30), [0, 1] * 15
+    pairs = [f"3:{value:.4f}" for value in values]
+    for others in {}, {"row": range(30)}, {"row": rng.permutation(30)}:
+        with pytest.raises(ValueError, match=r"'a' of \S+ hold `index:value` pairs"):
+            read(table(a=pairs, y=y, **others), label="y")
+    times = [f"12:{minute:02}" for minute in range(30)]
+    for columns in {"a": pairs, "b": values}, {"a": times, "row": range(30)}:
+        found = read(table(**columns, y=y), label="y")
+        assert found.train.inputs.shape == (30, 1)

@@ -93,3 +93,18 @@ def test_nodes_differ_in_their_targets_and_keep_the_units(partition):
 def test_targets_that_cannot_be_distributed(labels, message):
     with pytest.raises(ValueError, match=message):
         data.distribute(data.Dataset(np.ones((10, 1)), labels, 0, ""), 2)
+
+
+@pytest.mark.parametrize(
+    "split",
+    [
+        partial(data.split_by_label, n=4, h=1.0),
+        partial(data.split_by_label, n=2, h=0.8),
+        partial(data.split_dirichlet, n=4, alpha=0.5),
+        partial(data.split_evenly, n=4),
+    ],
+)
+def test_a_column_of_labels_is_split_like_a_vector(split):
+    labels = np.repeat(np.arange(4), 25)
+    parts = (split(own, rng=0) for own in (labels, labels[:, None]))
+    np.testing.assert_equal(*parts)
