@@ -143,6 +143,26 @@ def test_steps_that_leave_a_narrow_basin_are_named_and_the_default_stays():
 
 
 @pytest.mark.slow
+@jax.enable_x64(False)
+def test_a_solved_policy_evaluation_has_no_finding():
+    rng = np.random.default_rng(0)
+    features, moves = rng.uniform(size=(200, 10)), rng.uniform(size=(200, 200))
+    moves /= moves.sum(1, keepdims=True)
+    rewards = (rng.uniform(size=(10, 200, 200)) * moves).sum(-1)
+    ahead = 0.95 * moves @ features
+    problem = dbo.Problem(
+        lambda x, y, reward: jnp.mean((features @ x - y) ** 2) / 2,
+        lambda x, y, reward: jnp.sum((y - reward - ahead @ x) ** 2) / 2,
+    )
+    method = A.ef_soba_plus(problem, 1000)
+    state, history = solved(method, jnp.zeros(10), jnp.zeros(200), rewards, 1000, 10)
+    best = np.linalg.lstsq(features - ahead, rewards.mean(0))[0]
+    assert np.linalg.norm(state.x[0] - best) < 0.01 * np.linalg.norm(best)
+    assert history["progress_overshoot"].max() > 3  # which the rule has corrected
+    assert history.problems() == []
+
+
+@pytest.mark.slow
 def test_a_z_that_diverges_is_named_and_lower_step_repairs_it():
     def lower(x, y, t):  # y[1] starts at a maximum
         return (y[0] - x) ** 2 + jnp.cos(y[1]) / 10 + t * y[0] * y[1] ** 2

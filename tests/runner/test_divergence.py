@@ -62,3 +62,15 @@ def test_a_variable_that_settled_at_a_large_value_is_not_blamed(key, measure):
         dbo.DivergedError, match=r"\. y grew first, 100-fold by step 10"
     ):
         dbo.run(step, key, state, None, 999, measure=measure)
+
+
+@pytest.mark.slow
+def test_a_saddle_point_is_named_beside_the_step_sizes(key):
+    def lower(x, y, b):  # a minimum in y[0], and a maximum in y[1]
+        return (y[0] - x) ** 2 / 2 + y[1] * (y[0] - b) - y[1] ** 2 / 2
+
+    problem = dbo.Problem(lambda x, y, b: (y[0] - 3) ** 2 / 2, lower)
+    method = A.personal(problem, upper_step=0.5)
+    start = method.init(jnp.zeros(2), jnp.zeros((2, 2)))
+    with pytest.raises(dbo.DivergedError, match=r"saddle point.*ignores `lower_step`"):
+        dbo.run(method, key, start, jnp.array([1.0, 3.0]), 1000)
