@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 
+import jax
 import numpy as np
 import pytest
 
@@ -19,6 +20,17 @@ import os, sys, time
 if os.environ["DBOJAX_PROCESS"].split()[1:] == ["3", "1"]:
     sys.exit(int(sys.argv[1]))
 time.sleep(60)
+"""
+STARTS = """
+import faulthandler, sys
+import jax.numpy as jnp, optax, dbojax as dbo
+from dbojax.distributed import processes
+processes._HANGS_WITH_CACHE = [*sys.argv[1:], processes._HANGS_WITH_CACHE][0]
+processes.start()
+faulthandler.dump_traceback_later(200, exit=True)
+mesh, inner, server = dbo.mesh(4), optax.adamw(0.01), dbo.channels.server()
+tx = dbo.optim.local_updates(inner, optax.sgd(1.0), server, 10, nodes=4, mesh=mesh)
+tx.init(dbo.place(dbo.replicate(jnp.zeros(3), 4), mesh))
 """
 ENDS = """
 import os, signal, sys, time
@@ -165,6 +177,22 @@ def test_processes_with_a_folder_each_give_the_same_as_one(tmp_path):
     same(two, one, 1e-12)
     with pytest.raises(ValueError, match="lacks some arrays"):
         walks.main(tmp_path / "0", two)
+
+
+@pytest.mark.slow
+def test_a_second_start_with_a_compilation_cache_ends(tmp_path, monkeypatch, capfd):
+    (script := tmp_path / "script.py").write_text(STARTS)
+    monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", str(cache := tmp_path / "cache"))
+    monkeypatch.setenv("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
+
+    def start(*version):
+        assert not dbo.processes.launch([str(script), *version], 2, devices=1)
+        return "switched off the compilation cache" in capfd.readouterr().err
+
+    assert start(jax.__version__)  # as if this were the version that hangs
+    assert not any(cache.glob("*-cache"))
+    assert start() == start() == (jax.__version__ == "0.12.1")
+    assert any(cache.glob("*-cache")) == (jax.__version__ != "0.12.1")
 
 
 def options_for(monkeypatch, **variables):
