@@ -122,8 +122,8 @@ def contents(
 def _check_no_pairs(table: Table, columns: dict[str, Column]) -> None:
     """Check that the only features are not sparse ones, which would be left out."""
     unused = [name for name, column in columns.items() if column.kind == "identifier"]
-    pairs = [name for name in unused if _columns.holds_pairs(table.columns[name])]
-    features = (table.columns[name] for name in columns if columns[name].width)
+    pairs = [name for name in unused if _columns.holds_pairs(cells_of(table, name))]
+    features = (cells_of(table, name) for name in columns if columns[name].width)
     _check.that(
         not pairs or not all(map(_columns.numbers_rows, features)),
         f"The columns {listed(map(repr, pairs))} of {table.path} hold `index:value` "
