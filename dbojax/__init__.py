@@ -30,7 +30,7 @@ Compare methods
 The other names are advanced, or frozen: those keep working, but get no new features.
 """
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 from typing import TYPE_CHECKING
 

@@ -80,11 +80,14 @@ def test_entries_with_a_tiny_gradient_stay_despite_noise(key):
 
 
 @pytest.mark.slow
-def test_the_advice_on_the_penalty_helps_on_a_complete_graph(key):
+def test_the_advice_on_the_penalty_helps_on_a_complete_graph(key, float32):
     def run(**options):
         graph = T.complete(32)
-        method = A.c2dfb_plus(PROBLEM, 300, graph=graph, lower_step=0.05, **options)
-        state, history = dbo.run(method, key, first(method), TASK.batch, 300)
+        method = A.c2dfb_plus(
+            TASK.problem, 300, graph=graph, lower_step=0.05, **options
+        )
+        state = method.init(*dbo.replicate((TASK.x0, TASK.y0), 32))
+        state, history = dbo.run(method, key, state, TASK.batch, 300)
         return left(state), " ".join(history.problems())
 
     gap, finding = run()

@@ -1,4 +1,4 @@
-"""Servers of a8ae24e0 resume with their logs, views and variates, as do the clients."""
+"""Servers of a8ae24e0 and cf13f6cc resume with their logs and vectors; clients too."""
 
 import functools
 import pickle
@@ -17,8 +17,9 @@ protocol_of = functools.cache(absent.protocol)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", absent.RUNS)
-def test_a_run_ends_where_the_release_ends(name, tmp_path):
-    shutil.unpack_archive(Path(__file__).parent / "v0_11/absent.zip", tmp_path)
+@pytest.mark.parametrize("release", ["v0_11", "v0_12"])
+def test_a_run_ends_where_the_release_ends(release, name, tmp_path):
+    shutil.unpack_archive(Path(__file__).parent / release / "absent.zip", tmp_path)
     stored, end = pickle.loads((tmp_path / "ends").read_bytes())[name]
     kind, schedule, options = absent.RUNS[name]
 
@@ -30,10 +31,12 @@ def test_a_run_ends_where_the_release_ends(name, tmp_path):
     assert_equal(model, stored[0])
     assert departed == stored[1] == ((2,) if schedule is absent.LEFT else ())
     assert not counted  # no round was repeated
+    if release == "v0_12" and name in ("log", "views"):
+        assert any((tmp_path / name / "server/dbojax-vectors").iterdir())
 
     model, departed, counted = outcome(len(schedule))
     assert (departed, counted) == end[1:]
-    if name == "uncompressed_drawn":  # it gains the control variates that it lacked
+    if (release, name) == ("v0_11", "uncompressed_drawn"):  # it gains control variates
         directory = tmp_path / name / "server"
         assert rounds.Server(protocol_of(kind), directory)._ledger.shares.variates
         chex.assert_tree_all_finite(model)

@@ -1,8 +1,12 @@
-"""States of C²DFB+ on a slow graph open, and end where a8ae24e0 ends from them."""
+"""States of C²DFB+ on a slow graph open and resume.
+
+Those of a8ae24e0 have no velocities, and those of cf13f6cc have.
+"""
 
 import pickle
 
 import jax
+import numpy as np
 import pytest
 
 import dbojax as dbo
@@ -50,3 +54,25 @@ def test_the_default_continues_with_the_released_iterates(name, top, resume):
             state, _ = step(jax.random.fold_in(keys, t), state, shifts)
             jax.block_until_ready(state)
         assert_agrees(arrays(state.x), end, 1e-6, 1e-7)
+
+
+def test_a_state_with_velocities_opens_unchanged_and_resumes(name, tmp_path, resume):
+    directory = unpack("v0_12", "stars", tmp_path / "stored") / name
+    step, like, mesh = stars.start(name)
+    half, end = pickle.loads((directory / "arrays").read_bytes())
+    _, state = dbo.restore(directory / "run", like)
+    assert_equal(arrays(state), half)
+    assert_equal(state, *unchanged(directory, like), *migrated(directory, like))
+    assert state.memory.velocity["x"][1]["bias"].any()
+
+    last, history = resume(directory, jax.jit(step), like, mesh, shifts=stars.SHIFTS)
+    assert len(history) == STEPS
+    if name == "uncompressed":
+        assert_agrees(last, end, 1e-6, 1e-7)
+        return
+    # The rotated tracker follows another average, but x still takes the same way.
+    ours, theirs, start = (
+        np.concatenate([a.mean(0).ravel() for a in x.values()])
+        for x in (last, end, arrays(state.x))
+    )
+    assert np.linalg.norm(ours - theirs) < 0.2 * np.linalg.norm(theirs - start)

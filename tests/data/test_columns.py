@@ -183,7 +183,7 @@ def test_pairs_are_refused_if_they_are_the_only_features(read):
     for others in {}, {"row": range(30)}, {"row": rng.permutation(30)}:
         with pytest.raises(ValueError, match=r"'a' of \S+ hold `index:value` pairs"):
             read(table(a=pairs, y=y, **others), label="y")
-    times = [f"12:{minute:02}" for minute in range(30)]
+    times = [f"45:{second:02}" for second in range(30)]
     for columns in {"a": pairs, "b": values}, {"a": times, "row": range(30)}:
         found = read(table(**columns, y=y), label="y")
         assert found.train.inputs.shape == (30, 1)

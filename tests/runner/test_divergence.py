@@ -65,7 +65,7 @@ def test_a_variable_that_settled_at_a_large_value_is_not_blamed(key, measure):
 
 
 @pytest.mark.slow
-def test_a_saddle_point_is_named_beside_the_step_sizes(key):
+def test_a_saddle_point_is_named_beside_the_step_sizes(key, float32):
     def lower(x, y, b):  # a minimum in y[0], and a maximum in y[1]
         return (y[0] - x) ** 2 / 2 + y[1] * (y[0] - b) - y[1] ** 2 / 2
 
@@ -73,4 +73,4 @@ def test_a_saddle_point_is_named_beside_the_step_sizes(key):
     method = A.personal(problem, upper_step=0.5)
     start = method.init(jnp.zeros(2), jnp.zeros((2, 2)))
     with pytest.raises(dbo.DivergedError, match=r"saddle point.*ignores `lower_step`"):
-        dbo.run(method, key, start, jnp.array([1.0, 3.0]), 1000)
+        dbo.run(method, key, start, jnp.array([1.0, 3.0]), 100)

@@ -1,0 +1,23 @@
+"""States of cf13f6cc's `communicate(strategy)` open from all serializers."""
+
+import pickle
+
+import pytest
+
+import dbojax as dbo
+from tests.compat import transforms
+from tests.compat.serialized import arrays
+from tests.compat.test_serialized import assert_equal, migrated, unchanged, unpack
+from tests.compat.test_stored_data import assert_agrees
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "place"), transforms.CASES)
+def test_a_state_opens_unchanged_and_resumes(name, place, tmp_path, resume):
+    directory = unpack("v0_12", "transforms", tmp_path / "stored") / name / place
+    _, like, _ = given = transforms.start(name, place)
+    half, end = pickle.loads((directory / "arrays").read_bytes())
+    _, state = dbo.restore(directory / "run", like)
+    assert_equal(arrays(state), half)
+    assert_equal(state, *unchanged(directory, like), *migrated(directory, like))
+    assert_agrees(resume(directory, *given)[0], end, 1e-6, 1e-7)
