@@ -21,8 +21,7 @@ from tests.helpers.fields import DATA, PROBLEM, N, X, Y
 A, F, H, S = dbo.algorithms, dbo.federated, dbo.hypergradients, dbo.strategies
 KEY, STEPS, RING = jax.random.key(0), 1500, dbo.topology.exponential(N)
 GRAPH = RING | RING.T
-MIX = dbo.mixing.mixer(dbo.topology.metropolis(GRAPH))
-GOSSIP, SLOW = dbo.channels.exact(MIX), dbo.channels.exact(MIX, 0.2)
+GOSSIP = dbo.channels.exact(dbo.mixing.mixer(dbo.topology.metropolis(GRAPH)))
 SERVER, SIZES = dbo.channels.server(), {"upper_step": 0.05, "lower_step": 0.2}
 WRAPPED = PROBLEM._replace(lower=lambda x, y, own: PROBLEM.lower(x, y, own) + y @ y)
 PUBLIC = {
@@ -82,7 +81,8 @@ def required(problem, name):
 
 
 SERIES = {"terms": 40, "smoothness": 2.0, "random": False}
-TRACKED = SERIES | SIZES | {"channel": SLOW, "tracker_channel": GOSSIP}
+# Averaged directions of y lag, so a rotating field needs a small step.
+TRACKED = SERIES | {"channel": GOSSIP, "upper_step": 0.02, "lower_step": 0.04}
 LOCAL = {"channel": fleet(), **SIZES}
 EXACT = {"channel": fleet(), "oracle": dbo.oracles.soba}
 # The further arguments of what finds the solution, or the hypergradient.
@@ -341,7 +341,7 @@ def test_trees_padding_weights_keys_bounds_and_checkpoints(tmp_path):
         return y - rows.data[:, 0].mean(0)
 
     padded = dbo.Problem(lambda x, y, rows: y @ y, dbo.equilibrium(careless))
-    with pytest.raises(ValueError, match="padding"):
+    with pytest.raises(ValueError, match="depends on padded samples"):
         check_padding(padded, X, Y, data)
 
 
