@@ -8,7 +8,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from numbers import Number
-from typing import Any
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +17,16 @@ import optax
 from jax.core import Tracer
 
 from dbojax._helpers._traits import declared
-from dbojax.base import Channel, Compressor, Problem, Tree, by_level, has_lower
+from dbojax.base import (
+    FIELD_METHODS,
+    Channel,
+    Compressor,
+    Equilibrium,
+    Problem,
+    Tree,
+    by_level,
+    has_lower,
+)
 
 
 def that(condition: Any, message: str) -> None:
@@ -56,13 +65,14 @@ def is_blockwise(value: Any, name: str = "compressor") -> bool:
     return True
 
 
-def count(value: Any, name: str, of: str = "nodes") -> None:
-    """Check that a value is a positive integer."""
+def count(value: Any, name: str, of: str = "nodes", least: Literal[0, 1] = 1) -> None:
+    """Check that a value is a positive integer, or also zero if ``least`` is 0."""
     integer = isinstance(value, int | np.integer) and not isinstance(value, bool)
-    message = f"`{name}` must be a positive integer (number of {of}), got {value!r}."
+    sign = "positive" if least else "non-negative"
+    message = f"`{name}` must be a {sign} integer (number of {of}), got {value!r}."
     if isinstance(value, jax.Array):
         message += " List it in the `static_args` of `optax.inject_hyperparams`."
-    that(integer and value >= 1, message)
+    that(integer and value >= least, message)
 
 
 def positive(value: Any, name: str, most: float = np.inf) -> None:
@@ -106,6 +116,12 @@ def scalar(value: Any, name: str) -> None:
     that(real and value.shape == (), message)
 
 
+def minimization(problem: Problem, name: str) -> None:
+    """Refuse an equilibrium, where g may never be called, or only later."""
+    message = f"{name} needs a lower level that minimizes g, got an `equilibrium`."
+    that(not isinstance(problem.lower, Equilibrium), f"{message} {FIELD_METHODS}")
+
+
 @contextlib.contextmanager
 def outputs(problem: Problem, arguments: Callable[[], tuple]) -> Iterator[None]:
     """If the block fails, check the objectives at ``arguments() -> (x, y, batch)``."""
@@ -117,7 +133,8 @@ def outputs(problem: Problem, arguments: Callable[[], tuple]) -> Iterator[None]:
             for name, f, own in zip(
                 Problem._fields, problem, by_level(batch), strict=True
             ):
-                if name == "upper" or has_lower(problem):
+                is_given = name == "upper" or has_lower(problem)
+                if is_given and not isinstance(f, Equilibrium):
                     scalar(jax.eval_shape(f, x, y, own), f"problem.{name}")
         raise
 
