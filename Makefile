@@ -30,6 +30,7 @@ lint: $(ENVIRONMENT)
 # Refresh the stored figures. Controls need a kernel, so their cell is tagged to be skipped.
 notebooks: $(ENVIRONMENT)
 	$(RUN) nbconvert --execute --inplace --ExecutePreprocessor.record_timing=False notebooks/*.ipynb
+	$(RUN) docs.bars
 
 docs: $(ENVIRONMENT)
 	$(RUN) sphinx -q -W --keep-going -j auto docs docs/_build/html
@@ -54,7 +55,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.below_one_bit --save
 	$(RUN) benchmarks.deployment --save
 	$(RUN) benchmarks.gallery.mri --save
-	$(RUN) benchmarks.gallery.strip
+	$(RUN) benchmarks.gallery.incentives --save
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save

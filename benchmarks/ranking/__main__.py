@@ -1,6 +1,6 @@
 """Rank the methods for a graph with a shared y, by rounds, bytes and oracle calls.
 
-    python -m benchmarks.ranking [--jobs N] [--save]
+    python -m benchmarks.ranking [--jobs N] [--save] [--only METHOD ...]
 
 It runs `experiment.toml` from the root of the checkout, and resumes in results/ranking.
 It takes 20 to 60 CPU minutes. The page of results states the method.
@@ -8,6 +8,7 @@ It takes 20 to 60 CPU minutes. The page of results states the method.
 
 import argparse
 import collections
+import csv
 import dataclasses
 import math
 from pathlib import Path
@@ -22,6 +23,7 @@ from dbojax.bench._budget import CALLS
 FILE = Path(__file__).with_name("experiment.toml")
 PAGE = report.ROOT / "benchmarks" / "results" / "ranking.md"
 SCORE, SHARE = "test_accuracy", 0.99  # the goal is this share of the median last score
+COSTS = "rounds to the goal", "MB to the goal", "oracle calls to the goal"
 UNTUNED = "needs no step sizes", "does not use `gamma`"  # the page says so once
 
 
@@ -34,7 +36,9 @@ def cost_cells(costs):
     ]
 
 
-def ranked(outcomes: list[dbo.bench.Outcome]) -> list[dict[str, str]]:
+def ranked(
+    outcomes: list[dbo.bench.Outcome], goal: float | None = None
+) -> list[dict[str, str]]:
     """Return the rows of one task and ring, in the order of the rounds to the goal."""
 
     def last(outcome):
@@ -44,7 +48,7 @@ def ranked(outcomes: list[dbo.bench.Outcome]) -> list[dict[str, str]]:
         each = (statistics.cost_to(outcome, SCORE, goal, cost) for cost in costs)
         return statistics.median(sum(each))
 
-    goal = SHARE * np.median([*map(last, outcomes)])
+    goal = goal or SHARE * np.median([*map(last, outcomes)])
     outcomes = sorted(outcomes, key=lambda o: (to_goal(o, "rounds"), -last(o)))
     rounds, sent, calls = (
         cost_cells([to_goal(outcome, *costs) for outcome in outcomes])
@@ -71,15 +75,41 @@ def ranked(outcomes: list[dbo.bench.Outcome]) -> list[dict[str, str]]:
     ]
 
 
-def rows_of(results: dbo.bench.Results) -> list[dict[str, str]]:
+def rows_of(
+    results: dbo.bench.Results, goals: dict[str, float]
+) -> list[dict[str, str]]:
     """Join the comparisons of each task and ring, whose runs have the same data."""
     joined = collections.defaultdict(list)
     for comparison in results.comparisons:
         e = comparison.experiment
         joined[f"{e.task}, ring of {e.nodes}"] += comparison.outcomes
     return [
-        {"setting": key} | row for key, own in joined.items() for row in ranked(own)
+        {"setting": key} | row
+        for key, own in joined.items()
+        for row in ranked(own, goals.get(key))
     ]
+
+
+def merged(stored: list[dict], new: list[dict]) -> list[dict[str, str]]:
+    """Replace some of the stored rows, and rank each setting again."""
+    settings = collections.defaultdict(dict)
+    for row in *stored, *new:
+        settings[row["setting"]][row["method"]] = dict(row)
+
+    def cost(row, name):
+        return float(row[name].split()[0].replace("never", "inf"))
+
+    def order(row):
+        return cost(row, COSTS[0]), -cost(row, "test accuracy (%)")
+
+    rows = []
+    for methods in settings.values():
+        rows += (own := sorted(methods.values(), key=order))
+        for name in COSTS:
+            cells = cost_cells([cost(row, name) for row in own])
+            for row, cell in zip(own, cells, strict=True):
+                row[name] = cell
+    return rows
 
 
 def overview(rows: list[dict[str, str]], cost: str) -> list[str]:
@@ -96,11 +126,29 @@ def main():
         "--save", action="store_true", help="write the page and its CSV"
     )
     parser.add_argument("--jobs", type=int, help="runs at once")
-    options = parser.parse_args()
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        metavar="METHOD",
+        help="run these methods of the file; keep the stored goals and the other rows",
+    )
+    options, stored = parser.parse_args(), []
     own = [dataclasses.replace(e, jobs=options.jobs) for e in dbo.bench.read(FILE)]
+    if options.only:
+        own = [
+            dataclasses.replace(e, methods=options.only, controls="none")
+            for e in own
+            if set(options.only) <= set(e.methods)
+        ]
+        if not own:
+            parser.error(f"No experiment of {FILE.name} has all of {options.only}.")
+        with PAGE.with_suffix(".csv").open(encoding="utf-8") as file:
+            stored = list(csv.DictReader(file))
     results = dbo.bench.run(*own, out="results/ranking", progress=True)
-    rows, lines = rows_of(results), []
-    for cost in "rounds to the goal", "MB to the goal":
+    goals = {row["setting"]: float(row["goal (%)"]) / 100 for row in stored}
+    rows, lines = rows_of(results, goals), []
+    rows = merged(stored, rows) if stored else rows
+    for cost in COSTS[:2]:
         lines += [*overview(rows, cost), ""]
     lines.append(f"{report.header()}.")
     print(*lines, sep="\n")

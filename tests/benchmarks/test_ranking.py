@@ -49,3 +49,14 @@ def test_rounds_bytes_and_calls_have_their_own_ranks():
     other = [row | {"setting": "b", "MB to the goal": row["method"]} for row in found]
     both = [row | {"setting": "a"} for row in found] + other[::-1]
     assert ranking.overview(both, "MB to the goal")[2] == "| fast | 5 (2.) | fast |"
+
+
+def test_a_row_that_is_run_again_moves_the_ranks_of_the_others():
+    def rows(*given, goal=None):
+        found = ranking.ranked([outcome(*row) for row in given], goal)
+        return [{"setting": "a"} | row for row in found]
+
+    weak, fast = ("weak", [0.5, 0.6], 1), ("fast", [0.88, 0.88], 5)
+    better = "weak", [0.5, 0.9], 1
+    found = ranking.merged(rows(weak, fast, goal=0.8), rows(better, goal=0.8))
+    assert found == rows(better, fast, goal=0.8)
