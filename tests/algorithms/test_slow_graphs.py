@@ -80,7 +80,7 @@ def test_entries_with_a_tiny_gradient_stay_despite_noise(key):
 
 
 @pytest.mark.slow
-def test_the_advice_on_the_penalty_helps_on_a_complete_graph(key, float32):
+def test_the_advice_on_the_penalty_helps_on_a_complete_graph(key):
     def run(**options):
         graph = T.complete(32)
         method = A.c2dfb_plus(
