@@ -23,7 +23,7 @@ class HistoryFile:
 
     def content(self, notes: dict[str, Any]) -> bytes | None:
         """Return the file as it was at a checkpoint; None if it has changed."""
-        if "rows" not in notes or not self.path.exists():
+        if "rows" not in notes or not paths.exists(self.path):
             return None
         with self.path.open("rb") as file:
             content = file.read(notes["bytes"])

@@ -52,7 +52,18 @@ def children(directory: epath.Path) -> list[epath.Path]:
     if is_remote(directory) and "gcsfs" in sys.modules:
         # It would never see what other processes have written since its first look.
         backend.fsspec_backend.fs(directory).invalidate_cache()
-    return sorted(directory.iterdir()) if directory.exists() else []
+    return sorted(directory.iterdir()) if exists(directory) else []
+
+
+def exists(path: epath.Path) -> bool:
+    """Return whether a path exists. Unlike its method, raise if the disk fails."""
+    if is_remote(path):
+        return path.exists()
+    try:
+        os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
 
 
 def is_remote(path: epath.Path) -> bool:

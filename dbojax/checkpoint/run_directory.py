@@ -31,7 +31,7 @@ def opened(
     path.mkdir(parents=True, exist_ok=True)
     ours = (path / lock.NAME).exists() or _entries(path)
     _check.that(
-        ours or not (path / "history.csv").exists(),
+        ours or not paths.exists(path / "history.csv"),
         f"{path / 'history.csv'} was not written by a run with checkpoints, and would "
         "be overwritten. Move it, or use another directory.",
     )

@@ -109,7 +109,7 @@ def _copy(path: epath.Path, target: epath.Path) -> None:
 
 def is_committed(path: epath.Path) -> bool:
     """Return whether a part was written to its end, here under its final name."""
-    return (path / _COMMITTED if paths.is_remote(path) else path).exists()
+    return paths.exists(path / _COMMITTED if paths.is_remote(path) else path)
 
 
 def open_part(path: epath.Path) -> Part:

@@ -118,7 +118,10 @@ def holds_pairs(cells: Cells) -> bool:
     """Return whether the cells are ``index:value`` pairs, and not times of the day."""
     texts, _ = _cells.distinct(cells)
     known = texts.filter(~_cells.missing(texts))
-    return bool(matches(known, _PAIR).all() and not matches(known, _CLOCK).all())
+    return bool(
+        matches(known, f"{_PAIR}( +{_PAIR})*").all()
+        and not matches(known, _CLOCK).all()
+    )
 
 
 def numbers_rows(cells: Cells) -> bool:

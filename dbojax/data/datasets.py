@@ -115,6 +115,7 @@ def _checked(dataset):
     """Check the labels of a data set; return it with NumPy arrays."""
     _check.kind(dataset, Dataset, "dataset", "Dataset(inputs, labels, classes, name)")
     labels, classes = tables.array(dataset.labels, "labels"), dataset.num_classes
+    labels = labels[:, 0] if labels.shape[1:] == (1,) else labels
     labels = _class_labels(labels, classes) if classes else _real_labels(labels)
     tables.count_rows(
         [tables.part_of(getattr(dataset, n), n) for n in ("inputs", "labels")]

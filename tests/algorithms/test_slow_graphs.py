@@ -53,12 +53,16 @@ def test_a_leaf_that_no_node_uses_stays(key):
 
 
 @pytest.mark.slow
-@jax.enable_x64(False)
-def test_example_weights_are_learned_from_minibatches(key):
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_example_weights_are_learned_from_minibatches(dtype, key, float32):
     task = sparse.example_weights()
+    x, y = task.start(0)
+    x = jnp.full(len(x) + 60, 0.5, dtype)  # no example has the last weights
     method = A.c2dfb_plus(task.problem, 200, graph=T.ring(16), bounds=task.bounds)
-    state = method.init(*dbo.replicate(task.start(0), 16))
+    state = method.init(*dbo.replicate((x, y), 16))
     state, _ = dbo.run(method, key, state, task.sampler, 200)
+    unused = np.float32(state.x[:, -60:]).mean(0)
+    assert np.sqrt(np.mean((unused / 0.5 - 1) ** 2)) < 0.02
     assert task.loss(*method.solution(state)) < 0.75  # equal weights give over 1
 
 

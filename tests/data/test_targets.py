@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import jax
 import numpy as np
 import pytest
 
@@ -108,3 +109,13 @@ def test_a_column_of_labels_is_split_like_a_vector(split):
     labels = np.repeat(np.arange(4), 25)
     parts = (split(own, rng=0) for own in (labels, labels[:, None]))
     np.testing.assert_equal(*parts)
+
+
+@pytest.mark.parametrize("classes", [0, 4])
+def test_a_column_of_labels_is_distributed_like_a_vector(classes):
+    labels, inputs = np.repeat(np.arange(4), 25), np.arange(200.0).reshape(100, 2)
+    flat, column = (
+        data.distribute(data.Dataset(inputs, own, classes, "toy"), 2)
+        for own in (labels, labels[:, None])
+    )
+    np.testing.assert_equal(*(jax.tree.leaves(own) for own in (flat, column)))

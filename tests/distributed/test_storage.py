@@ -2,6 +2,7 @@
 
 import errno
 import functools
+import os
 import re
 import shutil
 import warnings
@@ -154,6 +155,25 @@ def test_an_unread_save_is_skipped_only_if_a_later_one_opens(tmp_path):
             assert dbo.restore(tmp_path, 0.0) == (2, 2.0)
         with failing(error, 2), pytest.raises(OSError, match="could not be read"):
             dbo.restore(tmp_path, 0.0)
+
+
+@pytest.mark.parametrize("name", ["run", "dbojax-save-2-0-of-1"])
+def test_a_save_is_not_taken_for_absent_if_the_disk_fails(name, tmp_path):
+    directory, stat = tmp_path / "run", os.stat
+    for step in 1, 2:
+        dbo.save(directory, step, float(step))
+
+    def failing_stat(path, **options):
+        if str(path).endswith(name):
+            raise OSError(errno.EIO, "Input/output error")
+        return stat(path, **options)
+
+    with mock.patch.object(os, "stat", failing_stat):
+        with pytest.raises(OSError, match="Input/output"):
+            dbo.restore(directory, 0.0)
+        with pytest.raises(OSError, match=r"Input/output|File exists"):
+            dbo.save(directory, 3, 3.0)
+    assert dbo.restore(directory, 0.0) == (2, 2.0)
 
 
 def test_the_first_departure_of_a_client_is_logged(tmp_path, caplog):
