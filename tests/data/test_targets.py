@@ -2,7 +2,7 @@
 
 from functools import partial
 
-import jax
+import chex
 import numpy as np
 import pytest
 
@@ -118,4 +118,4 @@ def test_a_column_of_labels_is_distributed_like_a_vector(classes):
         data.distribute(data.Dataset(inputs, own, classes, "toy"), 2)
         for own in (labels, labels[:, None])
     )
-    np.testing.assert_equal(*(jax.tree.leaves(own) for own in (flat, column)))
+    chex.assert_trees_all_equal(flat, column, strict=True)
