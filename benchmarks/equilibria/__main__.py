@@ -1,6 +1,6 @@
 """Measure EF-SOBA+ at its defaults on lower levels that are equilibria.
 
-python -m benchmarks.equilibria [--harder] [--steps 4000] [--seeds 0 1 2]
+python -m benchmarks.equilibria [--harder] [--steps 4000] [--seeds 0 1 2] [--save]
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ import jax.numpy as jnp
 import numpy as np
 
 import dbojax as dbo
+from benchmarks.common.report import ROOT, header, insert, table
 from benchmarks.equilibria.games import GAMES, HARDER, Game, Reference
+
+PAGE = ROOT / "benchmarks" / "results" / "equilibria.md"
 
 
 def solved(game: Game, steps: int, seed: int, **options: Any) -> tuple[Any, ...]:
@@ -26,7 +29,7 @@ def solved(game: Game, steps: int, seed: int, **options: Any) -> tuple[Any, ...]
     return np.asarray(state.x[0], float), history
 
 
-def row(name: str, steps: int, seeds: list[int]) -> str:
+def row(name: str, steps: int, seeds: list[int]) -> dict[str, Any]:
     """Return a line of the table, with one draw of the game for each seed."""
     shares, errors, warned = [], [], 0
     for seed in seeds:
@@ -38,9 +41,14 @@ def row(name: str, steps: int, seeds: list[int]) -> str:
         warned += bool(history.problems())
     # SOBA sends the directions of x, y and z up, and their means down.
     dense = 2 * 4 * (game.x.size + 2 * game.y.size) * dbo.nodes.count(game.data)
-    sent = history["total_bytes"][-1] / steps
-    cells = name, ", ".join(shares), f"{max(errors):.1g}", warned, f"{sent:.0f}", dense
-    return f"| {' | '.join(map(str, cells))} |"
+    return {
+        "game": name,
+        "shares": ", ".join(shares),
+        "error of x": f"{max(errors):.1g}",
+        "flagged": warned,
+        "bytes": f"{history['total_bytes'][-1] / steps:.0f}",
+        "float32": dense,
+    }
 
 
 def main() -> None:
@@ -49,11 +57,15 @@ def main() -> None:
     parser.add_argument("--harder", action="store_true", help="take the harder games")
     parser.add_argument("--steps", type=int, default=4000)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--save", action="store_true", help=f"write {PAGE.name}")
     options = parser.parse_args()
-    print("| game | shares | error of x | flagged runs | bytes per step | float32 |")
-    print("| --- | --- | ---: | ---: | ---: | ---: |")
-    for name in HARDER if options.harder else GAMES:
-        print(row(name, options.steps, options.seeds), flush=True)
+    part, games = ("harder", HARDER) if options.harder else ("games", GAMES)
+    rows = [row(name, options.steps, options.seeds) for name in games]
+    setting = f"{options.steps} steps, seeds {', '.join(map(str, options.seeds))}"
+    lines = [f"{header()}; {setting}.", "", *table(rows, left=2)]
+    print("\n".join(lines))
+    if options.save:
+        insert(PAGE, "Equilibria", lines, part)
 
 
 if __name__ == "__main__":

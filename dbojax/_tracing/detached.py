@@ -1,8 +1,8 @@
 """Find a ``stop_gradient`` that separates a function's gradient from its values.
 
 The gradient is compared with that of the same equations without ``stop_gradient``.
-Unlike a difference of values, this suffers neither from large constants nor from kinks,
-and custom derivative rules act on both sides.
+Unlike a difference of values alone, this suffers neither from large constants nor from
+kinks, and custom derivative rules act on both sides.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax.extend.core import ClosedJaxpr, Jaxpr, jaxpr_as_fun
 
 from dbojax._helpers import _precision, _trees
@@ -42,7 +43,7 @@ def excess(f: Callable[[Tree], jax.Array], y: Tree) -> jax.Array:
         point = _trees.scaled(factor, jax.tree.map(_perturbed, y))
         given = jax.grad(f)(point)
         whole = jax.grad(lambda y: attached(*jax.tree.leaves(y))[0])(point)
-        gap = _trees.norm(_trees.difference(whole, given))
+        gap = _gap(f, point, given, whole)
         both = jnp.stack([gap, _trees.norm(given)])
         return jnp.where(jnp.isfinite(both).all(), both, jnp.nan)
 
@@ -51,6 +52,19 @@ def excess(f: Callable[[Tree], jax.Array], y: Tree) -> jax.Array:
     except (ValueError, TypeError, NotImplementedError):  # e.g. of a `while_loop`
         return jnp.full((), jnp.nan)
     return gap - tolerance * size
+
+
+def _gap(f: Callable, y: Tree, given: Tree, whole: Tree) -> jax.Array:
+    """Return the distance of both gradients, or 0 if the values confirm the given one.
+
+    They do where ``stop_gradient`` supplies the derivative of a bisection, for example.
+    """
+    change = _trees.difference(whole, given)
+    gap, length = _trees.norm(change), 0.01 * _trees.norm(y)
+    step = _trees.scaled(length / jnp.where(gap > 0, gap, 1), change)
+    ahead, behind = f(optax.apply_updates(y, step)), f(_trees.difference(y, step))
+    error = (ahead - behind) / 2 - optax.tree.vdot(given, step)
+    return jnp.where(abs(error) < 0.1 * gap * length, 0, gap)
 
 
 def _perturbed(leaf: jax.Array) -> jax.Array:

@@ -63,7 +63,13 @@ def iterated(y):
     return jax.lax.while_loop(lambda v: v @ v > 1e-3, lambda v: v / 2, y)
 
 
+def straight_through(y):
+    """Rounding to a fine grid has no derivative, so it takes that of the identity."""
+    return jnp.sum((y + stop(jnp.round(1e7 * y) / 1e7 - y) - 1) ** 2)
+
+
 HARMLESS = {
+    "a supplied derivative": straight_through,
     "a large offset": lambda y: jnp.sqrt(1 + (y - 293) ** 2).mean() + entropy(y),
     "a large constant": lambda y: 1e7 + entropy(y),
     "a custom_vjp": lambda y: entropy(clipped(y)),
@@ -114,6 +120,27 @@ def test_minimize_does_not_certify_a_detached_target(how):
     options = {"personal": {"personal": True}, "by a method": method}.get(how, {})
     with pytest.warns(UserWarning, match=NAMED):
         result = dbo.minimize(problem, ZERO, ZERO, data, **options)
+    assert result.status == "lower level"
+
+
+def test_a_bonus_for_a_soft_q_learner_is_no_success():
+    """Newton's method converges here, but to a bonus that is not the best."""
+    rng = np.random.default_rng(1)
+    moves = rng.dirichlet(np.full(10, 0.1), (10, 3))
+    rewards, wish = rng.uniform(size=(4, 10, 3)), rng.normal(size=10)
+
+    def leader(x, q, reward):
+        walk = jnp.einsum("sa,sat->st", jax.nn.softmax(2 * q), moves)
+        gain = jnp.linalg.solve(jnp.eye(10) - DISCOUNT * walk, wish).mean()
+        return 0.05 * jnp.sum(x**2) - (1 - DISCOUNT) * gain
+
+    def learner(x, q, reward):
+        ahead = stop(jax.nn.logsumexp(2 * q, 1) / 2)
+        return jnp.sum((q - reward - x - DISCOUNT * moves @ ahead) ** 2) / 2
+
+    zero = np.zeros((10, 3))
+    with pytest.warns(UserWarning, match=NAMED):
+        result = dbo.minimize(dbo.Problem(leader, learner), zero, zero, rewards)
     assert result.status == "lower level"
 
 
