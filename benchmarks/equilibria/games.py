@@ -188,10 +188,13 @@ class Reference:
             return field, jacobian
 
         y = scipy.optimize.root(system, self._start, jac=True).x
-        (f, field), ((f_x, f_y), (r_x, r_y)) = parts(y)
-        if not np.linalg.norm(np.linalg.solve(r_y, field)) < 1e-5 * np.linalg.norm(y):
-            raise ArithmeticError("SciPy has found no equilibrium.")
-        return f[0], f_x[0] - r_x.T @ np.linalg.solve(r_y.T, f_y[0])
+        for _ in range(50):  # SciPy may stop early, so Newton's method finishes
+            (f, field), ((f_x, f_y), (r_x, r_y)) = parts(y)
+            step = np.linalg.solve(r_y, field)
+            if np.linalg.norm(step) <= 1e-10 * np.linalg.norm(y):
+                return f[0], f_x[0] - r_x.T @ np.linalg.solve(r_y.T, f_y[0])
+            y = y - step
+        raise ArithmeticError("Newton's method has found no equilibrium.")
 
     def share(self, x: Any) -> float:
         """Return the part of the possible decrease of F that x reaches."""

@@ -95,6 +95,9 @@ class Check:
             raise _Decided(UNCHECKED, "The run was interrupted.", advice)
         if run.end == End.ABSENT:
             raise _Decided(ABSENT, run.advice)
+        is_checked = self.budget and run.end != End.DIVERGED
+        if is_checked and self.nodes.is_detached(flat(run.x), self.nodes.vector(run.y)):
+            raise _Decided(LOWER, f"F cannot be measured: {_messages.DETACHED}")
         if run.end == End.LOWER_BUDGET:
             cause = (
                 f"The lower level used the budget of {run.traffic.rounds} rounds. x is "
@@ -112,8 +115,6 @@ class Check:
     def _measure(self) -> tuple[str, ...]:
         """Return the status, its cause, and any advice."""
         x, y = flat(self.run.x), self.nodes.vector(self.run.y)
-        if self.nodes.is_detached(x, y):
-            return LOWER, f"F cannot be measured: {_messages.DETACHED}"
         end, seen = self._solve_at_end(x, y)
         end, first, rounding = self._compare_with_start(end)
         settings = _search.localized(self.settings, x, self.like)
