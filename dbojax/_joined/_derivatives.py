@@ -13,6 +13,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jax.typing import ArrayLike
 
 from dbojax import _joined
 from dbojax._helpers import _check, _precision, _trees
@@ -53,7 +54,7 @@ def field_of(loss: Callable) -> Callable:
     return field
 
 
-def slope(loss: Callable, x: Tree, y: Tree, batch: Tree) -> jax.Array:
+def slope(loss: Callable, x: Tree, y: Tree, batch: Tree) -> ArrayLike:
     """Return `field_of` along unequal entries, since a softmax ignores equal ones."""
 
     def along(leaf: jax.Array) -> jax.Array:

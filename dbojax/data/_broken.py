@@ -39,10 +39,11 @@ class Examiner:
     def __init__(self, problem: Problem | None, x: Tree, y: Tree):
         f, g = problem or (None, None)
         g = g if problem and has_lower(problem) else None
-        self.point, self._g = (x, y), g
+        self.point = x, y
+        self._slope: Any = g and functools.partial(slope, g)
         self.upper, self.lower, self.second = (
             h and jit(functools.partial(_gradient_norms, h))
-            for h in (f, _with_gradient(g), g and functools.partial(slope, g))
+            for h in (f, _with_gradient(g), self._slope)
         )
 
     def not_finite(self, batch: Tree, second: bool = True) -> str:
@@ -99,11 +100,10 @@ class Examiner:
 
     def is_detached(self, batch: Tree) -> bool:
         """Return whether a ``stop_gradient`` changes the Jacobian of a field in y."""
-        number = functools.partial(slope, self._g)
         samples = own_rows(by_level(batch)[1])[0]
 
         def of_node(x: Tree, y: Tree, own: Tree) -> jax.Array:
-            return detached.excess(lambda y: number(x, y, _trees.refitted(own)), y)
+            return detached.excess(lambda y: self._slope(x, y, _trees.refitted(own)), y)
 
         def mean(x: Tree, y: Tree, samples: Tree) -> jax.Array:
             if not jax.tree.leaves(samples):
