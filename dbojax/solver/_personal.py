@@ -93,7 +93,7 @@ class PersonalNodes(Nodes):
 
     def __init__(self, node: Node, data: Tree):
         super().__init__(node, data)
-        self.programs = {
+        self.programs |= {
             name: programs.jit(_precision.highest(functools.partial(answer, node)))
             for name, answer in _ANSWERS.items()
         }
@@ -119,10 +119,6 @@ class PersonalNodes(Nodes):
         sent, kept = self.programs[question.name]((self.data, *own), message)
         answer, up = jax.tree.map(held, sent), _trees.nbytes(sent)
         return ((answer, kept), up, _trees.nbytes(message)) if kept else (answer, up, 0)
-
-    def is_detached(self, x: Vector, y: Vector) -> bool:
-        """Return whether a ``stop_gradient`` separates g's gradient from its values."""
-        return self.answered(Question("detachment", x, y), None)[0] > 0
 
     def _placed(self, rows: Vector) -> Vector:
         placement: Any = replicated_like(self.data)
@@ -153,14 +149,4 @@ def _curvature(node: Node, own: tuple, message: tuple) -> tuple[jax.Array, tuple
     return in_turn(functools.partial(_local.curvature, node.g), own, message).min(), ()
 
 
-def _detachment(node: Node, own: tuple, message: tuple) -> tuple[jax.Array, tuple]:
-    each = in_turn(lambda batch, y, x: node.detachment(batch, x, y), own, message)
-    return nodes.node_mean(each), ()
-
-
-_ANSWERS = {
-    "solve": _solve,
-    "hypergradient": _hypergradient,
-    "curvature": _curvature,
-    "detachment": _detachment,
-}
+_ANSWERS = {"solve": _solve, "hypergradient": _hypergradient, "curvature": _curvature}

@@ -67,8 +67,9 @@ class Nodes:
         self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
         self.programs = {
             name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
-            for name in (*QUESTIONS, "detachment")
+            for name in QUESTIONS
         }
+        self.programs["detachment"] = programs.jit(functools.partial(_detachment, node))
 
     def initial(self) -> Vector:
         """Return y0 as the solver holds it."""
@@ -155,6 +156,12 @@ def _first_fault(objective, data, x, y):
     axes = 0, 0 if y.ndim > 1 else None
     bad = jax.vmap(lambda batch, y: ~_trees.finite(both(x, y, batch)), axes)(data, y)
     return bad.any(), bad.argmax()
+
+
+def _detachment(node: Node, data: Tree, x: Vector, y: Vector) -> jax.Array:
+    """Return the nodes' mean; `in_turn` would fail on a mesh if it reads no data."""
+    axes = 0, None, 0 if y.ndim > 1 else None
+    return nodes.node_mean(jax.vmap(node.detachment, axes)(data, x, y))
 
 
 def in_turn(function: Callable, own: tuple, message: tuple) -> Tree:

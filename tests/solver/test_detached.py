@@ -150,6 +150,29 @@ def test_clients_with_a_softmax_succeed():
     assert dbo.minimize(problem, ZERO, ZERO, on_clients(problem)).status == "success"
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("personal", [False, True])
+def test_the_check_runs_on_a_mesh(personal):
+    data = dbo.place(REWARDS, dbo.mesh(3))
+
+    def status(lower):
+        problem = dbo.Problem(lambda x, y, own: upper(x, y, own) + own @ y, lower)
+        return dbo.minimize(problem, ZERO, ZERO, data, personal=personal).status
+
+    assert status(lambda x, y, reward: td_loss(x, y, y, reward)) == "success"
+    for lower in td, lambda x, y, reward: td(x, y, 1.0):  # the second reads no data
+        with pytest.warns(UserWarning, match=NAMED):
+            assert status(lower) == "lower level"
+
+
+@pytest.mark.slow
+def test_run_checks_a_field_on_a_mesh():
+    _, method, state = soba(dbo.equilibrium(jax.grad(td, 1)))
+    state = method.init(*dbo.place((state.x, state.y), dbo.mesh(3)))
+    with pytest.warns(UserWarning, match="`stop_gradient` in the field"):
+        dbo.run(method, KEY, state, dbo.place(REWARDS, dbo.mesh(3)), 3)
+
+
 def soba(lower):
     sizes = {"upper_step": 0.02, "lower_step": 0.5}
     problem = dbo.Problem(upper, lower)
