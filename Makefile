@@ -64,6 +64,8 @@ results: $(ENVIRONMENT)
 	for task in network weights; do $(RUN) benchmarks.topologies --save --task $$task --methods default \
 		--graphs complete star ring barbell tree || exit 1; done
 	$(RUN) benchmarks.performance.hubs --save
+	$(RUN) benchmarks.equilibria --save
+	$(RUN) benchmarks.equilibria --save --harder --seeds 3 4 5
 	$(RUN) benchmarks.own_loop --save
 	$(RUN) benchmarks.networks --save
 	$(RUN) benchmarks.networks.small --save

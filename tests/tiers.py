@@ -144,6 +144,20 @@ GATE = (
     ),
     "tests/solver/test_minimize.py",
     "tests/solver/test_status.py",
+    # Equilibria and meta-learning.
+    "tests/solver/test_detached.py",
+    *_in(
+        "integration/test_equilibria.py",
+        "what_takes_a_field_is_right[hypergradients.cg]",
+        "what_takes_a_field_is_right[hypergradients.binomial]",
+        "what_takes_a_field_is_right[algorithms.ef_soba_plus]",
+        "one_device_equals_eight[algorithms.ef_soba_plus]",
+    ),
+    *_in("benchmarks/test_equilibria.py", "the_leader_of_the_market_finds_its_output"),
+    *_in(
+        "integration/test_meta_learning.py",
+        "the_example_learns_the_sinusoids[--link server-0.76-15]",
+    ),
     # Several processes, real clients, and their checkpoints.
     *_in(
         "distributed/test_processes.py",
@@ -155,6 +169,7 @@ GATE = (
         "distributed/test_bilevel_rounds.py",
         "fifty_rounds_equal_the_simulation[ef_soba]",
         "fifty_rounds_equal_the_simulation[ef_soba_plus with a penalty, replicas]",
+        "fifty_rounds_equal_the_simulation[ef_soba_plus with a field, replicas]",
     ),
     *_in(
         "distributed/test_round_faults.py",
