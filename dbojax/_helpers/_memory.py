@@ -15,6 +15,7 @@ from dbojax.base import Tree
 
 # Entries of a bucket. On a CPU it fits into the cache; elsewhere it fills the device.
 _CPU_BUCKET, _BUCKET = 2**15, 2**23
+_GROUP=16
 _FEW_BUCKETS = 4  # are not worth a loop
 _LARGE = 2**25  # entries of a variable from which memory counts more than compile time
 
@@ -42,7 +43,7 @@ def in_buckets(f: Callable[..., Tree], *rows: jax.Array) -> Tree:
     """Return ``f(*rows)`` for a function that treats each row by itself."""
     if not needs_buckets(rows[0]):
         return f(*rows)
-    return _by_platform(functools.partial(_in_turn, f), *rows)
+    return _by_platform(functools.partial(_in_turn, f), functools.partial(_unrolled, f), *rows)
 
 
 def overwritten(f: Callable, width: int, vector: jax.Array) -> jax.Array:
@@ -54,12 +55,43 @@ def overwritten(f: Callable, width: int, vector: jax.Array) -> jax.Array:
         vector.size < 2**32,  # offsets have 32 bits
         f"A message must have fewer than 2^32 entries, got {vector.size}.",
     )
-    return _by_platform(functools.partial(_in_place, f, width), vector)
+
+    def unrolled(vector: jax.Array) -> jax.Array:
+        rows = jnp.pad(vector, (0, -vector.size % width)).reshape(-1, width)
+        return _unrolled(f, rows, jnp.arange(len(rows))).ravel()[: vector.size]
+
+    return _by_platform(functools.partial(_in_place, f, width), unrolled, vector)
 
 
-def _by_platform(loop: Callable, *arrays: jax.Array) -> Tree:
+def _by_platform(loop: Callable, gpu: Callable, *arrays: jax.Array) -> Tree:
     cpu, other = (functools.partial(loop, n) for n in (_CPU_BUCKET, _BUCKET))
-    return jax.lax.platform_dependent(*arrays, cpu=cpu, default=other)
+    return jax.lax.platform_dependent(*arrays, cpu=cpu, cuda=gpu, default=other)
+
+
+def _unrolled(f: Callable, *rows: jax.Array) -> Tree:
+    """Apply f to a few buckets; a loop would copy each of them in and out."""
+    if not is_large(rows[0]):
+        return f(*rows)
+    f, count = jax.jit(f, inline=True), min(len(rows[0]), int(__import__('os').environ.get("K",2)))
+    results = map(f, *(jnp.array_split(a, count) for a in rows))
+    return jax.tree.map(lambda *parts: jnp.concatenate(parts), *results)
+
+
+def in_groups(join: Callable[[Tree], jax.Array], tree: Tree) -> jax.Array:
+    """Return ``join(tree)``, the vector of all leaves; a GPU first joins a few at a time.
+
+    A kernel has a limited number of operands. Within that limit, it computes the leaves
+    as it joins them, and the next kernel reads the groups in place of the vector.
+    """
+    if not is_large(tree) or len(jax.tree.leaves(tree)) <= _GROUP:
+        return join(tree)
+
+    def grouped(tree: Tree) -> jax.Array:
+        leaves = jax.tree.leaves(tree)
+        groups = [join(leaves[i : i + _GROUP]) for i in range(0, len(leaves), _GROUP)]
+        return join(jax.lax.optimization_barrier(groups))
+
+    return jax.lax.platform_dependent(tree, cuda=grouped, default=join)
 
 
 # Both loops read a bucket one turn ahead: fused with that, f would not be vectorized.
@@ -124,19 +156,42 @@ def settled(variable: Tree, values: Tree) -> Tree:
     """
     if not is_large(variable):
         return values
+    return _traced(_barrier, values)
+
+
+def _traced(f, values):
     leaves, structure = jax.tree.flatten(values)
     traced = {
         i: leaf
         for i, leaf in enumerate(leaves)
         if isinstance(leaf, Tracer) and jnp.issubdtype(leaf.dtype, jnp.number)
     }
-    traced = traced and _barrier(traced)
+    traced = traced and f(traced)
     return structure.unflatten(traced.get(i, leaf) for i, leaf in enumerate(leaves))
+
+
+def staged(variable: Tree, values: Tree) -> Tree:
+    """Return `settled` values, except on a GPU, which computes them in their readers."""
+    if not is_large(variable):
+        return values
+    return _traced(lambda a: jax.lax.platform_dependent(a, cuda=dict, default=_barrier), values)
+
+
+def branchless(f: Callable[..., Tree], *args: Tree) -> Tree:
+    """Return ``f(*args)``; a GPU computes both sides of its branches, and selects.
+
+    A branch would wait for the host, and copy its operands.
+    """
+
+    def selecting(*args: Tree) -> Tree:
+        return _trees.first(jax.vmap(f)(*_trees.as_row(args)))
+
+    return jax.lax.platform_dependent(*args, cuda=selecting, default=f)
 
 
 def unfused(f: Callable[[Tree], Tree], v: Tree, key: jax.Array | None = None) -> Tree:
     """Return `_trees.apart`, whose branch would copy a large result."""
-    return settled(v, f(v)) if is_large(v) else _trees.apart(f, v, key)
+    return staged(v, in_groups(f, v)) if is_large(v) else _trees.apart(f, v, key)
 
 
 @jax.custom_jvp

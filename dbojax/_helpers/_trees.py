@@ -151,13 +151,26 @@ def finite(tree: Tree) -> jax.Array:
     if [leaf.dtype for leaf in floats] == [jnp.float32]:  # e.g. a joined variable
         # Zero or NaN: a CPU adds floats four times as fast as flags.
         return jnp.isfinite(jnp.sum(floats[0] - floats[0]))
-    return _all([jnp.isfinite(leaf).all() for leaf in floats])
+    return _all([jnp.isfinite(leaf) for leaf in floats])
 
 
-def _all(flags: list[jax.Array]) -> jax.Array:
-    """Combine the flags of leaves; a CPU would compile that into each of its uses."""
-    result = jnp.array(flags, bool).all()
-    return opaque([result, ~result])[0] if len(flags) > 16 else result
+def _all(masks: list[jax.Array]) -> jax.Array:
+    """Return whether all entries of all masks are true."""
+
+    def by_leaf(masks: list[jax.Array]) -> jax.Array:
+        return jnp.array([mask.all() for mask in masks], bool).all()
+
+    def by_shape(masks: list[jax.Array]) -> jax.Array:  # a kernel for each reduction
+        groups: dict[Any, jax.Array] = {}
+        for mask in masks:
+            kind = jax.typeof(mask)
+            groups[kind] = groups[kind] & mask if kind in groups else mask
+        return by_leaf(list(groups.values()))
+
+    if len(masks) <= 16:
+        return by_leaf(masks)
+    result = jax.lax.platform_dependent(masks, cuda=by_shape, default=by_leaf)
+    return opaque([result, ~result])[0]  # a CPU would compile it into each of its uses
 
 
 def nan_unless_finite(tree: Tree) -> Tree:
@@ -170,7 +183,7 @@ def stays_finite(before: Tree, after: Tree) -> jax.Array:
     """Return whether ``after`` is finite, but for the infinities of ``before``."""
     pairs = zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
     kept = [
-        (jnp.isfinite(new) | (new == old)).all()
+        jnp.isfinite(new) | (new == old)
         for old, new in pairs
         if jnp.issubdtype(new.dtype, jnp.inexact)
     ]

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from dbojax import _joined, nodes
-from dbojax._helpers import _check, _printing, _trees
+from dbojax._helpers import _check, _memory, _printing, _trees
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import Stages, finish, staged, stages
 from dbojax._helpers._traits import declare
@@ -288,7 +288,7 @@ class Server(NamedTuple):
         divisor = 1.0 if per_sender else share
         mean, server = settled(mean, (mean, state.server))
         estimate, server = _codec.decode(up, mean, server, divisor)
-        estimate, server = settled(mean, (estimate, server))
+        estimate, server = _memory.staged(mean, (estimate, server))
         state = ServerState(workers, server, state.down)
         return Received(optax.tree.cast_like(estimate, form), state, share)
 
@@ -308,7 +308,7 @@ class Server(NamedTuple):
             down = down._replace(
                 compressor=on_shards(down.compressor, _trees.as_row(v))
             )
-            v, before = settled(v, (v, state.down))
+            v, before = _memory.staged(v, (v, state.down))
             state = state._replace(down=before)
             if direct.is_direct(down.compressor):
                 sent, memory = _codec.simulate(down, key, v, state.down)
@@ -392,13 +392,13 @@ def _average(link, message, like, per_sender, some, gathers=False):
     def add(total, message, n):
         sent, senders, share = total
         present: Any = True
+        payload = message
         if not vectors:
-            message = link.compressor.decompress(message, like)
+            message = link.compressor.decompress(payload, like)
         if some:
             zeros = jax.tree.map(jnp.zeros_like, sent)
-            present = _trees.finite(
-                vectors.numbers(message, zeros) if vectors else message
-            )
+            numbers = vectors.numbers(payload, zeros) if vectors else message
+            present = _codec.counts(link, payload, numbers)
             share += present / n
 
         def part(c):

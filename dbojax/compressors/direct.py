@@ -135,6 +135,7 @@ def in_units(compressor: Compressor, units: Tree | None) -> Compressor:
         )
 
     made = Compressor(compress, decompress, compressor.delta, compressor.omega)
+    declare(compress, decompress, has_scales=has_scales(compressor))
     pass_feedback(compressor, made, lambda own: in_units(own, units))
     return wrapping(compressor, derived(compressor, made, direct), chunked)
 
@@ -169,6 +170,11 @@ def derived(inner: Compressor, made: Compressor, direct: Roundtrip) -> Compresso
     """Give a wrapper a roundtrip and joined variables, as far as ``inner`` has them."""
     made = with_roundtrip(made, direct) if is_direct(inner) else made
     return _joined.marked(made, inner)
+
+
+def has_scales(compressor: Compressor) -> bool:
+    """Return whether a payload has floats, which are finite if its decoded value is."""
+    return all(declared(function).has_scales for function in compressor[:2])
 
 
 def divided(v: Tree, units: Tree | None) -> Tree:
