@@ -2,7 +2,8 @@
 
 XLA compiles ahead of time for devices that are not there. For each program, this prints
 the memory of one device, the bytes that it sends beside those that dbojax reports, the
-time that the compiler predicts (TPU only), and the time of the compilation.
+kernels that it launches and the bytes that they move (GPU only), the time that the
+compiler predicts (TPU only), and the time of the compilation.
 
 "Further memory" is that of results and temporary arrays. ``--limits`` fails if an
 exchange adds more to it than one state and the messages; a TPU can need more if one
@@ -15,6 +16,11 @@ of unknown length, such as the search of ``top_k``, as one round.
 
     python3 -m venv /tmp/gpu && /tmp/gpu/bin/pip install "jax[cuda13]" -e .  # 4.4 GB
     /tmp/gpu/bin/python -m benchmarks.performance.accelerators h100:8 h100:64
+
+With ``--gpt2``, the parameters have the shapes of GPT-2, and only Adam and CD-Adam+ are
+compiled unless ``--only`` names others. ``--worst 10`` shows where the bytes go:
+
+    /tmp/gpu/bin/python -m benchmarks.performance.accelerators h100:4 --gpt2 --worst 10
 
 On a machine with GPUs or TPUs, the target ``here`` also runs and times the programs:
 
@@ -56,10 +62,10 @@ os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 import jax
 
 import dbojax as dbo
-from benchmarks.common.report import table
-from benchmarks.performance import accelerator_bench
+from benchmarks.common.report import TIMINGS, header, insert, table
+from benchmarks.performance import accelerator_bench, accelerator_kernels
 from benchmarks.performance import accelerator_targets as targets
-from benchmarks.performance.accelerator_cases import PROGRAMS, Program, shapes
+from benchmarks.performance.accelerator_cases import PROGRAMS, Program, gpt2, shapes
 from dbojax._tracing import collectives as wire
 
 SIZE = 84e6  # parameters
@@ -87,6 +93,8 @@ class Row(NamedTuple):
     compilation: float  # seconds
     predicted: float | None  # seconds
     measured: float | None  # seconds
+    kernels: int | None  # launches
+    moved: float | None  # bytes that the kernels read and write
 
 
 def measure(program: Program, target: str, n: int) -> tuple[Row, str]:
@@ -94,13 +102,15 @@ def measure(program: Program, target: str, n: int) -> tuple[Row, str]:
     done, memory, compilation = targets.compiled(program, target)
     text, arguments = done.as_text(), done.memory_analysis().argument_size_in_bytes
     sent = sum(wire.wire(done).values()) / n
-    allowed = predicted = None
+    allowed = predicted = kernels = moved = None
     if program.alone:
         alone, without, _ = targets.compiled(program.alone, target)
         without -= alone.memory_analysis().argument_size_in_bytes
         allowed = without + arguments + sent
     if targets.platform(target) == "tpu":
         predicted = sum(targets.instructions(text).values())
+    if targets.platform(target) == "cuda":
+        kernels, moved = accelerator_kernels.totals(text)
     row = Row(
         arguments=arguments,
         further=memory - arguments,
@@ -111,6 +121,8 @@ def measure(program: Program, target: str, n: int) -> tuple[Row, str]:
         compilation=compilation,
         predicted=predicted,
         measured=targets.timed(program, done) if target == targets.HERE else None,
+        kernels=kernels,
+        moved=moved,
     )
     return row, text
 
@@ -142,8 +154,10 @@ def cells(name: str, row: Row) -> dict[str, str]:
         return "" if value is None else f"{value / unit:.{digits}f}"
 
     times = {"predicted, ms": row.predicted, "measured, ms": row.measured}
+    work = {"kernels": shown(row.kernels, 1, 0), "moved, GB": shown(row.moved, 1e9)}
     return {
         "program": name,
+        **(work if row.kernels is not None else {}),
         "arguments, GB": shown(row.arguments, 1e9, 2),
         "further memory, GB": shown(row.further, 1e9, 2),
         "allowed, GB": shown(row.allowed, 1e9, 2),
@@ -185,7 +199,8 @@ def chosen(options: argparse.Namespace) -> dict[str, Callable]:
     if options.own:
         return {options.own.stem: own(options.own)}
     programs = accelerator_bench.programs() if options.bench else PROGRAMS
-    names = [name for name in programs if options.only in name]
+    only = options.only or "one update" * options.gpt2
+    names = [name for name in programs if only in name]
     if options.check and not options.bench:
         names = [name for name in names if name.startswith(SMALL)]
     return {name: programs[name] for name in names}
@@ -198,14 +213,19 @@ def main():
     parser.add_argument("--only", default="", help="programs whose names contain this")
     parser.add_argument("--own", type=Path, help="file with a function `program(mesh)`")
     parser.add_argument("--text", type=Path, help="folder for the compiled programs")
-    parser.add_argument("--worst", type=int, default=0, help="slowest instructions")
+    parser.add_argument("--worst", type=int, default=0, help="costliest instructions")
     parser.add_argument("--limits", action="store_true", help="of memory and time")
     parser.add_argument("--check", action="store_true", help="small programs")
     parser.add_argument("--bench", action="store_true", help="steps of `dbojax bench`")
+    parser.add_argument("--gpt2", action="store_true", help="its shapes, not `--size`")
+    parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
+    plain = not (options.own or options.only or options.bench or options.check)
+    if options.save and not (plain and options.gpt2 and options.targets == ["h100:4"]):
+        parser.error("the page has the table of `h100:4 --gpt2`")
     if options.check:
         options.size = 2.6e5
-    whole = options.size == SIZE and not (options.own or options.only or options.bench)
+    whole = plain and options.size == SIZE and not options.gpt2
     if options.limits and (not whole or targets.HERE in options.targets):
         parser.error("the limits are for all programs at the default size, not `here`")
     if targets.HERE not in options.targets:
@@ -217,7 +237,7 @@ def main():
     programs = chosen(options)
     if not programs:
         parser.error(f"no program has {options.only!r} in its name")
-    params, wrong = shapes(int(options.size)), []
+    params, wrong = gpt2() if options.gpt2 else shapes(int(options.size)), []
     for target in options.targets:
         found, rows = targets.devices(target), {}
         mesh = dbo.mesh(len(found), devices=found)
@@ -227,22 +247,42 @@ def main():
             rows[name], text = measure(programs[name](mesh, params), target, len(found))
             line = cells(name, rows[name]).values()
             print(target, *line, sep=" | ", file=sys.stderr, flush=True)
-            report(text, f"{target} {name}", options)
+            report(text, target, name, options)
         lines = table([cells(*each) for each in rows.items()])
         print("", *lines, sep="\n", flush=True)
+        if options.save:
+            save(rows)
         wrong += [f"{target}, {fault}" for fault in faults(rows, options.limits)]
     if wrong:
         raise SystemExit("\n".join(wrong))
 
 
-def report(text: str, name: str, options):
-    """Write the text of a program to a file, and print its slowest instructions."""
+def save(rows: dict[str, Row]) -> None:
+    """Write the work of each update to the page of timings."""
+    kept = "kernels", "moved, GB", "further memory, GB", "sent, MB"
+    lines = [
+        {"update": name.removeprefix("one update, ")}
+        | {title: cells(name, row)[title] for title in kept}
+        for name, row in rows.items()
+    ]
+    note = f"With `h100:4 --gpt2`. {header()}."
+    insert(TIMINGS, "Timings", [*table(lines), "", note], "gpu")
+
+
+def report(text: str, target: str, name: str, options: argparse.Namespace) -> None:
+    """Write the text of a program to a file, and print its costliest instructions."""
     if options.text:
         options.text.mkdir(parents=True, exist_ok=True)
-        (options.text / (re.sub(r"\W+", "_", name) + ".txt")).write_text(text)
-    times = targets.instructions(text)
-    for slow in sorted(times, key=times.get, reverse=True)[: options.worst]:
-        print(f"    {1e3 * times[slow]:8.2f} ms  {slow[-100:]}", file=sys.stderr)
+        file = re.sub(r"\W+", "_", f"{target} {name}") + ".txt"
+        (options.text / file).write_text(text)
+    if not options.worst:
+        return
+    if targets.platform(target) == "cuda":
+        costs, factor, unit = accelerator_kernels.by_origin(text), 1e-9, "GB"
+    else:
+        costs, factor, unit = targets.instructions(text), 1e3, "ms"
+    for most in sorted(costs, key=costs.get, reverse=True)[: options.worst]:
+        print(f"    {factor * costs[most]:8.2f} {unit}  {most[-100:]}", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,8 @@
-"""Buckets and barriers, which bound the temporary memory of a step."""
+"""Buckets and barriers, which bound a step's temporary memory and its passes over it.
+
+A GPU fuses most operations on single entries with their readers, but not across a loop,
+a branch or a barrier. So it gets as few of these as its memory allows.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +17,11 @@ from jax.core import Tracer
 from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 
-# Entries of a bucket. On a CPU it fits into the cache; elsewhere it fills the device.
+# Entries of a bucket. On a CPU it fits into the cache; it fills a TPU.
 _CPU_BUCKET, _BUCKET = 2**15, 2**23
-_GROUP=16
 _FEW_BUCKETS = 4  # are not worth a loop
 _LARGE = 2**25  # entries of a variable from which memory counts more than compile time
+_GROUP = 16  # leaves, with a few operands each; a kernel of a GPU has at most 96
 
 
 def is_large(tree: Tree) -> bool:
@@ -43,24 +47,26 @@ def in_buckets(f: Callable[..., Tree], *rows: jax.Array) -> Tree:
     """Return ``f(*rows)`` for a function that treats each row by itself."""
     if not needs_buckets(rows[0]):
         return f(*rows)
-    return _by_platform(functools.partial(_in_turn, f), functools.partial(_unrolled, f), *rows)
+    loop, halves = functools.partial(_in_turn, f), functools.partial(_in_halves, f)
+    return _by_platform(loop, halves, *rows)
 
 
 def overwritten(f: Callable, width: int, vector: jax.Array) -> jax.Array:
     """Return a vector whose rows are ``f(rows, their numbers)``, in its own memory.
 
-    Zeros fill the last row. As in `in_buckets`, f treats each row by itself.
+    Zeros fill the last row. As in `in_buckets`, f treats each row by itself. A GPU
+    takes new memory instead, so that it need not copy the buckets.
     """
     _check.that(
         vector.size < 2**32,  # offsets have 32 bits
         f"A message must have fewer than 2^32 entries, got {vector.size}.",
     )
 
-    def unrolled(vector: jax.Array) -> jax.Array:
+    def halves(vector: jax.Array) -> jax.Array:
         rows = jnp.pad(vector, (0, -vector.size % width)).reshape(-1, width)
-        return _unrolled(f, rows, jnp.arange(len(rows))).ravel()[: vector.size]
+        return _in_halves(f, rows, jnp.arange(len(rows))).ravel()[: vector.size]
 
-    return _by_platform(functools.partial(_in_place, f, width), unrolled, vector)
+    return _by_platform(functools.partial(_in_place, f, width), halves, vector)
 
 
 def _by_platform(loop: Callable, gpu: Callable, *arrays: jax.Array) -> Tree:
@@ -68,30 +74,12 @@ def _by_platform(loop: Callable, gpu: Callable, *arrays: jax.Array) -> Tree:
     return jax.lax.platform_dependent(*arrays, cpu=cpu, cuda=gpu, default=other)
 
 
-def _unrolled(f: Callable, *rows: jax.Array) -> Tree:
-    """Apply f to a few buckets; a loop would copy each of them in and out."""
+def _in_halves(f: Callable, *rows: jax.Array) -> Tree:
+    """Apply f to two buckets; a loop would copy each of them in and out."""
     if not is_large(rows[0]):
         return f(*rows)
-    f, count = jax.jit(f, inline=True), min(len(rows[0]), int(__import__('os').environ.get("K",2)))
-    results = map(f, *(jnp.array_split(a, count) for a in rows))
-    return jax.tree.map(lambda *parts: jnp.concatenate(parts), *results)
-
-
-def in_groups(join: Callable[[Tree], jax.Array], tree: Tree) -> jax.Array:
-    """Return ``join(tree)``, the vector of all leaves; a GPU first joins a few at a time.
-
-    A kernel has a limited number of operands. Within that limit, it computes the leaves
-    as it joins them, and the next kernel reads the groups in place of the vector.
-    """
-    if not is_large(tree) or len(jax.tree.leaves(tree)) <= _GROUP:
-        return join(tree)
-
-    def grouped(tree: Tree) -> jax.Array:
-        leaves = jax.tree.leaves(tree)
-        groups = [join(leaves[i : i + _GROUP]) for i in range(0, len(leaves), _GROUP)]
-        return join(jax.lax.optimization_barrier(groups))
-
-    return jax.lax.platform_dependent(tree, cuda=grouped, default=join)
+    results = map(jax.jit(f, inline=True), *(jnp.array_split(a, 2) for a in rows))
+    return jax.tree.map(lambda *halves: jnp.concatenate(halves), *results)
 
 
 # Both loops read a bucket one turn ahead: fused with that, f would not be vectorized.
@@ -146,63 +134,79 @@ def _in_place(f: Callable, width: int, entries: int, vector: jax.Array) -> jax.A
     )
 
 
-def settled(variable: Tree, values: Tree) -> Tree:
+def settled(variable: Tree, values: Tree, fusible: bool = False) -> Tree:
     """Return ``values``, all of which are computed before any is read again.
 
     XLA may overwrite an array only if its other readers are known to come first.
     Otherwise it keeps a copy, on a CPU for most of the step. So pass the results of a
     stage together with the arrays that it has read and that the next one overwrites.
     Nothing happens unless ``variable``, that of one node, `is_large`.
+
+    A GPU has no barrier for ``fusible`` values: it computes them inside their readers,
+    and so need not write them at all.
     """
     if not is_large(variable):
         return values
-    return _traced(_barrier, values)
-
-
-def _traced(f, values):
     leaves, structure = jax.tree.flatten(values)
     traced = {
         i: leaf
         for i, leaf in enumerate(leaves)
         if isinstance(leaf, Tracer) and jnp.issubdtype(leaf.dtype, jnp.number)
     }
-    traced = traced and f(traced)
+    traced = traced and _barrier(fusible, traced)
     return structure.unflatten(traced.get(i, leaf) for i, leaf in enumerate(leaves))
 
 
-def staged(variable: Tree, values: Tree) -> Tree:
-    """Return `settled` values, except on a GPU, which computes them in their readers."""
-    if not is_large(variable):
-        return values
-    return _traced(lambda a: jax.lax.platform_dependent(a, cuda=dict, default=_barrier), values)
+def unfused(
+    join: Callable[[Tree], jax.Array], v: Tree, key: jax.Array | None = None
+) -> jax.Array:
+    """Return `_trees.apart` of a join, whose branch would copy a large result."""
+    if not is_large(v):
+        return _trees.apart(join, v, key)
+    return settled(v, in_groups(join, v), fusible=True)
+
+
+def in_groups(join: Callable[[Tree], jax.Array], v: Tree) -> jax.Array:
+    """Return ``join(v)``, the vector of all leaves; a GPU joins a few at a time.
+
+    It can then compute the leaves while it joins them. With too many operands for one
+    kernel, it would write the leaves, and copy them twice.
+    """
+
+    def grouped(v: Tree) -> jax.Array:
+        leaves = jax.tree.leaves(v)
+        groups = [join(leaves[i : i + _GROUP]) for i in range(0, len(leaves), _GROUP)]
+        return join(jax.lax.optimization_barrier(groups))
+
+    if not is_large(v) or len(jax.tree.leaves(v)) <= _GROUP:
+        return join(v)
+    return jax.lax.platform_dependent(v, cuda=grouped, default=join)
 
 
 def branchless(f: Callable[..., Tree], *args: Tree) -> Tree:
-    """Return ``f(*args)``; a GPU computes both sides of its branches, and selects.
+    """Return ``f(*args)``; a GPU computes both sides of each branch, and selects.
 
-    A branch would wait for the host, and copy its operands.
+    A branch would wait for the host, and write its operands and results.
     """
 
     def selecting(*args: Tree) -> Tree:
         return _trees.first(jax.vmap(f)(*_trees.as_row(args)))
 
+    if not _trees.is_traced(args):  # the choice would be compiled in each call
+        return f(*args)
     return jax.lax.platform_dependent(*args, cuda=selecting, default=f)
 
 
-def unfused(f: Callable[[Tree], Tree], v: Tree, key: jax.Array | None = None) -> Tree:
-    """Return `_trees.apart`, whose branch would copy a large result."""
-    return staged(v, in_groups(f, v)) if is_large(v) else _trees.apart(f, v, key)
-
-
-@jax.custom_jvp
-def _barrier(arrays: Tree) -> Tree:
+@functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
+def _barrier(fusible: bool, arrays: Tree) -> Tree:
     def idle_loop(arrays: Tree) -> Tree:  # the compiler for CPUs removes barriers
         rounds, _ = _trees.opaque([0, 1])
         negated = functools.partial(jax.tree.map, jax.lax.neg)
         return jax.lax.fori_loop(0, rounds, lambda _, a: negated(a), arrays)
 
     other = jax.lax.optimization_barrier
-    return jax.lax.platform_dependent(arrays, cpu=idle_loop, default=other)
+    gpu = (lambda arrays: arrays) if fusible else other
+    return jax.lax.platform_dependent(arrays, cpu=idle_loop, cuda=gpu, default=other)
 
 
-_barrier.defjvp(lambda primals, tangents: (_barrier(*primals), *tangents))
+_barrier.defjvp(lambda fusible, given, tangents: (_barrier(fusible, *given), *tangents))

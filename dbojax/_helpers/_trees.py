@@ -160,16 +160,21 @@ def _all(masks: list[jax.Array]) -> jax.Array:
     def by_leaf(masks: list[jax.Array]) -> jax.Array:
         return jnp.array([mask.all() for mask in masks], bool).all()
 
-    def by_shape(masks: list[jax.Array]) -> jax.Array:  # a kernel for each reduction
+    def by_shape(masks: list[jax.Array]) -> jax.Array:  # a reduction takes two kernels
         groups: dict[Any, jax.Array] = {}
-        for mask in masks:
+        for i, mask in enumerate(masks):
             kind = jax.typeof(mask)
-            groups[kind] = groups[kind] & mask if kind in groups else mask
+            # A second axis of the mesh may shard each leaf in its own way.
+            group = i if len(kind.sharding.mesh.axis_names) > 1 else kind
+            groups[group] = groups[group] & mask if group in groups else mask
         return by_leaf(list(groups.values()))
 
     if len(masks) <= 16:
         return by_leaf(masks)
-    result = jax.lax.platform_dependent(masks, cuda=by_shape, default=by_leaf)
+    if is_traced(masks):
+        result = jax.lax.platform_dependent(masks, cuda=by_shape, default=by_leaf)
+    else:
+        result = by_leaf(masks)
     return opaque([result, ~result])[0]  # a CPU would compile it into each of its uses
 
 

@@ -51,6 +51,9 @@ def gradient_tracking(
     over compressed gossip. So the nodes converge to the optimum of their mean
     objective. That fails over a server that compresses, which needs :func:`allreduce`.
 
+    Keep V in float32, and cast it to bfloat16 only inside the loss. T has the dtype of
+    V, and its mean keeps every rounding error, which biases the solution.
+
     Args:
         channel: sends V.
         optimizer: local step along T.

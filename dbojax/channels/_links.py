@@ -12,7 +12,7 @@ import numpy as np
 import optax
 
 from dbojax import _joined, nodes
-from dbojax._helpers import _check, _memory, _printing, _trees
+from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import Stages, finish, staged, stages
 from dbojax._helpers._traits import declare
@@ -288,7 +288,7 @@ class Server(NamedTuple):
         divisor = 1.0 if per_sender else share
         mean, server = settled(mean, (mean, state.server))
         estimate, server = _codec.decode(up, mean, server, divisor)
-        estimate, server = _memory.staged(mean, (estimate, server))
+        estimate, server = settled(mean, (estimate, server), fusible=True)
         state = ServerState(workers, server, state.down)
         return Received(optax.tree.cast_like(estimate, form), state, share)
 
@@ -308,7 +308,7 @@ class Server(NamedTuple):
             down = down._replace(
                 compressor=on_shards(down.compressor, _trees.as_row(v))
             )
-            v, before = _memory.staged(v, (v, state.down))
+            v, before = settled(v, (v, state.down), fusible=True)
             state = state._replace(down=before)
             if direct.is_direct(down.compressor):
                 sent, memory = _codec.simulate(down, key, v, state.down)

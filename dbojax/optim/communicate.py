@@ -169,7 +169,18 @@ def communicate(
         return _trees.first(received) if shared else received, memory
 
     rule = functools.partial(pairings.of_updates, channel)
-    return sending(channel._replace(init=checked(channel.init, rule)), send, place)
+    channel = channel._replace(init=checked(channel.init, rule))
+    tx = for_users(sending(channel, send, place), place, shared)
+    return with_sides(tx, functools.partial(channel_sides, channel, place))
+
+
+def for_users(
+    tx: optax.GradientTransformation, place: Place, shared: bool = True
+) -> optax.GradientTransformationExtraArgs:
+    """Let a transform take what those of optax take: NNX states and explicit meshes."""
+    given: Any = place.get("place") or place  # `optax.inject_hyperparams` nests it
+    name, mesh = given.get("axis_name", "nodes"), given.get("mesh")
+    return as_in_optax(for_nnx(tx.init, tx.update), name, mesh, stacked=not shared)
 
 
 def sending(
@@ -179,6 +190,8 @@ def sending(
     joins_all: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     """Return a transform with the state and the keywords of :func:`communicate`.
+
+    It is a part of other transforms, of which the outermost needs :func:`for_users`.
 
     Args:
         channel: gives the initial state and the traffic.
@@ -211,11 +224,10 @@ def sending(
         return state_like(_CommunicateState, channel=memory)
 
     _joined.marked((start, step), channel)
-    tx = _stacked(start, step, like, channel.kind == "server", joins_all, **place)
-    return with_sides(tx, functools.partial(_sides, channel, place))
+    return _stacked(start, step, like, channel.kind == "server", joins_all, **place)
 
 
-def _sides(channel: Channel, place: Place) -> Sides:
+def channel_sides(channel: Channel, place: Place) -> Sides:
     """Return the sides of :func:`communicate`: a worker sends its gradient."""
 
     def key(params, t):  # what `step` draws after t earlier steps
@@ -275,18 +287,11 @@ def over_workers(
         rows, present = leave_out(rows, finite, mask, shared)
         return step(rows, state, present, **extra)
 
-    return _stacked(
-        start,
-        _joined.marked(of_present, step),
-        like,
-        shared,
-        joins_all=True,
-        nodes=nodes,
-        mesh=mesh,
-        seed=seed,
-        axis_name=axis_name,
-        place=place,
-    )
+    if place is None:
+        place = Place(nodes=nodes, mesh=mesh, seed=seed, axis_name=axis_name)
+    own = _joined.marked(of_present, step)
+    tx = _stacked(start, own, like, shared, joins_all=True, **place)
+    return for_users(tx, place, shared)
 
 
 def _stacked(
@@ -301,7 +306,7 @@ def _stacked(
     axis_name: str | None = "nodes",
     place: Place | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Return `over_workers` for a ``step(rows, state, finite, mask, **extra)``.
+    """Return a bare transform for a ``step(rows, state, finite, mask, **extra)``.
 
     Without ``joins_all``, it gets a large model and its state as trees.
     """
@@ -356,7 +361,7 @@ def _stacked(
             out = _trees.first(out) if apart and not shared else out
             return _joined.split((out, state))
 
-    return as_in_optax(for_nnx(init, update), axis_name, mesh, stacked=not shared)
+    return optax.GradientTransformationExtraArgs(init, update)
 
 
 def _is_finite(update: Tree) -> jax.Array:

@@ -13,6 +13,7 @@ import pytest
 import dbojax as dbo
 from benchmarks.common import tasks
 from dbojax.algorithms._plus import measurements
+from dbojax.compressors._balanced import balanced
 from dbojax.hypergradients import directions
 from tests.reference import federated, pages, plus
 
@@ -115,8 +116,8 @@ def test_ef_soba_plus():
 def listing(page):
     """Run the plain JAX of a page, and return its names."""
     text = (PAGES / f"{page}.md").read_text("utf-8")
-    (code,) = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    exec(code, names := {})
+    fences = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    exec("".join(fences), names := {})
     return names
 
 
@@ -189,4 +190,22 @@ def test_the_listing_of_cd_adam():
     for t, noise in enumerate(np.random.default_rng(0).normal(size=(30, N, len(X)))):
         move, ours = update(0.7**t * noise, ours, x)
         x, theirs = x + move, step(theirs, 0.7**t * noise)
+        np.testing.assert_allclose(x, theirs[0], rtol=0, atol=1e-12)
+
+
+def test_the_listing_of_cd_adam_plus():
+    def decoded(c):
+        return lambda key, v: c.decompress(c.compress(key, v), v)
+
+    up = decoded(balanced(dbo.compressors.blockwise(4, 128, unbiased=True)))
+    down = decoded(dbo.compressors.blockwise(2, unbiased=True))
+    adamw = optax.adamw(0.1, weight_decay=0.5)  # which reads x + e
+    init, step = listing("cd_adam")["cd_adam_plus"](N, adamw, up, down)
+    tx = dbo.optim.cd_adam_plus(adamw, nodes=N, axis_name=None)
+    rng = np.random.default_rng(0)
+    x, targets = rng.normal(size=300), rng.normal(size=(N, 300))
+    ours, theirs, update, step = tx.init(x), init(x), jax.jit(tx.update), jax.jit(step)
+    for key in keys(30):
+        move, ours = update(x[None] - targets, ours, x, key=key)
+        x, theirs = x + move, step(key, theirs, theirs[0][None] - targets)
         np.testing.assert_allclose(x, theirs[0], rtol=0, atol=1e-12)
