@@ -183,18 +183,20 @@ def in_groups(join: Callable[[Tree], jax.Array], v: Tree) -> jax.Array:
     return jax.lax.platform_dependent(v, cuda=grouped, default=join)
 
 
-def branchless(f: Callable[..., Tree], *args: Tree) -> Tree:
-    """Return ``f(*args)``; a GPU computes both sides of each branch, and selects.
+def if_finite(guard: Callable, steps: Tree, state: Tree) -> tuple[Tree, Tree]:
+    """Return ``guard(steps, state)``, an ``optax.apply_if_finite`` of the identity.
 
-    A branch would wait for the host, and write its operands and results.
+    A GPU shows the guard one number, and follows its verdict. The steps would have to
+    be written for its branch, and copied in it.
     """
 
-    def selecting(*args: Tree) -> Tree:
-        return _trees.first(jax.vmap(f)(*_trees.as_row(args)))
+    def by_one_number(steps: Tree, state: Tree) -> tuple[Tree, Tree]:
+        passed, state = guard(jnp.where(_trees.finite(steps), 1.0, jnp.nan), state)
+        return jax.tree.map(lambda a: jnp.where(passed == 0, 0, a), steps), state
 
-    if not _trees.is_traced(args):  # the choice would be compiled in each call
-        return f(*args)
-    return jax.lax.platform_dependent(*args, cuda=selecting, default=f)
+    if not _trees.is_traced(steps):  # the choice would be compiled in each call
+        return guard(steps, state)
+    return jax.lax.platform_dependent(steps, state, cuda=by_one_number, default=guard)
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))

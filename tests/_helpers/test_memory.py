@@ -10,7 +10,7 @@ import pytest
 import dbojax as dbo
 from dbojax._helpers import _memory, _trees
 from dbojax.compressors import _blockwise, _sharded
-from dbojax.compressors._balanced import balanced
+from dbojax.compressors._balanced import _leaf_of, balanced
 
 K = dbo.compressors
 SHAPES = [(17,), (4, 40, 21), (), (0, 3), (33, 50), (9, 2)]
@@ -107,6 +107,56 @@ def test_workers_that_stay_trees_take_the_steps_of_joined_ones(count_as_large):
     assert workers[4].any((1, 2)).tolist() == [False, False, False, True]
 
 
+MANY = [*SHAPES, *6 * [(5,), (17, 16)]]  # more than a GPU joins or checks one by one
+
+
+@pytest.mark.parametrize("count", [1, 2, 5, 256, 257])
+def test_entries_find_their_leaves(count):
+    sizes = np.random.default_rng(0).integers(4, size=count)  # some leaves are empty
+    starts, entries = np.int32(sizes.cumsum() - sizes), jnp.arange(sizes.sum() + 3)
+    leaf = jax.jit(lambda: jnp.arange(count)[_leaf_of(entries, starts)])()
+    np.testing.assert_array_equal(leaf, np.searchsorted(starts, entries, "right") - 1)
+
+
+def test_a_gpu_finds_a_bad_entry_in_any_leaf(code_of):
+    code_of("cuda")
+    before = [np.array(a) for a in drawn(len(MANY) + 1, shapes=MANY)]
+    after = jax.tree.map(np.copy, before)
+    for i, leaf in enumerate(after):  # row i is bad in leaf i, unless that is empty
+        leaf[i : i + 1].flat[-1:] = np.inf if i % 2 else np.nan
+    wanted = [0 in shape for shape in MANY] + [True]
+    assert jax.jit(jax.vmap(_trees.finite))(after).tolist() == wanted
+    assert jax.jit(jax.vmap(_trees.stays_finite))(before, after).tolist() == wanted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("chunks", [False, True])
+def test_a_gpu_takes_the_steps_of_a_cpu(chunks, count_as_large, code_of):
+    """Three workers are left out in the second step, and all of them in the third."""
+    mesh, params = dbo.mesh(4), drawn(shapes=MANY)
+    steps = [list(map(np.array, drawn(4, seed=t, shapes=MANY))) for t in range(4)]
+    steps[1][-1][0, 3, 2], steps[1][0][1, 5] = np.inf, np.nan
+    steps[1][4][2] = 1.7e308 * np.sign(steps[1][4][2])  # overflows only when decoded
+    steps[2][6][:, 0] = np.nan
+
+    def path():
+        count_as_large()
+        tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, mesh=mesh, chunks=chunks)
+        found, update = [((), tx.init(params))], jax.jit(tx.update)
+        for gradients in steps:
+            found.append(update(dbo.place(gradients, mesh, 4), found[-1][1], params))
+        return jax.device_get(found[1:])
+
+    wanted = path()
+    code_of("cuda")
+    found = path()
+    chex.assert_tree_all_finite(found)
+    chex.assert_trees_all_close(found, wanted, rtol=1e-9, atol=1e-12)
+    assert [bool(updates[0].any()) for updates, _ in found] == [True, True, False, True]
+    first, second = (optax.tree.get(state, "workers")[0] for _, state in found[:2])
+    assert (first != second).any(1).tolist() == [False, False, False, True]
+
+
 def distance(a, b):
     return optax.tree.norm(optax.tree.sub(a, b), squared=True)
 
@@ -131,7 +181,7 @@ METHODS = {
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 @pytest.mark.parametrize("name", METHODS)
 def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
-    name, key, count_as_large
+    name, key, count_as_large, code_of
 ):
     shapes = [(17,), (60, 50)]
     x, y, data = (
@@ -152,3 +202,8 @@ def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
     for method, mesh in settings:
         found = end(method, dbo.start(method, x, y, mesh, 4), dbo.place(data, mesh))
         chex.assert_trees_all_close(found, wanted, rtol=1e-7, atol=1e-9)
+    code_of("cuda")
+    count_as_large()
+    method, mesh = METHODS[name](), dbo.mesh(4)
+    found = end(method, dbo.start(method, x, y, mesh, 4), dbo.place(data, mesh))
+    chex.assert_trees_all_close(found, wanted, rtol=1e-7, atol=1e-9)

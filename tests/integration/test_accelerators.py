@@ -12,7 +12,11 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from benchmarks.performance import accelerator_lowering, accelerators
+from benchmarks.performance import (
+    accelerator_kernels,
+    accelerator_lowering,
+    accelerators,
+)
 from benchmarks.performance.accelerator_cases import PROGRAMS, Program
 from dbojax.nodes import routes
 
@@ -219,3 +223,43 @@ def test_a_rule_must_explain_the_bytes_that_are_sent():
     assert accelerators.rule(program._replace(traffic=None), 56e6, 8) == "dense sums"
     measured = program._replace(metrics=32 * 10**6)
     assert accelerators.rule(measured, 63e6, 8) == "messages to all, metrics"
+
+
+COMPILED = """
+%patch (total: f32[1000], source: f32[500], at: s32[]) -> f32[1000] {
+  %total = f32[1000]{0} parameter(0)
+  %source = f32[500]{0} parameter(1)
+  %at = s32[] parameter(2)
+  %part = f32[100]{0} slice(%source), slice={[0:100]}
+  ROOT %new = f32[1000]{0} dynamic-update-slice(%total, %part, %at)
+}
+
+%turn (carry: (f32[1000], f32[500], s32[])) -> (f32[1000], f32[500], s32[]) {
+  %carry = (f32[1000]{0}, f32[500]{0}, s32[]) parameter(0)
+  %a = f32[1000]{0} get-tuple-element(%carry), index=0
+  %b = f32[500]{0} get-tuple-element(%carry), index=1
+  %i = s32[] get-tuple-element(%carry), index=2
+  %patched.1 = f32[1000]{0} fusion(%a, %b, %i), kind=kLoop, calls=%patch
+  ROOT %next = (f32[1000]{0}, f32[500]{0}, s32[]) tuple(%patched.1, %b, %i)
+}
+
+%goes_on (state: (f32[1000], f32[500], s32[])) -> pred[] {
+  ROOT %yes = pred[] constant(true)
+}
+
+ENTRY %main (start: (f32[1000], f32[500], s32[]), m: f32[8,8]) -> f32[8,8] {
+  %start = (f32[1000]{0}, f32[500]{0}, s32[]) parameter(0)
+  %m = f32[8,8]{1,0} parameter(1)
+  %loop = (f32[1000]{0}, f32[500]{0}, s32[]) while(%start), condition=%goes_on, \
+body=%turn, backend_config={"known_trip_count":{"n":"3"}}
+  %gemm = (f32[8,8]{1,0}, s8[4096]{0}) custom-call(%m, %m)
+  ROOT %product = f32[8,8]{1,0} get-tuple-element(%gemm), index=0
+}
+"""
+
+
+def test_kernels_move_their_slices_once_in_each_turn():
+    patches, product = 3 * (400 + 400 + 4), 3 * 256
+    assert accelerator_kernels.totals(COMPILED) == (4, patches + product)
+    moved = accelerator_kernels.by_origin(COMPILED)
+    assert moved == {" patched": patches, " gemm": product}
