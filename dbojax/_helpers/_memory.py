@@ -21,6 +21,7 @@ from dbojax.base import Tree
 _CPU_BUCKET, _BUCKET = 2**15, 2**23
 _FEW_BUCKETS = 4  # are not worth a loop
 _LARGE = 2**25  # entries of a variable from which memory counts more than compile time
+_HUGE = 2**27  # entries from which a GPU takes two buckets, which compile longer
 _GROUP = 16  # leaves, with a few operands each; a kernel of a GPU has at most 96
 
 
@@ -75,8 +76,8 @@ def _by_platform(loop: Callable, gpu: Callable, *arrays: jax.Array) -> Tree:
 
 
 def _in_halves(f: Callable, *rows: jax.Array) -> Tree:
-    """Apply f to two buckets; a loop would copy each of them in and out."""
-    if not is_large(rows[0]):
+    """Apply f to one or two buckets; a loop would copy each of them in and out."""
+    if rows[0].size < _HUGE:
         return f(*rows)
     results = map(jax.jit(f, inline=True), *(jnp.array_split(a, 2) for a in rows))
     return jax.tree.map(lambda *halves: jnp.concatenate(halves), *results)

@@ -32,6 +32,7 @@ def count_as_large(monkeypatch):
     def switch():
         monkeypatch.setattr(_memory, "_CPU_BUCKET", 500)
         monkeypatch.setattr(_memory, "_LARGE", 2000)
+        monkeypatch.setattr(_memory, "_HUGE", 4000)
         forget()
 
     yield switch
