@@ -17,7 +17,7 @@ from jax.core import Tracer
 from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 
-# Entries of a bucket. On a CPU it fits into the cache; it fills a TPU.
+# Entries of a bucket. On a CPU it fits into the cache; on a TPU it fills the device.
 _CPU_BUCKET, _BUCKET = 2**15, 2**23
 _FEW_BUCKETS = 4  # are not worth a loop
 _LARGE = 2**25  # entries of a variable from which memory counts more than compile time
@@ -173,15 +173,15 @@ def in_groups(join: Callable[[Tree], jax.Array], v: Tree) -> jax.Array:
     It can then compute the leaves while it joins them. With too many operands for one
     kernel, it would write the leaves, and copy them twice.
     """
+    leaves = jax.tree.leaves(v)
 
-    def grouped(v: Tree) -> jax.Array:
-        leaves = jax.tree.leaves(v)
+    def grouped() -> jax.Array:
         groups = [join(leaves[i : i + _GROUP]) for i in range(0, len(leaves), _GROUP)]
         return join(jax.lax.optimization_barrier(groups))
 
-    if not is_large(v) or len(jax.tree.leaves(v)) <= _GROUP:
+    if len(leaves) <= _GROUP or sum(map(jnp.size, leaves)) < _LARGE:
         return join(v)
-    return jax.lax.platform_dependent(v, cuda=grouped, default=join)
+    return jax.lax.platform_dependent(cuda=grouped, default=lambda: join(v))
 
 
 def if_finite(guard: Callable, steps: Tree, state: Tree) -> tuple[Tree, Tree]:

@@ -151,13 +151,13 @@ def finite(tree: Tree) -> jax.Array:
     if [leaf.dtype for leaf in floats] == [jnp.float32]:  # e.g. a joined variable
         # Zero or NaN: a CPU adds floats four times as fast as flags.
         return jnp.isfinite(jnp.sum(floats[0] - floats[0]))
-    return _all([jnp.isfinite(leaf) for leaf in floats])
+    return _all(map(jnp.isfinite, floats), floats)
 
 
-def _all(masks: list[jax.Array]) -> jax.Array:
-    """Return whether all entries of all masks are true."""
+def _all(masks: Iterable[jax.Array], sources: list) -> jax.Array:
+    """Return whether all entries are true, given a mask for each of the sources."""
 
-    def by_leaf(masks: list[jax.Array]) -> jax.Array:
+    def by_leaf(masks: Iterable[jax.Array]) -> jax.Array:
         return jnp.array([mask.all() for mask in masks], bool).all()
 
     def by_shape(masks: list[jax.Array]) -> jax.Array:  # a reduction takes two kernels
@@ -169,10 +169,10 @@ def _all(masks: list[jax.Array]) -> jax.Array:
             groups[group] = groups[group] & mask if group in groups else mask
         return by_leaf(list(groups.values()))
 
-    if len(masks) <= 16:
+    if len(sources) <= 16:
         return by_leaf(masks)
-    if is_traced(masks):
-        result = jax.lax.platform_dependent(masks, cuda=by_shape, default=by_leaf)
+    if is_traced(sources):
+        result = jax.lax.platform_dependent([*masks], cuda=by_shape, default=by_leaf)
     else:
         result = by_leaf(masks)
     return opaque([result, ~result])[0]  # a CPU would compile it into each of its uses
@@ -187,12 +187,8 @@ def nan_unless_finite(tree: Tree) -> Tree:
 def stays_finite(before: Tree, after: Tree) -> jax.Array:
     """Return whether ``after`` is finite, but for the infinities of ``before``."""
     pairs = zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
-    kept = [
-        jnp.isfinite(new) | (new == old)
-        for old, new in pairs
-        if jnp.issubdtype(new.dtype, jnp.inexact)
-    ]
-    return _all(kept)
+    floats = [pair for pair in pairs if jnp.issubdtype(pair[1].dtype, jnp.inexact)]
+    return _all((jnp.isfinite(new) | (new == old) for old, new in floats), floats)
 
 
 def size(tree: Tree) -> int:
