@@ -67,7 +67,7 @@ class Nodes:
         self.dtypes = [jnp.result_type(*jax.tree.leaves(v)) for v in (node.x, node.y)]
         self.programs = {
             name: programs.jit(_precision.highest(_mean_of(getattr(node, name))))
-            for name in QUESTIONS
+            for name in (*QUESTIONS, "detachment")
         }
 
     def initial(self) -> Vector:
@@ -115,6 +115,11 @@ class Nodes:
             if found:
                 return f"`problem.{name}` or its gradient is not finite at node {node}."
         return ""
+
+    def is_detached(self, x: Vector, y: Vector) -> bool:
+        """Return whether a ``stop_gradient`` separates g's gradient from its values."""
+        sent = self.message(Question("values", x, y))
+        return float(self.mean("detachment", sent)) > 0
 
     def digest(self) -> str:
         """Return a digest of both objectives."""
