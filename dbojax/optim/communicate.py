@@ -169,9 +169,9 @@ def communicate(
         return _trees.first(received) if shared else received, memory
 
     rule = functools.partial(pairings.of_updates, channel)
-    channel = channel._replace(init=checked(channel.init, rule))
-    tx = for_users(sending(channel, send, place), place, shared)
-    return with_sides(tx, functools.partial(channel_sides, channel, place))
+    own = channel._replace(init=checked(channel.init, rule))
+    tx = for_users(sending(own, send, place), place, shared)
+    return with_sides(tx, functools.partial(channel_sides, own, place))
 
 
 def for_users(
