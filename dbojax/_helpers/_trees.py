@@ -151,13 +151,31 @@ def finite(tree: Tree) -> jax.Array:
     if [leaf.dtype for leaf in floats] == [jnp.float32]:  # e.g. a joined variable
         # Zero or NaN: a CPU adds floats four times as fast as flags.
         return jnp.isfinite(jnp.sum(floats[0] - floats[0]))
-    return _all([jnp.isfinite(leaf).all() for leaf in floats])
+    return _all(map(jnp.isfinite, floats), floats)
 
 
-def _all(flags: list[jax.Array]) -> jax.Array:
-    """Combine the flags of leaves; a CPU would compile that into each of its uses."""
-    result = jnp.array(flags, bool).all()
-    return opaque([result, ~result])[0] if len(flags) > 16 else result
+def _all(masks: Iterable[jax.Array], sources: list) -> jax.Array:
+    """Return whether all entries are true, given a mask for each of the sources."""
+
+    def by_leaf(masks: Iterable[jax.Array]) -> jax.Array:
+        return jnp.array([mask.all() for mask in masks], bool).all()
+
+    def by_shape(masks: list[jax.Array]) -> jax.Array:  # a reduction takes two kernels
+        groups: dict[Any, jax.Array] = {}
+        for i, mask in enumerate(masks):
+            kind = jax.typeof(mask)
+            # A second axis of the mesh may shard each leaf in its own way.
+            group = i if len(kind.sharding.mesh.axis_names) > 1 else kind
+            groups[group] = groups[group] & mask if group in groups else mask
+        return by_leaf(list(groups.values()))
+
+    if len(sources) <= 16:
+        return by_leaf(masks)
+    if is_traced(sources):
+        result = jax.lax.platform_dependent([*masks], cuda=by_shape, default=by_leaf)
+    else:
+        result = by_leaf(masks)
+    return opaque([result, ~result])[0]  # a CPU would compile it into each of its uses
 
 
 def nan_unless_finite(tree: Tree) -> Tree:
@@ -169,12 +187,8 @@ def nan_unless_finite(tree: Tree) -> Tree:
 def stays_finite(before: Tree, after: Tree) -> jax.Array:
     """Return whether ``after`` is finite, but for the infinities of ``before``."""
     pairs = zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
-    kept = [
-        (jnp.isfinite(new) | (new == old)).all()
-        for old, new in pairs
-        if jnp.issubdtype(new.dtype, jnp.inexact)
-    ]
-    return _all(kept)
+    floats = [pair for pair in pairs if jnp.issubdtype(pair[1].dtype, jnp.inexact)]
+    return _all((jnp.isfinite(new) | (new == old) for old, new in floats), floats)
 
 
 def size(tree: Tree) -> int:
