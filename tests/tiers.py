@@ -130,6 +130,8 @@ GATE = (
     "tests/models/test_model.py",
     "tests/optim/test_cd_adam_plus.py",
     "tests/optim/test_control_variates.py",
+    *_in("optim/test_habits.py", "a_copied_optimizer_continues_on_other_workers"),
+    *_in("_helpers/test_memory.py", "a_gpu_takes_the_steps_of_a_cpu"),
     *_in("optim/test_freezing.py", "on_real_clients"),
     *_in(
         "nodes/test_summaries.py", "sketches_change_the_metrics_a_little_and_no_iterate"
