@@ -108,7 +108,7 @@ class NoObjectiveError(ValueError):
 FIELD_METHODS = (
     "Solve an equilibrium with `dbo.run` and `dbo.algorithms.ef_soba_plus(problem, "
     "steps)`, which also takes a `graph`. For a y at each node, use "
-    "`dbo.algorithms.fg2u_plus`."
+    "`dbo.algorithms.fg2u_plus` with a `lower_step`."
 )
 
 
@@ -144,8 +144,9 @@ def equilibrium(field: Callable[[Tree, Tree, Tree], Tree]) -> Equilibrium:
     a game, it holds each player's gradient of its own cost. In TD learning, it is
     ``jax.grad(loss, 1)(x, y, y, batch)``, for a ``loss(x, y, target, batch)``. Do not
     detach that target: the hypergradient needs its derivative, and :func:`run` warns if
-    ``stop_gradient`` hides it. For that check, pass the method itself, not a function
-    around its step.
+    ``stop_gradient`` hides it at the start. For that check, pass the method itself, not
+    a function around its step. It ignores a ``stop_gradient`` of x, and also warns of a
+    harmless one in a factor of the whole field.
 
     The mean field must be strongly monotone: the symmetric part of its Jacobian in y is
     positive definite. A node's own field need not be, unless y is personal. y has no

@@ -97,8 +97,8 @@ def minimize(
     The status is also ``"lower level"`` if a ``stop_gradient`` separates the gradient
     of g in y from its values, as a TD target does. Write such a lower level as an
     :func:`equilibrium`, and solve it with :func:`run`; ``minimize`` refuses it. The
-    check misses a ``stop_gradient`` that changes only second derivatives, or that
-    follows a ``while_loop`` or a callback.
+    check misses a ``stop_gradient`` of x, one that changes only second derivatives, and
+    one that follows a ``while_loop`` or a callback.
 
     If an inner solver starts afresh in each step, as in MAML, its last iterate is
     ``y*(x)``. The check then differentiates it in reverse mode, whose memory grows with
