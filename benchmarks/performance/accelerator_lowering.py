@@ -29,7 +29,8 @@ from dbojax.data import catalog
 from dbojax.data.formats import Labeled
 
 FORMS = {"c2dfb", "ef_soba", "rabo", "fg2u", "cd_adam"}
-FORMS |= {"c2dfb_plus", "ef_soba_plus", "rafbo_plus", "fg2u_plus", "cd_adam_plus"}
+FORMS |= {"c2dfb_plus", "ef_soba_plus", "cd_adam_plus"}
+FORMS |= {"rafbo_plus_both", "fg2u_plus_both"}
 _OF_CPUS = {"a routine of CPUs": r"custom_call @(lapack|ducc|cpu)_"}
 REFUSED = {
     "cuda": _OF_CPUS | {"a convolution of integers": r"convolution.*x[su]?i\d+>$"},

@@ -70,6 +70,7 @@ def server(
 
     - The state was not created by ``dbo.start`` or by an optimizer with ``mesh=``.
     - The state was created inside your own ``pmap`` or ``shard_map``.
+    - Chunks would save no bytes, as with two workers or a few thousand entries.
     - The mesh has a second axis, or the variable has over 2**30 entries.
     - The optimizer of CD-Adam+ combines different entries, as LAMB does, or averages
       the parameters. A leading ``optax.clip_by_global_norm`` is fine, but adds a round

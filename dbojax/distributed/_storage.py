@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterable, Sequence
 
@@ -27,7 +28,9 @@ def write(place: epath.Path, pool: Pool, step: int, ledger: Ledger, keep: int) -
         lists.append(views)
     index = pool.write(lists)
     save(place, step, _with_index(ledger, index), keep=keep)
-    pool.keep_only([index, *(own for _, own in _tagged.saves(place, ".index"))])
+    # An unread save may need any file. The next one cleans up instead.
+    with contextlib.suppress(OSError):
+        pool.keep_only([index, *(own for _, own in _tagged.saves(place, ".index"))])
 
 
 def _with_index(ledger: Ledger, index: np.ndarray) -> Ledger:

@@ -135,8 +135,9 @@ def test_only_a_missing_file_counts_as_damage(tmp_path):
     server, states = rounds.Server(protocol(), tmp_path), []
     for step in 1, 2:
         one_round(server, load, [0, 1])
-        with failing(BusyError(), step), pytest.raises(OSError, match="BusyError"):
+        with failing(BusyError(), 1):
             server.save()
+        assert len(server._saved) == step
         states.append(stored(server))
     chex.assert_trees_all_equal(stored(rounds.Server(protocol(), tmp_path)), states[1])
     with failing(BusyError(), 2), pytest.raises(OSError, match="BusyError"):
