@@ -19,7 +19,8 @@ _RECENT = 16  # programs that one call may use in turn; they go only at `_LEAST`
 _LEAST = 2000
 _MOST = 2048  # programs, as in JAX's own caches
 
-_kept: dict[Hashable, Any] = {}  # the one that was used last is at the end
+# By key: the first such key, and its program. The one that was used last is at the end.
+_kept: dict[Hashable, tuple[Hashable, Any]] = {}
 
 
 def kept(key: Hashable, make: Callable[[], T], most: int = _MOST) -> T:
@@ -37,9 +38,11 @@ def kept(key: Hashable, make: Callable[[], T], most: int = _MOST) -> T:
         _drop(len(_kept) + 1 - most)
         if not make_room(_SPARE, _RECENT):
             make_room(_LEAST)
-        found = make()
-    _kept[key] = found
-    return found
+        found = key, make()
+    # A later key was never compiled, so it still holds the user's function and arrays.
+    first, made = found
+    _kept[first] = found
+    return made
 
 
 def make_room(mappings: int, spared: int = 0) -> bool:
