@@ -117,7 +117,7 @@ def scalar(value: Any, name: str) -> None:
 
 
 def minimization(problem: Problem, name: str) -> None:
-    """Refuse an equilibrium, where g may never be called, or only later."""
+    """Check that the lower level is an objective, for code that may never call g."""
     message = f"{name} needs a lower level that minimizes g, got an `equilibrium`."
     that(not isinstance(problem.lower, Equilibrium), f"{message} {FIELD_METHODS}")
 
