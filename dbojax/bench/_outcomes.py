@@ -34,6 +34,7 @@ COSTS = {
 ESTIMATE = "estimated_seconds"  # a further cost, if a link is given
 SCORES = "node_scores"  # in a curve: the main score of each node, on its own test rows
 ROWS = "node_test_rows"  # the number of these rows
+IN_LABELS = "compressor", "messages"  # options whose value a method's label has
 # Columns at the end of a row, so that the others keep their places.
 LAST = _truth.LOWER, statistics.BALANCED, f"mean_model_{statistics.BALANCED}"
 
@@ -48,7 +49,7 @@ def usual_score(names: Sequence[str]) -> str:
 
 def in_title(name: str, value: Any) -> str:
     """Return a swept value as titles and legends show it."""
-    if name in ("compressor", "graph", "task", "data", "model", "partition"):
+    if name in (*IN_LABELS, "graph", "task", "data", "model", "partition"):
         return _names.in_words(str(value))
     return f"{name.replace('_', ' ')} {value}"
 
@@ -68,6 +69,7 @@ class Search(NamedTuple):
     # By trial, the true loss if the score is its norm; otherwise the trial's loss.
     losses: Sequence[float]
     start: float  # of these, on the first seed
+    megabytes: float = math.nan  # that all trials sent, over all links
 
 
 @dataclasses.dataclass(frozen=True)

@@ -23,6 +23,8 @@ def selected(**options: Any) -> list[Experiment]:
     for name in _FIXED:
         message = f"`--systems` has its own five experiments. Leave out `{name}`."
         _check.that(name not in options, message)
+    message = "`--systems` compares with dense baselines. Leave out `messages`."
+    _check.that("messages" not in options, message)
     given = Experiment(**options)
     has_classes = datasets.read(given).source.train.num_classes > 0
     if datasets.natural_clients(given):

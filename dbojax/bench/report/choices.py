@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from dbojax.bench import statistics
-from dbojax.bench._outcomes import Comparison, in_title
+from dbojax.bench._outcomes import IN_LABELS, Comparison, in_title
 from dbojax.bench.report import tables
 from dbojax.solver import _truth
 
@@ -14,7 +14,7 @@ def captioned(group: Sequence[Comparison]) -> Iterator[tuple[str, tables.Cells]]
     """Yield a table of the tuned rows for each score that tuned some."""
     found: dict[str, tables.Cells] = {}
     for comparison in group:
-        swept = {k: v for k, v in comparison.swept.items() if k != "compressor"}
+        swept = {k: v for k, v in comparison.swept.items() if k not in IN_LABELS}
         for outcome in comparison.outcomes:
             if not (score := outcome._search and outcome._search.score):
                 continue

@@ -15,7 +15,7 @@ from dbojax import plots
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_figure
 from dbojax.bench import _budget, _names, statistics
-from dbojax.bench._outcomes import COSTS, Tables, in_title
+from dbojax.bench._outcomes import COSTS, IN_LABELS, Tables, in_title
 from dbojax.bench.report import colors, figures, stored, tables
 from dbojax.bench.report.stored import Row
 
@@ -158,7 +158,7 @@ def _lines(rows: list[Row], swept: list[str], x: str) -> list[Line]:
         label = figures.common_title([own[0]["method"] for own in points])
         name, *options = label.split(", ")
         parts = [name, *map(_names.in_words, options)]
-        parts += (in_title(n, points[0][0][n]) for n in others if n != "compressor")
+        parts += (in_title(n, points[0][0][n]) for n in others if n not in IN_LABELS)
         lines.append((", ".join(parts), points))
     return lines
 
