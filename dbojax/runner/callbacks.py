@@ -80,7 +80,7 @@ def progress(plot: bool | str = False) -> Callable:
         name = list(history)[1]  # the first metric, if there is any
         latest = {for_terminal(name): f"{np.mean(history.latest(name)[1]):.4g}"}
         if "total_bytes" in history:
-            latest["MB"] = f"{history['total_bytes'][-1] / 1e6:.4g}"
+            latest["MB"] = f"{np.mean(history['total_bytes'][-1]) / 1e6:.4g}"
         bar.set_postfix(latest, refresh=False)
         bar.update(len(history) - bar.n)
         draw(history, is_last=len(history) == history.num_steps)
