@@ -75,7 +75,9 @@ def keep_running(
     exchange are lost. A host that comes late or comes back joins after the next
     exchange.
 
-    Whoever can reach the hosts can disturb the run. Use a network that you trust.
+    The hosts talk over unauthenticated TCP, so whoever can reach them can disturb the
+    run. Use a network that you trust. By default half of the hosts suffice to continue,
+    so a network split loses one half's work.
 
     Args:
         machines: addresses, ``"host"`` or ``"host:port"``. For a trial on one host,
