@@ -34,6 +34,7 @@ COSTS = {
 ESTIMATE = "estimated_seconds"  # a further cost, if a link is given
 SCORES = "node_scores"  # in a curve: the main score of each node, on its own test rows
 ROWS = "node_test_rows"  # the number of these rows
+SERVER = "uses a server, not the graph"  # a note, which legends repeat
 IN_LABELS = "compressor", "messages"  # options whose value a method's label has
 # Columns at the end of a row, so that the others keep their places.
 LAST = _truth.LOWER, statistics.BALANCED, f"mean_model_{statistics.BALANCED}"
@@ -70,6 +71,7 @@ class Search(NamedTuple):
     losses: Sequence[float]
     start: float  # of these, on the first seed
     megabytes: float = math.nan  # that all trials sent, over all links
+    idle: Sequence[str] = ()  # the tuned values that had no effect
 
 
 @dataclasses.dataclass(frozen=True)

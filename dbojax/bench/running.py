@@ -221,7 +221,7 @@ def _workers(
 def jobs_of(experiment: Experiment, on_devices: bool = True) -> Iterator[Job]:
     """Yield a job for each point of an experiment's sweep, or for itself."""
     shared: dict[Any, problems.Problems] = {}
-    kinds = set()
+    kinds, jobs = set(), []
     for swept, point in sweeps.expanded(experiment):
         with precision(point):
             groups = groups_of(point)  # checks the methods before the data are read
@@ -235,6 +235,11 @@ def jobs_of(experiment: Experiment, on_devices: bool = True) -> Iterator[Job]:
             "The points of a sweep need the same methods and score. Name the `methods` "
             "and `controls`, or run the tasks as separate experiments.",
         )
+        jobs.append(job)
+    # The points of a sweep share one table, and so one score.
+    is_shared = len({job.lead for job in jobs}) == 1
+    for job in jobs:
+        job.main_score = job.lead if is_shared else job.main_score
         yield job
 
 

@@ -64,3 +64,19 @@ def outcome(
         untrained = [own | {f"constant_{score}": constant} for own in untrained]
     control, curves = name.startswith("frozen "), list(map(curve, runs))
     return Outcome(name, name, control, (0.1, 0.5), [], curves, untrained, **fields)
+
+
+PULL = dbo.Problem(
+    lambda x, y, t: jnp.sum((y - t.mean(0)) ** 2), lambda x, y, t: jnp.sum((y - x) ** 2)
+)
+
+
+def pull(size):
+    """Four nodes want y near their targets, and y follows x; there are no test data."""
+    targets = np.arange(4.0)[:, None, None] + np.linspace(1, 2, size) * np.ones((3, 1))
+
+    def pull(seed):
+        batch = dbo.Batch(targets + seed % 2, targets)
+        return dbo.tasks.from_problem(PULL, jnp.zeros(size), jnp.zeros(size), batch)
+
+    return pull

@@ -315,8 +315,8 @@ class Engine:
         self.reused += 1
         value, arrays = found
         solution = structure.unflatten(arrays.values()) if arrays else None
-        cpu_seconds = value.get("cpu_seconds", ())
-        trained = Trained(value["curve"], value["untrained"], solution, cpu_seconds)
+        further = value.get("cpu_seconds", ()), value.get("bypassing")
+        trained = Trained(value["curve"], value["untrained"], solution, *further)
         return Finished(trained, environment, value["shared"])
 
     def _give_up(self, own: _Progress, what: str, cause: str) -> None:

@@ -53,7 +53,7 @@ def draw(
             costs = np.nanmedian(outcome.column(cost), 1)
             if len(costs) == 1 or not costs.any():  # no line, or one behind the axis
                 style = style | {"marker": "o", "markevery": [-1], "clip_on": False}
-            band(ax, costs, scores, outcome.title, style)
+            band(ax, costs, scores, outcome.title + _network(outcome), style)
     ax.set(
         xlabel=costs_of(comparison)[cost].replace("seconds (", "seconds\n("),
         title=title(comparison.title),
@@ -74,7 +74,7 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
         outcomes = [each.outcome(row.name) for each in group]
         ends = [tables.scale_of(score) * statistics.final(o, score) for o in outcomes]
         rows = [[statistics.spent(o)] for o in outcomes] if cost else ends
-        label = common_title([outcome.title for outcome in outcomes])
+        label = common_title([outcome.title for outcome in outcomes]) + _network(row)
         style = style | {"marker": MARKERS[number % len(MARKERS)]}
         band(ax, places[order], np.array(rows)[order], label, style)
     others = {name: value for name, value in group[0].swept.items() if name != swept}
@@ -87,6 +87,11 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
         logarithmic(ax, "y")
     else:
         _score_axis(ax, group[0])
+
+
+def _network(outcome: Outcome) -> str:
+    """Mark a method with a server in a legend, since its panel may name a graph."""
+    return " (server)" * (_outcomes.SERVER in outcome.notes)
 
 
 def swept_axis(ax: Any, values: Sequence[Any]) -> np.ndarray:

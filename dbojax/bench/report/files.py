@@ -151,7 +151,9 @@ def as_markdown(results: Tables) -> str:
     for group in results.groups():
         texts = group[0].heading, tables.caption(*group)
         heading, caption = map(formats.in_markdown, texts)
-        parts += [f"## {heading}", caption, formats.as_markdown(tables.cells(*group))]
+        table, notes = page.noted(group)
+        parts += [f"## {heading}", caption, formats.as_markdown(table)]
+        parts += [formats.in_markdown(notes)] * bool(notes)
         for caption, cells in page.details(group):
             parts += [formats.in_markdown(caption), formats.as_markdown(cells)]
     legend = formats.in_markdown(tables.legends(results.groups()))

@@ -65,11 +65,24 @@ def section(group: Sequence[Comparison], with_figures: bool) -> str:
         f"<p>{html.escape(text)}</p>\n{formats.as_html(cells)}"
         for text, cells in details(group)
     )
+    table, notes = noted(group)
     return (
         f"<section><h2>{html.escape(group[0].heading)}</h2>\n"
         f"<p>{html.escape(caption)}</p>\n{''.join(places)}"
-        f"{formats.as_html(tables.cells(*group))}{''.join(nodes)}</section>"
+        f"{formats.as_html(table)}{f'<p>{html.escape(notes)}</p>' * bool(notes)}"
+        f"{''.join(nodes)}</section>"
     )
+
+
+def noted(group: Sequence[Comparison]) -> tuple[tables.Cells, str]:
+    """Return a table of scores; if rows share a note, all notes stand once below it."""
+    table = tables.cells(*group)
+    rows, marks, notes = formats.footnoted(table)
+    if len(notes) == sum(len(own.split(",")) for own in marks if own):
+        return table, ""
+    marks = [tables.NOTES, *marks[1:]]
+    table = [[*row, own] for row, own in zip(rows, marks, strict=True)]
+    return table, " ".join(f"({mark}) {note}." for mark, note in notes.items())
 
 
 def details(group: Sequence[Comparison]) -> list[tuple[str, tables.Cells]]:

@@ -15,7 +15,7 @@ from dbojax import plots
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_figure
 from dbojax.bench import _budget, _names, statistics
-from dbojax.bench._outcomes import COSTS, IN_LABELS, Tables, in_title
+from dbojax.bench._outcomes import COSTS, ESTIMATE, IN_LABELS, Tables, in_title
 from dbojax.bench.report import colors, figures, stored, tables
 from dbojax.bench.report.stored import Row
 
@@ -152,13 +152,27 @@ def _lines(rows: list[Row], swept: list[str], x: str) -> list[Line]:
         for place, own in enumerate(_grouped(point, lambda row: row["method"]))
     ]
     cells.sort(key=lambda cell: cell[0])
+    each = _grouped(cells, lambda cell: (cell[0], *map(cell[1][0].get, others)))
+    unlike = "experiment", "seconds", ESTIMATE, *others
+
+    def runs(line: list[tuple[int, list[Row]]]) -> str:
+        own = (row for _, point in line for row in point)
+        return repr([[row[n] for n in row if n not in unlike] for row in own])
+
+    def named(name: str, equal: list[Any]) -> str:
+        values = dict.fromkeys(line[0][1][0][name] for line in equal)
+        if 1 < len(values) == len({row[name] for row in rows}):
+            return f"any {name.replace('_', ' ')}"
+        return " or ".join(in_title(name, value) for value in values)
+
     lines = []
-    for line in _grouped(cells, lambda cell: (cell[0], *map(cell[1][0].get, others))):
-        points = [own for _, own in line]
+    # Equal runs share a line, e.g. those of a server on several graphs.
+    for equal in _grouped(each, runs):
+        points = [own for _, own in equal[0]]
         label = figures.common_title([own[0]["method"] for own in points])
         name, *options = label.split(", ")
         parts = [name, *map(_names.in_words, options)]
-        parts += (in_title(n, points[0][0][n]) for n in others if n not in IN_LABELS)
+        parts += (named(n, equal) for n in others if n not in IN_LABELS)
         lines.append((", ".join(parts), points))
     return lines
 
