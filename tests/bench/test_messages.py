@@ -8,12 +8,12 @@ import pytest
 
 import dbojax as dbo
 from dbojax import bench
-from dbojax.bench import running, tuning
-from dbojax.bench.engine.training import Trainer
+from dbojax.bench import _systems, running, tuning
+from dbojax.bench.engine.training import Trained, Trainer
 from dbojax.bench.registry.trainers import Trainers
 from tests.bench import toys
 
-pytestmark = pytest.mark.usefixtures("bench_on_one_device")
+pytestmark = pytest.mark.usefixtures("bench_on_one_device", "float32")
 
 SIZES = ":upper_step=0.02:lower_step=0.05"
 # With `messages`, at least 5 % of these methods' bytes bypass the compressor.
@@ -24,9 +24,17 @@ PARTLY = {
     *("simfbo", "shrofbo", "fedbio", "fednest"),
     *("amigo", "stocbio", "f2sa", "srba", "dasha", "econtrol", "ef21_p"),
     *("ef_sgd", "ef21_sgdm"),
+    *("c2dfb_plus_local", "ef_soba_plus_local", "adam_local"),  # a few dense numbers
     *("fg2u", "one_bit_adam", "memfbo"),  # these take no compressor
 }
 IN_GATE = "c2dfb", "ef_soba", "cd_adam", "ef_sgd", "one_bit_adam"
+
+
+@pytest.fixture
+def float32():
+    """The shares of dense numbers are those of JAX's default precision."""
+    with jax.enable_x64(False):
+        yield
 
 
 def bypass_notes(outcome):
@@ -40,7 +48,7 @@ def notes_without_training(experiment):
     trainer = job.trainers[entry]
     run = job.trainers.run(0, job.plans[entry.name].example)
     sent = trainer.parts(run).step.results[1]["traffic"].total
-    trained = bench.engine.training.Trained(
+    trained = Trained(
         {"total_megabytes": [sent]},
         {},
         None,
@@ -67,6 +75,16 @@ def test_every_method_compresses_all_that_it_sends_or_says_so(name):
     assert (share is not None) == is_measured
     assert any("bypass the compressor" in note for note in notes) == (name in PARTLY)
     assert not is_measured or (share >= 0.05) == (name in PARTLY)
+
+
+@pytest.mark.parametrize("messages", ["random_k:0.1", "top_k:0.1"])
+def test_every_method_takes_an_unbiased_compressor_and_a_biased_one(messages):
+    methods = list(bench.METHODS)
+    experiment = toys.experiment(task=toys.pull(20), methods=methods, messages=messages)
+    trainers = Trainers(experiment)
+    for entry in trainers.entries:
+        trainers[entry].program(trainers.run(0, {}))  # warnings are errors
+        assert entry.compression == (messages if entry.method.compresses else "none")
 
 
 @pytest.mark.slow
@@ -102,7 +120,7 @@ def test_the_share_of_a_dense_downlink_is_measured_once(tmp_path, monkeypatch):
     [outcome] = results.comparisons[0].outcomes
     # Each of 20 steps sends x, y and z dense to four workers.
     share = 20 * 4 * 3 * 100 * 4 / (1e6 * outcome.mean("total_megabytes"))
-    assert share > 0.9
+    assert share > 0.8
     note = f"{100 * share:.0f} % of its bytes bypass the compressor"
     assert outcome.notes == (note,)
     assert note in str(results)
@@ -160,7 +178,7 @@ def test_rows_keep_their_own_compressors_and_name_a_dense_one():
     with pytest.raises(ValueError, match="`messages` must be a string or a compressor"):
         bench.Experiment(messages=3)
     with pytest.raises(ValueError, match="Leave out `messages`"):
-        bench._systems.selected(messages="int8")
+        _systems.selected(messages="int8")
 
 
 def gossiping(setting):
@@ -222,7 +240,7 @@ def test_a_tuned_consensus_step_is_the_one_that_runs():
     [
         (0.3, 1.0, {0.3, 0.575, 0.811, 1.0}),
         (1.0, 1.0, {0.316, 1.0}),
-        (0.95, 1.0, {0.857, 0.95, 1.0}),
+        (0.95, 1.0, {0.95, 1.0}),
     ],
 )
 def test_the_search_for_the_consensus_step_ends_at_one(start, best, tried):

@@ -10,7 +10,7 @@ import optax
 
 from dbojax import recipes
 from dbojax.base import Algorithm
-from dbojax.bench._method import Method, Setting
+from dbojax.bench._method import Method, Setting, for_feedback
 
 
 def _method(label: str, recipe: Callable[..., Algorithm], **fields: Any) -> Method:
@@ -24,6 +24,13 @@ def _method(label: str, recipe: Callable[..., Algorithm], **fields: Any) -> Meth
             "nodes": s.nodes,
             "compressor": s.compressor,
         }
+        # All but these two have error feedback, which needs a contraction.
+        if (
+            s._everywhere
+            and s.compressor
+            and recipe not in (recipes.dasha, recipes.lead)
+        ):
+            common["compressor"] = for_feedback(s.compressor)
         for name, size in s.step_sizes.items():
             # A setting's number may be zero, and checkpoints hold it as a constant.
             is_number = isinstance(size, int | float) and recipe is not recipes.memfbo
