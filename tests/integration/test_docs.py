@@ -359,8 +359,8 @@ def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
     Path("mine.py").write_text("".join(kept), "utf-8")
     (words,) = bench_commands("tutorial")
     words[words.index("--methods") + 1] += ",mine.py:ours"
-    short = "--steps 20 --seeds 1 --tune 2 --controls none"
-    further = "--compressor top_k:0.3 --grid momentum=0,0.5 --batch-size 10"
+    short = "--budget rounds:44 --seeds 1 --tune 2 --controls none"
+    further = "--messages top_k:0.3 --grid momentum=0,0.5 --batch-size 10"
     assert cli.main(["bench", *words, *short.split(), *further.split()]) == 0
     table = Path("runs/mine/summary.tex").read_text("utf-8")
     assert all(name in table for name in ("tracking", "DFB+", "D-SOBA", "Ours"))
