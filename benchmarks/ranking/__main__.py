@@ -1,9 +1,9 @@
-"""Rank the methods for a graph with a shared y, by rounds, bytes and oracle calls.
+"""Rank methods with a shared y at equal messages, by rounds, bytes and oracle calls.
 
     python -m benchmarks.ranking [--jobs N] [--save] [--only METHOD ...]
 
 It runs `experiment.toml` from the root of the checkout, and resumes in results/ranking.
-It takes 20 to 60 CPU minutes. The page of results states the method.
+It takes about 25 CPU minutes. The page of results states the method.
 """
 
 import argparse
@@ -19,12 +19,27 @@ import dbojax as dbo
 from benchmarks.common import report
 from dbojax.bench import statistics
 from dbojax.bench._budget import CALLS
+from dbojax.bench.registry.entries import entries_of
+from dbojax.bench.report import tables
 
 FILE = Path(__file__).with_name("experiment.toml")
 PAGE = report.ROOT / "benchmarks" / "results" / "ranking.md"
 SCORE, SHARE = "test_accuracy", 0.99  # the goal is this share of the median last score
 COSTS = "rounds to the goal", "MB to the goal", "oracle calls to the goal"
-UNTUNED = "needs no step sizes", "does not use `gamma`"  # the page says so once
+SEARCH, DENSE = "MB of the search", ", float32"
+UNTUNED = "needs no step sizes"  # the page says so once
+TITLE = "Methods with a shared y, at equal messages"
+
+
+def name_of(outcome: dbo.bench.Outcome) -> str:
+    """Return a row's name; only those without compression name their messages."""
+    title = outcome.title.replace(", blockwise", "").replace(", dense", "")
+    return title + DENSE * outcome.name.endswith("+none")
+
+
+def cost(row: dict[str, str], name: str) -> float:
+    """Return the number with which a cell begins."""
+    return float(row[name].split()[0].replace("never", "inf"))
 
 
 def cost_cells(costs):
@@ -39,7 +54,7 @@ def cost_cells(costs):
 def ranked(
     outcomes: list[dbo.bench.Outcome], goal: float | None = None
 ) -> list[dict[str, str]]:
-    """Return the rows of one task and ring, in the order of the rounds to the goal."""
+    """Return the rows of one setting, in the order of the rounds to the goal."""
 
     def last(outcome):
         return statistics.final(outcome, SCORE).mean()
@@ -56,19 +71,20 @@ def ranked(
     )
     return [
         {
-            "method": o.title.replace(", blockwise", ""),
+            "method": name_of(o),
             "goal (%)": f"{100 * goal:.1f}",
             "rounds to the goal": rounds[i],
             "MB to the goal": sent[i],
             "oracle calls to the goal": calls[i],
             "test accuracy (%)": report.spread(100 * statistics.final(o, SCORE)),
             "after rounds": f"{np.nanmax(o.column('rounds')):.0f}",
-            "step sizes": ", ".join(f"{size:g}" for size in o.step_sizes if size),
+            "step sizes": tables.step_sizes(o),
             "tuning runs": str(len(o.trials)),
+            SEARCH: statistics.number(o._search.megabytes) if o._search else "0",
             "notes": "; ".join(
                 note
                 for note in filter(None, [statistics.failures(o, SCORE), *o.notes])
-                if not any(words in note for words in UNTUNED)
+                if note != UNTUNED
             ),
         }
         for i, o in enumerate(outcomes)
@@ -78,11 +94,13 @@ def ranked(
 def rows_of(
     results: dbo.bench.Results, goals: dict[str, float]
 ) -> list[dict[str, str]]:
-    """Join the comparisons of each task and ring, whose runs have the same data."""
+    """Join the comparisons of each task and network, whose runs have the same data."""
     joined = collections.defaultdict(list)
     for comparison in results.comparisons:
         e = comparison.experiment
-        joined[f"{e.task}, ring of {e.nodes}"] += comparison.outcomes
+        is_ring = entries_of(e)[0].method.network == "graph"
+        network = f"ring of {e.nodes}" if is_ring else "server"
+        joined[f"{e.task}, {network}"] += comparison.outcomes
     return [
         {"setting": key} | row
         for key, own in joined.items()
@@ -95,9 +113,6 @@ def merged(stored: list[dict], new: list[dict]) -> list[dict[str, str]]:
     settings = collections.defaultdict(dict)
     for row in *stored, *new:
         settings[row["setting"]][row["method"]] = dict(row)
-
-    def cost(row, name):
-        return float(row[name].split()[0].replace("never", "inf"))
 
     def order(row):
         return cost(row, COSTS[0]), -cost(row, "test accuracy (%)")
@@ -118,6 +133,41 @@ def overview(rows: list[dict[str, str]], cost: str) -> list[str]:
     for row in rows:
         methods[row["method"]][row["setting"]] = row[cost]
     return report.table([{cost: name} | cells for name, cells in methods.items()])
+
+
+def savings(rows: list[dict[str, str]]) -> list[str]:
+    """Return a table that tells the compressor's saving from that of the "+" forms."""
+    settings, found = collections.defaultdict(dict), []
+    for row in rows:
+        settings[row["setting"]][row["method"]] = row
+    for setting, own in settings.items():
+        sent = {name: cost(row, COSTS[1]) for name, row in own.items()}
+        pairs = [(sent[name], sent.get(name + DENSE, math.inf)) for name in sent]
+        factors = [dense / short for short, dense in pairs if short + dense < math.inf]
+        names = [n for n in sent if not n.endswith((DENSE, "x frozen"))]
+        ours = min((name for name in names if "+" in name), key=sent.get)
+        baseline = min((name for name in names if "+" not in name), key=sent.get)
+        found.append(
+            {
+                "setting": setting,
+                "best baseline": baseline,
+                'best "+" form': ours,
+                "float32 / compressed": f"{min(factors):.0f} to {max(factors):.0f}",
+                'baseline / "+" form': f"{sent[baseline] / sent[ours]:.1f}",
+                "MB of the baseline": f"{sent[baseline]:g}",
+                "MB of its search": own[baseline][SEARCH],
+            }
+        )
+    return report.table(found, left=3)
+
+
+def tables_of(rows: list[dict[str, str]]) -> list[str]:
+    """Return all tables of the page."""
+    server = [row for row in rows if row["setting"].endswith("server")]
+    rings = [row for row in rows if row not in server]
+    parts = [savings(rows), overview(server, COSTS[1])]
+    parts += (overview(rings, name) for name in COSTS[:2])
+    return [line for part in parts for line in (*part, "")]
 
 
 def main():
@@ -146,15 +196,13 @@ def main():
             stored = list(csv.DictReader(file))
     results = dbo.bench.run(*own, out="results/ranking", progress=True)
     goals = {row["setting"]: float(row["goal (%)"]) / 100 for row in stored}
-    rows, lines = rows_of(results, goals), []
+    rows = rows_of(results, goals)
     rows = merged(stored, rows) if stored else rows
-    for cost in COSTS[:2]:
-        lines += [*overview(rows, cost), ""]
-    lines.append(f"{report.header()}.")
+    lines = [*tables_of(rows), f"{report.header()}."]
     print(*lines, sep="\n")
     if options.save:
         report.write_csv(PAGE.with_suffix(".csv"), rows)
-        report.insert(PAGE, "Methods for a graph with a shared y", lines)
+        report.insert(PAGE, TITLE, lines)
 
 
 if __name__ == "__main__":
