@@ -94,17 +94,20 @@ def ranked(
 def rows_of(
     results: dbo.bench.Results, goals: dict[str, float]
 ) -> list[dict[str, str]]:
-    """Join the comparisons of each task and network, whose runs have the same data."""
-    joined = collections.defaultdict(list)
+    """Join the comparisons of each task and network, whose runs have the same data.
+
+    A later row replaces an earlier one of the same name.
+    """
+    joined = collections.defaultdict(dict)
     for comparison in results.comparisons:
         e = comparison.experiment
         is_ring = entries_of(e)[0].method.network == "graph"
         network = f"ring of {e.nodes}" if is_ring else "server"
-        joined[f"{e.task}, {network}"] += comparison.outcomes
+        joined[f"{e.task}, {network}"] |= {o.name: o for o in comparison.outcomes}
     return [
         {"setting": key} | row
         for key, own in joined.items()
-        for row in ranked(own, goals.get(key))
+        for row in ranked([*own.values()], goals.get(key))
     ]
 
 

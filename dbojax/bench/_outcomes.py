@@ -241,6 +241,12 @@ class Comparison:
         return statistics.default_goal(self.outcomes, self.score)
 
 
+def swept_for(comparison: Comparison, outcome: Outcome) -> list[str]:
+    """Return the swept values to write beside a row's title; a server has no graph."""
+    left_out = *IN_LABELS, *["graph"] * (SERVER in outcome.notes)
+    return [in_title(k, v) for k, v in comparison.swept.items() if k not in left_out]
+
+
 def costs_of(comparison: Comparison) -> dict[str, str]:
     """Return the columns of a comparison that are no scores, with their titles."""
     link = comparison._link

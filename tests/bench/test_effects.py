@@ -8,7 +8,7 @@ import pytest
 import dbojax as dbo
 from dbojax import bench
 from dbojax.bench import _effects, comparing, running
-from dbojax.bench.report import tables
+from dbojax.bench.report import choices, tables
 from tests.bench import toys
 from tests.bench.test_messages import serving
 
@@ -152,6 +152,19 @@ def test_a_sweep_over_graphs_reuses_runs_and_gives_a_server_no_graph(tmp_path):
         "EF-SOBA, random 10 %, any graph",
         "serving, any graph",
     ]
+
+
+def test_the_tuning_of_a_server_names_no_graph():
+    options = {
+        "grid": {"upper_step": [0.02, 0.05]},
+        "sweep": {"graph": ["ring", "star"]},
+    }
+    results = run(methods=["d_soba:lower_step=0.1", "soba:lower_step=0.1"], **options)
+    [(_, table)] = choices.captioned(results.comparisons)
+    names = ["D-SOBA, lower step 0.1, ring", "SOBA, lower step 0.1"]
+    assert [row[0] for row in table[1:]] == [*names, "D-SOBA, lower step 0.1, star"]
+    titles = [ax.get_title() for ax in results.figure("tuning").axes]
+    assert ["ring" in title or "star" in title for title in titles] == [True, False] * 2
 
 
 def test_the_store_separates_only_the_options_that_a_row_reads():

@@ -145,7 +145,8 @@ def draw_tuning(comparison: Comparison, outcome: Outcome, ax: Any) -> None:
             ticks = tried[:: _trees.ceil_div(len(tried), 3 if axis == "x" else 7)]
             own.set_ticks(ticks, list(map(statistics.number, ticks.astype(float))))
             own.set_ticks([], minor=True)
-    heading = title(f"{comparison.title}: {outcome.title}")
+    where = ", ".join([comparison.heading, *_outcomes.swept_for(comparison, outcome)])
+    heading = title(f"{where}: {outcome.title}")
     ax.set(xlabel=labels[0], ylabel=labels[1], title=heading)
 
 
