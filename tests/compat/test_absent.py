@@ -1,4 +1,4 @@
-"""Servers of a8ae24e0 and cf13f6cc resume with their logs and vectors; clients too."""
+"""Servers of a8ae24e0 to 30ab2e00 resume with their logs and vectors; clients too."""
 
 import functools
 import pickle
@@ -17,7 +17,7 @@ protocol_of = functools.cache(absent.protocol)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", absent.RUNS)
-@pytest.mark.parametrize("release", ["v0_11", "v0_12"])
+@pytest.mark.parametrize("release", ["v0_11", "v0_12", "v0_13"])
 def test_a_run_ends_where_the_release_ends(release, name, tmp_path):
     shutil.unpack_archive(Path(__file__).parent / release / "absent.zip", tmp_path)
     stored, end = pickle.loads((tmp_path / "ends").read_bytes())[name]
@@ -31,7 +31,7 @@ def test_a_run_ends_where_the_release_ends(release, name, tmp_path):
     assert_equal(model, stored[0])
     assert departed == stored[1] == ((2,) if schedule is absent.LEFT else ())
     assert not counted  # no round was repeated
-    if release == "v0_12" and name in ("log", "views"):
+    if release != "v0_11" and name in ("log", "views"):
         assert any((tmp_path / name / "server/dbojax-vectors").iterdir())
 
     model, departed, counted = outcome(len(schedule))

@@ -2,7 +2,7 @@
 
 The releases are 0c96a62 (v0_1), 3b87925 (v0_2), 2be1587 (v0_3), de3482c (v0_4),
 6792300e (v0_5), 4be2ff84 (v0_6), d83c95ec (v0_7), add649a2 (v0_8), 5698c506 (v0_9),
-80c7b083 (v0_10), a8ae24e0 (v0_11) and cf13f6cc (v0_12).
+80c7b083 (v0_10), a8ae24e0 (v0_11), cf13f6cc (v0_12) and 30ab2e00 (v0_13).
 """
 
 import functools
@@ -19,7 +19,7 @@ from tests.compat import bench_program, program
 from tests.compat.interface import commands, described, names, parameters, words
 
 DATA = Path(__file__).parent
-RELEASES = [f"v0_{minor}" for minor in range(1, 13)]
+RELEASES = [f"v0_{minor}" for minor in range(1, 14)]
 # Its default showed a loss that methods lower without coming nearer to a solution.
 CORRECTED = {("v0_1", "dbojax.plots.curves"), ("v0_2", "dbojax.plots.curves")}
 # In float32, rounding errors dominated the differences of its default step.

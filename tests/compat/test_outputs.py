@@ -1,4 +1,4 @@
-"""Output directories of 2be1587 (v0_3) to cf13f6cc (v0_12).
+"""Output directories of 2be1587 (v0_3) to 30ab2e00 (v0_13).
 
 From v0_6 on, they lack their figures. Their runs are kept, but computed again.
 """
@@ -19,7 +19,7 @@ from tests.compat import bench_program, outputs
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
-RELEASES = [f"v0_{minor}" for minor in range(3, 13)]
+RELEASES = [f"v0_{minor}" for minor in range(3, 14)]
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 

@@ -1,6 +1,6 @@
 """States of C²DFB+ on a slow graph open and resume.
 
-Those of a8ae24e0 have no velocities, and those of cf13f6cc have.
+Those of a8ae24e0 have no velocities, and those of cf13f6cc and 30ab2e00 have.
 """
 
 import pickle
@@ -56,8 +56,11 @@ def test_the_default_continues_with_the_released_iterates(name, top, resume):
         assert_agrees(arrays(state.x), end, 1e-6, 1e-7)
 
 
-def test_a_state_with_velocities_opens_unchanged_and_resumes(name, tmp_path, resume):
-    directory = unpack("v0_12", "stars", tmp_path / "stored") / name
+@pytest.mark.parametrize("release", ["v0_12", "v0_13"])
+def test_a_state_with_velocities_opens_unchanged_and_resumes(
+    name, release, tmp_path, resume
+):
+    directory = unpack(release, "stars", tmp_path / "stored") / name
     step, like, mesh = stars.start(name)
     half, end = pickle.loads((directory / "arrays").read_bytes())
     _, state = dbo.restore(directory / "run", like)
@@ -67,7 +70,7 @@ def test_a_state_with_velocities_opens_unchanged_and_resumes(name, tmp_path, res
 
     last, history = resume(directory, jax.jit(step), like, mesh, shifts=stars.SHIFTS)
     assert len(history) == STEPS
-    if name == "uncompressed":
+    if name == "uncompressed" or release == "v0_13":
         assert_agrees(last, end, 1e-6, 1e-7)
         return
     # The rotated tracker follows another average, but x still takes the same way.
