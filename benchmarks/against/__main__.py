@@ -12,11 +12,20 @@ share of a quadratic's gap. A program is listed, and the exit status is 1, if
 - its best seed is worse than the worst earlier one; or
 - its mean exceeds the worst earlier seed by more than the range of the earlier seeds.
 
-A difference below 0.5 % of the earlier decrease of the loss does not count. Results are
-kept by the content of the package and of the programs, so the same command resumes.
+A difference below 0.5 % of the earlier decrease of the loss does not count.
+
+C²DFB+ and EF-SOBA+ also solve the random problems of `survey.py`. A second table counts
+those in which over 5 % or 25 % of the gap is left, and those that leave over twice the
+earlier share plus a point ("worse"), or the reverse ("better"). The earlier version
+runs a second time with other keys, which shows the counts of chance. Only an error in
+the survey changes the exit status.
+
+Results are kept by the content of the package and of the programs, so the same command
+resumes.
 """
 
 import argparse
+import collections
 import shutil
 import sys
 import tempfile
@@ -26,10 +35,10 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.against import survey
 from benchmarks.against.programs import PROGRAMS
-from benchmarks.against.results import results_of
-from benchmarks.against.training import Program
-from benchmarks.against.verdict import harm
+from benchmarks.against.results import Program, results_of
+from benchmarks.against.verdict import counts, harm
 from benchmarks.common.report import ROOT, table
 from benchmarks.common.versions import checkout
 
@@ -73,6 +82,22 @@ def compared(program: Program, old: Result, new: Result) -> Iterator[dict[str, s
         yield {"program": name, "listed because": reason, **losses}
 
 
+def surveyed(
+    programs: Sequence[survey.Program], versions: dict[str, list[Result]]
+) -> Iterator[dict[str, str]]:
+    """Yield the counts of each version, for the programs that all of them ran."""
+    groups = collections.defaultdict(lambda: {version: [] for version in versions})
+    for program, *results in zip(programs, *versions.values(), strict=True):
+        if None not in results:
+            for version, result in zip(versions, results, strict=True):
+                groups[program.group][version] += result["rows"]
+    for group, left in groups.items():
+        for version, own in left.items():
+            cells = {"problems": len(own)} | counts(left["before"], own)
+            row = {"survey": group, "version": version}
+            yield row | {name: str(count) for name, count in cells.items()}
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.against",
@@ -88,6 +113,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         action="store_true",
         help="give `after` five other seeds, to see what chance alone lists",
     )
+    add(
+        "--sets",
+        type=int,
+        default=1,
+        help="sets of 216 problems in the survey; by default 1, and 0 leaves it out",
+    )
     add("--all", action="store_true", help="also print the programs that are no worse")
     add(
         "--out",
@@ -98,6 +129,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     programs = [p for p in PROGRAMS if options.system in (None, p.system)]
     seeds = OTHER_SEEDS if options.other_seeds else SEEDS
+    drawn = [p for p in survey.PROGRAMS if options.system in (None, p.system)]
+    drawn, sets = drawn if options.sets else [], range(options.sets)
+    again = [p._replace(keys=1) for p in drawn]
+    if options.sets < 0:
+        parser.error(f"--sets must be at least 0, got {options.sets}.")
     if options.out.is_file():
         parser.error(f"--out must be a directory, but {options.out} is a file.")
     with tempfile.TemporaryDirectory() as name:
@@ -107,7 +143,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         before = measured(old, programs, SEEDS, options.out)
         print(options.after or "The working tree", file=sys.stderr)
         after = measured(new, programs, seeds, options.out)
+        versions = {
+            "before": (old, drawn),
+            "before, other keys": (old, again),
+            "after": (new, again if options.other_seeds else drawn),
+        }
+        left = {}
+        for version, own in versions.items() if drawn else ():
+            print(f"The survey: {version}", file=sys.stderr)
+            left[version] = measured(*own, sets, options.out)
     rows = [row for own in map(compared, programs, before, after) for row in own]
+    rows += [
+        row
+        for program, result in zip(drawn, left.get("after", ()), strict=True)
+        if result is None
+        for row in compared(program, None, None)
+    ]
     listed = [row for row in rows if row["listed because"]]
     if shown := rows if options.all else listed:
         print("Last validation loss: mean [best, worst] of the seeds.\n")
@@ -115,6 +166,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(f"{len(listed)} of {len(rows)} rows got worse, in {len(programs)} programs.")
     if skipped := before.count(None):
         print(f"{skipped} programs raise on {options.before}, and were not compared.")
+    if counted := list(surveyed(drawn, left)):
+        print("", *table(counted, left=2), sep="\n")
     return int(bool(listed))
 
 

@@ -13,10 +13,12 @@ from typing import Any
 
 import jax
 
-from benchmarks.against.training import Program, rows_of
+from benchmarks.against import survey, training
 from benchmarks.common.versions import environment
 
-_SOURCES = "data.py", "sparse.py", "tasks.py", "training.py", "../common/rates.py"
+Program = training.Program | survey.Program
+# Each has a `Program`, the function `rows_of`, and the `SOURCES` that it depends on.
+_MODULES = {module.__name__: module for module in (training, survey)}
 _LIBRARIES = "jax", "jaxlib", "optax", "flax", "numpy"
 # Compiling takes most of the time of such small programs.
 _FLAGS = "--xla_backend_optimization_level=1 --xla_cpu_multi_thread_eigen=false"
@@ -38,10 +40,19 @@ def results_of(
     package = sorted((folder / "dbojax").rglob("*.py"))
     directory = out / _digest(file.read_text("utf-8") for file in package)
     directory.mkdir(parents=True, exist_ok=True)
-    setting = [(Path(__file__).parent / name).read_text("utf-8") for name in _SOURCES]
-    setting += [*map(importlib.metadata.version, _LIBRARIES), str(list(seeds))]
-    files = {p: directory / f"{_digest([p.name, *setting])}.json" for p in programs}
-    jobs = [(p, list(seeds), str(f)) for p, f in files.items() if not f.exists()]
+    setting = [*map(importlib.metadata.version, _LIBRARIES), str(list(seeds))]
+
+    def file_of(p: Program) -> Path:
+        sources = _MODULES[p.__module__].SOURCES
+        texts = [(Path(__file__).parent / name).read_text("utf-8") for name in sources]
+        return directory / f"{_digest([p.name, *texts, *setting])}.json"
+
+    files = {p: file_of(p) for p in programs}
+    jobs = [
+        (p.__module__, p, list(seeds), str(file))
+        for p, file in files.items()
+        if not file.exists()
+    ]
     if jobs:
         options = {
             "JAX_PLATFORMS": "cpu",
@@ -63,7 +74,7 @@ def results_of(
 def _compute(program: Program, seeds: Sequence[int], file: Path) -> None:
     begin = time.process_time()
     try:
-        rows = rows_of(program, seeds)
+        rows = _MODULES[program.__module__].rows_of(program, seeds)
     except Exception:  # any error of a version is a finding, and the others still run
         traceback.print_exc()
         return
@@ -75,8 +86,8 @@ def _compute(program: Program, seeds: Sequence[int], file: Path) -> None:
 
 def _work() -> None:
     jobs = json.load(sys.stdin)
-    for number, (fields, seeds, file) in enumerate(jobs, 1):
-        program = Program(*fields)
+    for number, (module, fields, seeds, file) in enumerate(jobs, 1):
+        program = _MODULES[module].Program(*fields)
         print(f"  {number} of {len(jobs)}: {program.name}", file=sys.stderr)
         _compute(program, seeds, Path(file))
         jax.clear_caches()

@@ -13,6 +13,7 @@ import dbojax as dbo
 from benchmarks.against import sparse, tasks
 from benchmarks.common.rates import climbed
 
+SOURCES = "data.py", "sparse.py", "tasks.py", "training.py", "../common/rates.py"
 C = dbo.compressors
 COMPRESSORS = {
     "dense": None,

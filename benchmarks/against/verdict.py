@@ -1,4 +1,4 @@
-"""The rule by which a program has got worse."""
+"""The rules by which a program, or a problem of the survey, has got worse."""
 
 from collections.abc import Mapping, Sequence
 
@@ -26,3 +26,18 @@ def harm(before: Row, after: Row) -> str:
     if new.min() > old.max():
         return "all seeds are worse"
     return "some seeds are far worse" if new.mean() > old.max() + np.ptp(old) else ""
+
+
+def counts(before: Sequence[float], after: Sequence[float]) -> dict[str, int]:
+    """Count the survey's poor results, given the share of each gap that is left.
+
+    A result is worse than another if it leaves over twice its share plus a point.
+    """
+    old, new = np.maximum(before, 0), np.maximum(after, 0)
+    problems = {
+        "over 5 %": new > 0.05,
+        "over 25 %": new > 0.25,
+        "worse": new > 2 * old + 0.01,
+        "better": old > 2 * new + 0.01,
+    }
+    return {name: int(chosen.sum()) for name, chosen in problems.items()}
