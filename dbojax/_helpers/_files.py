@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from typing import IO
 
 
@@ -18,4 +19,15 @@ def lock(file: IO) -> bool | None:
         return False
     except (ImportError, OSError):
         return None
+    return True
+
+
+def lock_on_windows(file: IO) -> bool | None:
+    """Take a lock like `lock`, for a file that is not renamed while it is open."""
+    msvcrt = importlib.import_module("msvcrt")  # type checkers on Linux lack its names
+    file.seek(2**30)  # beyond the end, since nobody else can read a locked byte
+    try:
+        msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
+    except OSError as error:
+        return False if isinstance(error, PermissionError) else None
     return True

@@ -12,6 +12,7 @@ from etils import epath
 from etils.epath import backend
 
 from dbojax._helpers import _check
+from dbojax.checkpoint import _bucket
 
 # `pathlib` reduces "://" to ":/". A single letter is a Windows drive.
 _URL = re.compile(r"([a-zA-Z][\w+.-]+):/+(.*)")
@@ -30,7 +31,7 @@ def resolve(directory: str | os.PathLike) -> epath.Path:
     if url is None:
         return _local(os.path.abspath(os.path.expanduser(given)))
     if url[1] == "gs":
-        return epath.Path(f"gs://{url[2]}")
+        return _bucket.Path(f"gs://{url[2]}")
     parts = urlsplit(given, allow_fragments=False)
     local = parts.scheme == "file" and parts.netloc in ("", "localhost")
     _check.that(
@@ -51,7 +52,8 @@ def children(directory: epath.Path) -> list[epath.Path]:
     """Return what a directory holds now. In a bucket, an empty one does not exist."""
     if is_remote(directory) and "gcsfs" in sys.modules:
         # It would never see what other processes have written since its first look.
-        backend.fsspec_backend.fs(directory).invalidate_cache()
+        with _bucket.requests(directory):
+            backend.fsspec_backend.fs(directory).invalidate_cache()
     return sorted(directory.iterdir()) if exists(directory) else []
 
 

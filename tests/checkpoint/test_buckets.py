@@ -1,8 +1,9 @@
 """Checkpoints in a bucket, which has objects and no directories.
 
-Orbax, etils and gcsfs are the real ones. A dictionary answers the requests of gcsfs,
-and sockets are refused, so nothing is contacted. That holds to the end of a process of
-its own, since `dbo.training` deletes its files whenever the garbage is collected.
+Orbax, etils and gcsfs are the real ones. A dictionary answers the requests of gcsfs, or
+of a stand-in for TensorFlow, which etils prefers. Sockets are refused, so nothing is
+contacted. That holds to the end of a process of its own, since `dbo.training` deletes
+its files whenever the garbage is collected.
 """
 
 import io
@@ -23,6 +24,7 @@ from etils.epath import backend, gpath
 import dbojax as dbo
 from dbojax.checkpoint import paths, store, trees
 from dbojax.distributed import rounds
+from tests.checkpoint import gfile
 
 PLACE = "gs://bucket/run"
 FAULTS = []  # for each of the next requests, None or the error that it raises
@@ -37,7 +39,7 @@ def refuse(*arguments, **options):
     raise AssertionError("This test must not use the network.")
 
 
-def mock_for_good():
+def mock_for_good(library):
     """Return the contents by "bucket/name"; a change is like another process's work."""
     monkeypatch = pytest.MonkeyPatch()  # never undone
     monkeypatch.setenv("EPATH_USE_TF", "0")
@@ -135,6 +137,12 @@ def mock_for_good():
     }
     for name, function in stand_ins.items():
         monkeypatch.setattr(gcs_utils, name, function, raising=False)
+    if library == "tensorflow":
+        monkeypatch.setattr(gpath, "_is_tf_installed", lambda: True)
+        monkeypatch.setattr(gpath, "_is_zonal_gcs_bucket", lambda _: False, False)
+        monkeypatch.setattr(
+            backend._TfBackend, "tf", gfile.tensorflow(objects, request)
+        )
     return objects
 
 
@@ -164,6 +172,12 @@ def saves_are_kept_set_aside_and_seen_as_on_a_disk(objects):
     assert restored() == 10
     objects |= later
     assert restored() == 20
+    [name] = (name for name in later if name.endswith("arrays.npz"))
+    whole = objects.pop(name)
+    for damaged in {}, {name: whole[:100]}, {name: whole[:150] + b"?" + whole[151:]}:
+        objects |= damaged
+        with pytest.warns(UserWarning, match="step 20 is damaged"):
+            assert restored() == 10
 
 
 def runs_and_training_resume(objects):
@@ -188,7 +202,8 @@ def runs_and_training_resume(objects):
 def after_each_fault(objects, action):
     """Let each request of an action fail in turn; yield whether the action has ended.
 
-    The errors are those of gcsfs for the statuses 503 and 403, and of a lost link.
+    The errors are those of gcsfs for the statuses 503 and 403, and of a lost link, or
+    TensorFlow's for an outage.
     """
     from gcsfs.retry import HttpError
 
@@ -198,11 +213,13 @@ def after_each_fault(objects, action):
         objects.update(before)
         paths.children(paths.resolve(PLACE))  # forgets the listings
         kinds = HttpError({"code": 503}), OSError("Forbidden"), ConnectionResetError()
+        if gpath._is_tf_installed():
+            kinds = [gfile.UnavailableError()] * 3
         FAULTS[:] = [None] * number + [kinds[rng.integers(3)]]
         try:
             action()
             has_ended = True
-        except (HttpError, OSError):
+        except OSError:
             has_ended = False
         was_last = bool(FAULTS)
         FAULTS.clear()
@@ -248,6 +265,11 @@ def no_fault_harms_a_server(objects):
         if server.round == 3:  # the client has kept its state, too
             play(server, [2])
             chex.assert_trees_all_equal(stored(server), states[4])
+    counts = []
+    for _ in range(8):
+        play(server, [0, 1, 2])
+        counts.append(sum("dbojax-vectors" in name for name in objects))
+    assert counts[-1] == counts[2]  # those that no save names are deleted
 
 
 def no_fault_harms_a_run(objects):
@@ -273,11 +295,23 @@ def no_fault_harms_a_run(objects):
         no_fault_harms_a_run,
     ],
 )
-def test_a_bucket_is_like_a_disk(check):
-    command = [sys.executable, "-m", "tests.checkpoint.test_buckets", check.__name__]
+@pytest.mark.parametrize("library", ["gcsfs", "tensorflow"])
+def test_a_bucket_is_like_a_disk(library, check):
+    module = "tests.checkpoint.test_buckets"
+    command = [sys.executable, "-m", module, check.__name__, library]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
     assert "Traceback" not in done.stderr, done.stderr[-3000:]
+
+
+def test_a_missing_library_is_no_outage(monkeypatch):
+    def missing(name):
+        raise ImportError("Please install gcsfs.")
+
+    monkeypatch.setattr(gpath, "_is_tf_installed", lambda: False)
+    monkeypatch.setattr(backend.fsspec_backend, "_get_filesystem", missing)
+    with pytest.raises(ImportError, match="install gcsfs"):
+        restored()
 
 
 def test_a_directory_named_like_a_scheme_stays_on_the_disk(tmp_path, monkeypatch):
@@ -294,4 +328,4 @@ def test_a_directory_named_like_a_scheme_stays_on_the_disk(tmp_path, monkeypatch
 if __name__ == "__main__":
     jax.config.update("jax_enable_x64", True)
     warnings.simplefilter("error", UserWarning)  # such as that of a lost file
-    globals()[sys.argv[1]](mock_for_good())
+    globals()[sys.argv[1]](mock_for_good(sys.argv[2]))

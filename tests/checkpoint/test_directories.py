@@ -1,5 +1,6 @@
 """What `save` may do to a directory, and what `restore` makes of a damaged one."""
 
+import errno
 import json
 import os
 import shutil
@@ -156,6 +157,16 @@ def test_saves_of_which_none_is_usable_are_an_error(damage, tmp_path):
         ValueError, match=r"No checkpoint .* 1010 is .* 1000 is damaged"
     ):
         restored(tmp_path)
+
+
+def test_an_error_that_the_caller_handles_is_no_failed_read(tmp_path):
+    save(tmp_path, 1, 2)
+    os.truncate(tmp_path / "dbojax-save-2-0-of-1/arrays.npz", 500)
+    try:
+        raise OSError(errno.ENOSPC, "No space left on device")
+    except OSError:
+        with pytest.warns(UserWarning, match="step 2 is damaged"):
+            assert restored(tmp_path) == 1
 
 
 def test_the_intact_arrays_of_another_step_are_noticed(tmp_path):

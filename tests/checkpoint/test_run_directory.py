@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import types
 
 import jax
 import jax.numpy as jnp
@@ -187,6 +188,35 @@ def test_a_folder_opens_on_a_processor_that_rounds_differently(
     assert len(dbo.run(halving, key, rounded, None, 10, **given)[1]) == 10
     with pytest.raises(ValueError, match="another method or other data"):
         dbo.run(halving, key, 2 * start, None, 10, **given)
+
+
+def test_windows_locks_in_silence_and_refuses_a_second_run(key, tmp_path, monkeypatch):
+    fcntl = pytest.importorskip("fcntl")
+
+    def locking(descriptor, mode, size):
+        assert os.lseek(descriptor, 0, os.SEEK_CUR) > 10**6  # the token stays readable
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise PermissionError from None
+
+    def run(steps, **options):
+        given = halving, key, jnp.ones(2), None, steps
+        return dbo.run(*given, every=5, checkpoint=tmp_path, **options)[1]
+
+    def second(state):
+        assert 0 < len((tmp_path / lock.NAME).read_text()) < 300
+        with pytest.raises(ValueError, match="Another run is writing"):
+            run(5)
+        return {"refused": 1}
+
+    dbo.save(tmp_path / "other", 0, 0.0)  # Orbax needs `fcntl` during its import
+    monkeypatch.setattr(lock, "sys", types.SimpleNamespace(platform="win32"))
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    msvcrt = types.SimpleNamespace(locking=locking, LK_NBLCK=2)
+    monkeypatch.setitem(sys.modules, "msvcrt", msvcrt)
+    assert run(5, evaluate=second)["refused"][-1] == 1
+    assert len(run(10, evaluate=second)) == 10
 
 
 def test_a_folder_is_written_under_windows_and_on_network_disks(

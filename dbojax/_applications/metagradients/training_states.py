@@ -16,6 +16,7 @@ from etils import epath
 
 from dbojax._tracing.fingerprint import digest, named
 from dbojax.base import Problem, State, Tree
+from dbojax.checkpoint import store
 from dbojax.hypergradients.inner import descent
 from dbojax.hypergradients.unrolled import for_reverse
 
@@ -71,5 +72,5 @@ def read_state(path: epath.Path, like: Sequence[np.ndarray]) -> list[np.ndarray]
 
 def read_progress(path: epath.Path) -> list[np.ndarray]:
     """Read the number of segments left, and then the leaves of the cotangents."""
-    with path.open("rb") as file, np.load(file) as members:
+    with store.archive(path) as members:
         return list(members.values())

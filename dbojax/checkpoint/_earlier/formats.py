@@ -24,6 +24,7 @@ import numpy as np
 from etils import epath
 
 from dbojax._tracing.fingerprint import digest
+from dbojax.checkpoint import store
 from dbojax.checkpoint.manifest import (
     Entry,
     Leaf,
@@ -61,7 +62,7 @@ def _npz_entry(path: epath.Path, step: int, process: int) -> Iterator[Entry]:
     kind = "run" if notes.exists() else "save"
     opened = functools.partial(_open_npz, path, process, notes)
     try:
-        with path.open("rb") as file, np.load(file) as members:
+        with store.archive(path) as members:
             if "meta" not in members or members["meta"].dtype != np.uint8:
                 return
         opened()
@@ -72,7 +73,7 @@ def _npz_entry(path: epath.Path, step: int, process: int) -> Iterator[Entry]:
 
 
 def _open_npz(path: epath.Path, process: int, notes_path: epath.Path) -> Part:
-    with path.open("rb") as file, np.load(file) as members:
+    with store.archive(path) as members:
         step, group, held = json.loads(members["meta"].tobytes())
     leaves = [Leaf(None, dtype, tuple(shape)) for dtype, shape, _ in held]
     positions, notes = range(len(held)), {}
@@ -91,7 +92,7 @@ def _open_npz(path: epath.Path, process: int, notes_path: epath.Path) -> Part:
 
     def read(wanted: Sequence[int]) -> list[np.ndarray]:
         arrays = []
-        with path.open("rb") as file, np.load(file) as members:  # zip checks a CRC
+        with store.archive(path) as members:  # zip checks a CRC
             for position in wanted:
                 (i, box, _), (member, first, stop) = pieces[position], spans[position]
                 leaf = leaves[i]
