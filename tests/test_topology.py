@@ -90,6 +90,12 @@ def test_one_peer_graphs_average_exactly_in_a_turn():
         assert exact == (n & (n - 1) == 0)
 
 
+def test_a_stack_of_matrices_is_used_in_turn():
+    ws = topology.one_peer_exponential(8)
+    np.testing.assert_equal(mixer(ws), mixer(*ws))
+    assert len(mixer(ws).weights) == 3
+
+
 def test_matchings_average_in_pairs_of_neighbours():
     for graph in ("ring", "star", "petersen"):
         adjacency, _ = UNDIRECTED[graph]

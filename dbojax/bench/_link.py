@@ -61,10 +61,10 @@ def gossip_share(mix: Mix) -> float | None:
     """Return the share of the node with the most neighbors.
 
     A node sends and receives at the same time. Of several graphs in turn, `Traffic`
-    counts the one with the most links in every exchange.
+    counts their mean number of links in every exchange.
     """
     used = np.asarray(mix.weights)[:, :, 1:] != 0
-    if not (links := used.sum((1, 2)).max()):
+    if not (links := used.sum((1, 2)).mean()):
         return None
     sent = [np.bincount(mix.neighbours[:, 1:][own], minlength=1).max() for own in used]
     return float(np.maximum(sent, used.sum(2).max(1)).mean() / links)

@@ -1,5 +1,6 @@
 """Programs are found by their content, and hold no arrays."""
 
+import functools
 import gc
 import weakref
 
@@ -163,6 +164,62 @@ def test_numbers_drawn_outside_of_jax_are_refused():
     for draw in (np.random.normal, generator.normal, lambda: generator.normal(size=2)):
         with pytest.raises(ValueError, match=r"draws from `np.random`"):
             dbo.run(lambda k, s, b, f=draw: (s + f(), {}), jax.random.key(0), 0.0, 0, 2)
+
+
+def _entries(noise):
+    """Return calls by name, whose parts are built once, as by a cell above."""
+    key, ones = jax.random.key(0), jnp.ones((2, 3))
+
+    def lower(x, y, batch):
+        return jnp.sum((y - x - noise()) ** 2)
+
+    def build(rate):
+        def step(key, w, _):
+            return w - rate * (w - noise()), {}
+
+        return dbo.Algorithm(lambda x, y: x, step)
+
+    def idle(key, w, batch):
+        return w + batch, {}
+
+    problem = dbo.Problem(lambda x, y, batch: jnp.sum((y - batch) ** 2), lower)
+    start, sweep = (
+        (ones[0], ones[0]),
+        dbo.sweep(build, jnp.array([0.1, 0.2]), batch_axis=None),
+    )
+    method = dbo.algorithms.personal(
+        problem, channel=dbo.channels.server(), upper_step=0.1
+    )
+    scores = dbo.true_scores(problem, method, ones)
+    jitted = programs.jit(lambda w: w + noise())
+    mesh = jax.make_mesh((2,), ("nodes",), devices=jax.devices()[:2])
+    on_mesh = jax.device_put(ones[0], jax.NamedSharding(mesh, jax.P()))
+    inner = optax.GradientTransformation(lambda w: w + noise(), lambda g, s, w: (g, s))
+    tx = dbo.optim.cd_adam_plus(inner, nodes=2, mesh=mesh)
+    return {
+        "run": lambda: dbo.run(build(0.1), key, ones[0], None, 2),
+        "seeds": lambda: dbo.run(build(0.3), key, ones[0], None, 2, seeds=2),
+        "sweep": lambda: dbo.run(sweep, key, ones, None, 2),
+        "sampler": lambda: dbo.run(idle, key, ones[0], lambda k, t: t * noise(), 2),
+        "minimize": lambda: dbo.minimize(problem, *start, ones),
+        "true_scores": lambda: scores(method.init(ones, ones)),
+        "init": lambda: tx.init(on_mesh),
+        "jit": lambda: jitted(ones[0]),
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    ["run", "seeds", "sweep", "sampler", "minimize", "true_scores", "init", "jit"],
+)
+def test_a_refusal_holds_until_the_program_is_corrected(name):
+    generator = np.random.default_rng(0)
+    draw, fixed = functools.partial(generator.normal, size=3), generator.normal(size=3)
+    for call in [_entries(draw)[name]] * 3 + [_entries(draw)[name]]:
+        with pytest.raises(ValueError, match=r"draws from `np.random`"):
+            call()
+    _entries(lambda: fixed)[name]()
 
 
 K = dbo.compressors

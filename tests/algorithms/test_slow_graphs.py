@@ -181,3 +181,27 @@ def test_one_device_equals_eight(key):
         ends.append(np.hstack([state.x, state.y, state.memory.velocity["x"][0]]))
     assert abs(ends[0][:, :4] - task.x0[None]).max() > 0.01
     np.testing.assert_allclose(*ends, atol=1e-6)
+
+
+@pytest.mark.slow
+def test_each_of_unequal_sites_learns_its_own_entry(float32):
+    def error(x, y, site):
+        entry, scale, inputs, targets = site
+        return scale * jnp.mean((x[entry] + inputs @ y - targets) ** 2)
+
+    method = A.c2dfb_plus(dbo.Problem(error, error), 300, graph=T.ring(16))
+    start, errors = method.init(*dbo.replicate((jnp.ones(16), jnp.zeros(4)), 16)), []
+    for seed in range(3):
+        rng = np.random.default_rng(seed)
+        offsets, slopes = rng.normal(size=16), rng.normal(size=4)
+        scales = np.exp(2 * rng.normal(size=16))
+        scales, inputs = scales / scales.mean(), rng.normal(size=(2, 16, 20, 4))
+        targets = offsets[None, :, None] + inputs @ slopes
+        targets += 0.1 * rng.normal(size=targets.shape)
+        levels = (
+            (np.arange(16), scales, *own) for own in zip(inputs, targets, strict=True)
+        )
+        state, _ = dbo.run(method, jax.random.key(seed), start, dbo.Batch(*levels), 300)
+        left = (np.asarray(state.x) - offsets) ** 2 @ scales
+        errors.append(np.median(left) / ((1 - offsets) ** 2 @ scales))
+    assert np.mean(errors) < 0.015

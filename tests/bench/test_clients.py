@@ -49,3 +49,4 @@ def test_the_command_reports_what_it_read_and_the_worst_node(file, tmp_path, cap
     assert {"a 30 100 0 6 100", "c<1> 10 0 100 2 0", "worst node c<1>"} <= set(lines)
     assert "<td>c&lt;1&gt;</td>" in (tmp_path / "out/report.html").read_text("utf-8")
     assert "| worst node |" in (tmp_path / "out/summary.md").read_text("utf-8")
+    assert "Training weights all nodes equally" in " ".join(lines)

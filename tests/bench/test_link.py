@@ -29,7 +29,7 @@ def test_own_links_wait_for_the_busiest_one():
     ring, star = dbo.topology.ring(6), dbo.topology.star(6)
     assert gossip_share(mix_of(ring)) == 1 / 6
     assert gossip_share(mix_of(star)) == 5 / 10
-    assert gossip_share(mix_of(ring, star)) == (2 + 5) / 2 / 12
+    assert gossip_share(mix_of(ring, star)) == (2 + 5) / (12 + 10)
     assert tree_share(mix_of(ring)) == 2 / 5
     assert tree_share(mix_of(star)) == 1
     alone = dbo.mixing.mixer(np.ones((1, 1)))

@@ -2,6 +2,8 @@
 
 import functools
 import pickle
+import re
+import types
 
 import jax
 import jax.numpy as jnp
@@ -192,6 +194,22 @@ def in_shard_map():
     return jax.jit(mapped)(split(VALUES), KEYS)
 
 
+def mean_of_turns(program):
+    """Count the bytes between devices with each branch of a changing graph in turn."""
+    text, choice = program.as_text(), re.compile(r"(?<=branch_computations=\{)[^}]*")
+    turns = max((len(each.split(",")) for each in choice.findall(text)), default=1)
+
+    def count(turn):
+        def chosen(match):
+            branches = match[0].split(",")
+            return branches[turn] if len(branches) == turns else match[0]
+
+        alone = types.SimpleNamespace(as_text=lambda: choice.sub(chosen, text))
+        return sum(wire.wire(alone).values())
+
+    return np.mean([*map(count, range(turns))])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CHANNELS)
 def test_devices_make_no_difference_and_send_what_the_meter_says(name):
@@ -214,7 +232,7 @@ def test_devices_make_no_difference_and_send_what_the_meter_says(name):
         total = (N - 1) * min(N * traffic.message, 2 * dense)
     else:
         total = traffic.total
-    assert sum(wire.wire(program).values()) == ROUNDS * total
+    assert round(mean_of_turns(program) / ROUNDS) == total
 
 
 @pytest.mark.slow
@@ -481,3 +499,15 @@ def test_a_server_averages_no_integers(dtype):
     state, counters = channel.init(jnp.ones((10, 3))), jnp.ones((10, 3), dtype)
     with pytest.raises(ValueError, match=f"floating-point arrays; got {dtype}"):
         channel.send(jax.random.key(0), counters, state)
+
+
+def test_a_changing_graph_counts_the_bytes_of_its_cycle(key):
+    ring, complete = T.metropolis(T.ring(N)), np.full((N, N), 1 / N)
+    channel, v = C.exact(M.mixer(ring, ring, ring, complete)), jnp.ones((N, D))
+
+    def step(key, state, _):
+        *state, traffic = channel.send(key, *state)
+        return state, {"traffic": traffic}
+
+    _, history = dbo.run(step, key, [v, channel.init(v)], None, 8)
+    assert history["total_bytes"][-1] == 2 * (3 * 2 * N + N * (N - 1)) * v[0].nbytes

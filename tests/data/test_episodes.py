@@ -47,3 +47,15 @@ def test_episodes_draw_distinct_examples_of_the_same_classes_uniformly(key):
     np.testing.assert_allclose(shares, [3 / 6] * 6 + [3 / 4] * 4, atol=0.07)
     with pytest.raises(ValueError, match="`shots` must be at most 5, got 6"):
         episodes.sampler(Batch(level, level), 3, 6, 1)
+
+
+def test_queries_from_one_pool_are_no_support_examples(key):
+    train = episodes.distribute(numbered(20, 6), n=2).train
+    for other in train, jax.tree.map(lambda leaf: leaf.copy(), train):
+        sampler = episodes.sampler(Batch(train, other), ways=2, shots=2, queries=4)
+        drawn = jax.jit(jax.vmap(sampler, (None, 0)))(key, np.arange(100))
+        examples = np.concatenate([level.inputs[..., 1] for level in drawn], -1)
+        assert np.diff(np.sort(examples)).all()
+        assert len(np.unique(drawn.lower.inputs[..., 1])) == len(np.unique(examples))
+        with pytest.raises(ValueError, match=r"`shots` \+ `queries` must be at most 6"):
+            episodes.sampler(Batch(train, other), 2, 3, 4)

@@ -1,5 +1,7 @@
 """Solutions differentiated implicitly, with and without constraints."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -479,3 +481,52 @@ def test_complex_solutions():
     plain = jax.grad(both(roots.__wrapped__))(1 + 2j)
     found = jax.jit(jax.grad(both(roots)))(1 + 2j)
     np.testing.assert_allclose(found, plain, rtol=1e-9)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("advisor", [dbo.implicit_diff, dbo.hypergradients.implicit])
+def test_the_advised_solver_of_lineax_works_in_float32(advisor, float32):
+    advice = re.search(r"lineax\.\w+\(.*?\)", advisor.__doc__)[0]
+    solver = eval(advice, {"lineax": pytest.importorskip("lineax")})
+    digits = dbo.data.digits()
+    inputs, targets = digits.inputs / 16, digits.labels % 2
+    gram, b = inputs.T @ inputs / len(inputs), inputs.T @ targets / len(inputs)
+    c, hessian = np.random.default_rng(0).normal(size=64), gram + 0.01 * np.eye(64)
+
+    @dbo.implicit_diff(lambda x, y: gram @ y + x * y - b, solver)
+    def ridge(x, y0):
+        return jnp.linalg.solve(gram + x * jnp.eye(64), b)
+
+    found = jax.jit(jax.grad(lambda x: c @ ridge(x, jnp.zeros(64))))(0.01)
+    exact = -np.linalg.solve(hessian, b) @ np.linalg.solve(hessian, c)
+    assert found == pytest.approx(exact, rel=0.02)
+
+
+@pytest.mark.slow
+def test_an_inexact_equilibrium_layer_has_a_gradient_by_the_advice():
+    rng = np.random.default_rng(0)
+    w, u = 0.95 * np.linalg.qr(rng.normal(size=(32, 32)))[0], rng.normal(size=32)
+
+    def iterated(w, z, count=6):
+        return jax.lax.fori_loop(0, count, lambda _, z: jnp.tanh(z @ w + u), z)
+
+    def residual(w, z):
+        return iterated(w, z, 1) - z
+
+    def centered(w, z):
+        return (r := residual(w, z)) - jax.lax.stop_gradient(r)
+
+    def gradient(layer):
+        return jax.jit(jax.grad(lambda w: jnp.sum((layer(w, jnp.zeros(32)) - 1) ** 2)))(
+            w
+        )
+
+    strict, advised = (
+        gradient(dbo.implicit_diff(f)(lambda w, z: iterated(w, z)))
+        for f in (residual, centered)
+    )
+    assert np.isnan(strict).all()
+    z = np.asarray(iterated(w, jnp.zeros(32)))
+    slopes = 1 - np.tanh(z @ w + u) ** 2
+    adjoint = np.linalg.solve(np.eye(32) - w * slopes, 2 * (z - 1))
+    np.testing.assert_allclose(advised, np.outer(z, slopes * adjoint), atol=1e-3)

@@ -755,3 +755,13 @@ def test_workers_keep_what_they_did_not_send():
     np.testing.assert_allclose(spread[0], own, rtol=1e-9)
     with pytest.raises(ValueError, match="ef14"):
         dbo.optim.local_updates(INNER, INNER, SERVER, 2, keep_unsent=0.9)
+
+
+def test_sent_asks_for_the_period_that_the_state_lacks():
+    server, params = dbo.channels.server(), jnp.ones((4, 1000), "float32")
+    tx = dbo.optim.local_updates(optax.sgd(0.1), optax.sgd(1.0), server, 10, nodes=4)
+    state = tx.init(params)._replace(step=jnp.int32(30))
+    assert dbo.optim.sent(state, params, 10).megabytes == pytest.approx(3 * 8e-3)
+    each_step = dbo.optim.sent(state, params, every=1)
+    with pytest.warns(UserWarning, match="Pass the same `every`"):
+        assert dbo.optim.sent(state, params) == each_step

@@ -101,6 +101,21 @@ def test_only_a_stop_gradient_that_changes_the_gradient_is_found(name):
         assert (excess(y) > 0) == (name in HARMFUL)
 
 
+@pytest.mark.parametrize(("size", "is_found"), [(1.0, False), (0.003, True)])
+def test_a_quantizer_passes_unless_the_weights_are_as_small_as_its_grid(size, is_found):
+    def ridge(inputs, truth, y):
+        quantized = y + stop(jnp.round(128 * y) / 128 - y)
+        errors = inputs @ (quantized - truth)
+        return jnp.mean(jnp.sqrt(1 + errors**2)) + 0.1 * y @ y
+
+    def excess(inputs, truth):
+        return detached.excess(functools.partial(ridge, inputs, truth), truth)
+
+    rng = np.random.default_rng(0)
+    draws = rng.normal(size=(20, 30, 4)), size * rng.normal(size=(20, 4))
+    assert (np.mean(jax.jit(jax.vmap(excess))(*draws) > 0) > 0.25) == is_found
+
+
 def on_clients(problem):
     own = rounds.Objectives(problem, ZERO, ZERO)
 
