@@ -71,6 +71,7 @@ def soba(
     """
     x_opt, y_opt, z_opt = as_optimizers(upper_step, lower_step, linear_step)
     lower_channel = lower_channel or channel
+    _check_channels(channel, lower_channel)
     x = allreduce(channel, x_opt)
     y, z = allreduce(lower_channel, y_opt), allreduce(lower_channel, z_opt)
     return single_loop(
@@ -322,6 +323,7 @@ def ef_soba(
     channel, lower_channel = _channels(
         _with_feedback, compressor, lower_compressor, rounds, channel, lower_channel
     )
+    _check_channels(channel, lower_channel or channel)
     if isinstance(channel, Compressing) or isinstance(lower_channel, Compressing):
         _warnings.warn(
             "`ef_soba` runs without error feedback, because its channel has none. "
@@ -341,6 +343,16 @@ def ef_soba(
         upper_rule=allreduce,
         lower_rule=allreduce,
     )
+
+
+def _check_channels(channel: Channel, lower_channel: Channel) -> None:
+    """Refuse gossip in the caller's terms; `allreduce` refuses what is no channel."""
+    for name, given in ("channel", channel), ("lower_channel", lower_channel):
+        _check.that(
+            getattr(given, "kind", "server") == "server",
+            f"`{name}` of the SOBA family must be a channel with a server, e.g. "
+            "`dbo.channels.server()`. On a graph, use `dbo.algorithms.sparkle`.",
+        )
 
 
 def _channels(

@@ -77,6 +77,15 @@ def test_short_and_long_arguments_give_the_same_program(method, short, long):
         (A.c2dfb, {"graph": RING, "lower_channel": C.exact(MIX)}, "needs `channel`"),
         (A.c2dfb, {"graph": RING, "compressor": RANDOM}, "needs a contraction"),
         (A.c_soba, {"channel": C.server(), "compressor": TOP}, "one or the other"),
+        *(
+            (
+                method,
+                {"channel": C.server(), name: C.choco(MIX, TOP, 0.3)},
+                f"^`{name}` of the SOBA family .*sparkle",
+            )
+            for method in (A.soba, A.ma_soba, A.c_soba, A.cm_soba, A.ef_soba)
+            for name in ("channel", "lower_channel")
+        ),
         (A.cm_soba, {"rounds": 2}, "needs a `compressor`"),
         (A.fg2u, {"hyper": SCALARS}, "one or the other"),
         (A.fg2u, {"lower_step": None}, "needs `lower_step`"),
