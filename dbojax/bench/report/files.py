@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from dbojax import algorithms, federated
 from dbojax._helpers import _check, _text
 from dbojax.bench import _predictor, experiment_files
 from dbojax.bench._outcomes import LAST, Comparison, Tables
 from dbojax.bench.directory import Directory
+from dbojax.bench.registry.methods import METHODS
 from dbojax.bench.report import (
     choices,
     figures,
@@ -21,6 +24,11 @@ from dbojax.bench.report import (
 )
 from dbojax.solver import _truth
 
+# The systems that we implemented without their papers' pseudocode or code.
+_UNCHECKED = {
+    *(algorithms.c2dfb, algorithms.c_soba, algorithms.cm_soba, algorithms.ef_soba),
+    *(federated.rabo, federated.rafbo),
+}
 _FIGURES = "curves", "sweep", "tuning"
 _TEXTS = "results.csv", "tuning.csv", "summary.md", "summary.tex", "report.html"
 _MOVING = learned.FILE, _predictor.FILE, stored.STARTS
@@ -169,8 +177,23 @@ def as_latex(results: Tables) -> str:
     captioned = savings.captioned(results)
     for group in results.groups():
         caption = f"{_captioned(group)} {tables.legend(*group, brief=True)}"
-        captioned += (caption, tables.cells(*group)), *choices.captioned(group)
+        own = (caption, tables.cells(*group)), *choices.captioned(group)
+        captioned += ((text + _provenance(group), cells) for text, cells in own)
     return latex_file(captioned, results.environment)
+
+
+def _provenance(group: list[Comparison]) -> str:
+    """Say which rows a reader might mistake for their authors' implementation."""
+    names = dict.fromkeys(
+        method.label.partition(",")[0]
+        for comparison in group
+        for row in comparison.outcomes
+        if (method := METHODS.get(re.split("[+:]", row.name)[0]))
+        and method.factory in _UNCHECKED
+        and row.label.startswith(method.label)  # not a user's function of that name
+    )
+    said = "this tests dbojax's formulation at these sizes, not the authors' code"
+    return f" For {', '.join(names)}, {said}." if names else ""
 
 
 def _captioned(group: list[Comparison]) -> str:
@@ -184,7 +207,7 @@ def latex_file(
 ) -> str:
     """Return tables with their captions in LaTeX."""
     parts = [formats.as_latex(tables.briefly(cells), text) for text, cells in captioned]
-    comment = f"% Needs \\usepackage{{booktabs}}. {footer(environment)}"
+    comment = f"% Needs \\usepackage{{booktabs,graphicx}}. {footer(environment)}"
     return "\n\n".join([comment, *parts]) + "\n"
 
 
