@@ -32,6 +32,10 @@ COMPARISON = bench.Comparison(
     ],
 )
 RESULTS = bench.Results([COMPARISON], {"jax": "1"})
+TWELVE = [
+    ["method", *["true hypergradient norm"] * 11],
+    ["my_compressed_gradient_tracking", *["-1.113 ± 0.01"] * 11],
+]
 
 
 @pytest.fixture(scope="module")
@@ -77,11 +81,13 @@ def test_latex_tables_fit_the_text_block(size, tmp_path):
         [long, *["(1.5 ± 0.4)e-17"] * 5],
     ]
     word = [["method", "MB"], ["W" * 80, "-1"]]
+    signed = [["method", *["gain"] * 11], ["SOBA", *["-0.57 ± 0.1"] * 11]]
     body = RESULTS.to_latex() + "".join(
-        formats.as_latex(cells, "/a_path" * 30) for cells in (wide, word)
+        formats.as_latex(cells, "/a_path" * 30)
+        for cells in (wide, word, signed, TWELVE)
     )
     (tmp_path / "a.tex").write_text(
-        rf"\documentclass[{size}pt]{{article}}\usepackage{{booktabs}}"
+        rf"\documentclass[{size}pt]{{article}}\usepackage{{booktabs,graphicx}}"
         rf"\setlength{{\textwidth}}{{5.5in}}\begin{{document}}{body}\end{{document}}",
         "utf-8",
     )
@@ -96,6 +102,36 @@ def test_latex_wraps_cells_at_spaces_before_it_breaks_a_word():
     text = formats.as_latex(table, "")
     assert "parbox" in text
     assert "Regularization" in text
+    assert "resizebox" not in text
+
+
+def test_a_wide_latex_table_is_scaled_and_keeps_its_words():
+    text = formats.as_latex(TWELVE, "Task classification:decoys=3:noise=0.5.")
+    assert text.count("hypergradient") == 11
+    assert r"my\_compressed\_gradient\_tracking" in text
+    assert r"classification:\allowbreak{}decoys=\allowbreak{}3:" in text
+    assert "allowbreak" not in text.partition("resizebox")[2] != ""
+    assert "graphicx" in RESULTS.to_latex().splitlines()[0]
+
+
+def test_a_latex_caption_names_the_systems_that_are_our_formulations():
+    def caption(*rows):
+        outcomes = [
+            dataclasses.replace(outcome(name, [0.5, 0.9]), label=label)
+            for name, label in rows
+        ]
+        comparison = dataclasses.replace(COMPARISON, outcomes=outcomes)
+        return bench.Results([comparison], {}).to_latex()
+
+    others = ("c2dfb_plus", "C²DFB+"), ("soba", "SOBA"), ("rabo", "rabo")  # a user's
+    assert "formulation" not in caption(*others)
+    text = caption(
+        *others,
+        ("ef_soba+ternary", "EF-SOBA, ternary"),
+        ("ef_soba:rounds=2", "EF-SOBA, rounds=2"),
+        ("rafbo_full", "RAFBO, full size"),
+    )
+    assert "For EF-SOBA, RAFBO, this tests dbojax's formulation" in text
 
 
 @pytest.mark.slow
