@@ -150,7 +150,7 @@ def _channels(
     gamma: float | None,
     upper_gamma: float,
 ) -> tuple[Channel, Channel]:
-    """Return the paper's channels of the outer and of the inner rounds."""
+    """Return the channels of the outer and of the inner rounds."""
     mix = mix_of(graph, "c2dfb")
     outer = channels.exact(mix, upper_gamma)
     if compressor is None:

@@ -6,6 +6,7 @@ import functools
 import io
 import itertools
 import re
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -27,6 +28,7 @@ from dbojax.data import catalog
 from tests.bench import toys
 
 CALLS = []
+RESULTS = Path(__file__).parents[2] / "benchmarks/results"
 
 
 def squares(count):
@@ -253,6 +255,24 @@ def test_a_redefined_measurement_is_computed_again(tmp_path):
     assert after("def part(): return sum(A for _ in 'abc')") == 12
     assert after("LOG = []\ndef measure(): LOG.append(1); return len(LOG)") == 1
     assert after("UNUSED = 1") == 2
+
+
+def test_tables_on_the_work_of_others_say_what_they_test(tmp_path):
+    def reproduction(paper):
+        claims, table = [Claim("It wins", False, "No.")], Table("A", "B.", [["a", "b"]])
+        return papers.Reproduction(paper, "default", {}, claims, [table], {})
+
+    said = "our formulation at our sizes"
+    for name, paper in [*papers.PAPERS.items(), ("toy", TOY)]:
+        found, count = reproduction(paper), 0 if name in ("plus", "toy") else 2
+        assert found.as_text().count(said) == found.as_markdown().count(said) == count
+        if count:
+            page = (RESULTS / f"{name}.md").read_text("utf-8")
+            *headings, _ = re.findall("^## .*", page, re.M)  # without our own comment
+            assert headings[0] in found.as_markdown()
+            assert all(heading.endswith(said) for heading in headings)
+    reproduction(papers.PAPERS["rabo"]).write(tmp_path)
+    assert f"A: {said}. B." in (tmp_path / "rabo.tex").read_text("utf-8")
 
 
 def test_a_table_says_what_to_do_about_a_collapsed_row():

@@ -21,8 +21,8 @@ from dbojax.bench.report import formats
 __all__ = ["DESCRIPTION", "add_arguments", "main"]
 
 DESCRIPTION = (
-    "Run the experiments of a paper on its data, with its baselines, and compute a "
-    "verdict for each of its claims. The default size suits two CPU cores. A killed "
+    "Test a paper's claims with our formulation of its method and of its experiments, "
+    "and compute a verdict for each. The default size suits two CPU cores. A killed "
     "run resumes when it is started again."
 )
 

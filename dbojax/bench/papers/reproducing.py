@@ -43,7 +43,7 @@ def reproduce(
     progress: Callable[[str], object] | None = None,
     long: bool = False,
 ) -> Reproduction:
-    """Run the experiments of a paper, and compute a verdict for each of its claims.
+    """Run the experiments that test a paper's claims, and compute their verdicts.
 
     Args:
         paper: one of ``PAPERS``, or your own.

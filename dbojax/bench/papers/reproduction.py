@@ -12,6 +12,16 @@ from dbojax.bench.report import figures, formats, tables
 
 __all__ = ["Reproduction"]
 
+# The papers of other authors. We run neither their code nor their exact protocols.
+_OF_OTHERS = "c2dfb", "csoba", "rabo", "fg2u", "cdadam"
+_VERDICTS = "Claims"
+
+
+def _heading(paper: Paper, title: str) -> str:
+    """Return a table's heading, which says what a table on others' work tests."""
+    is_of_others = paper.name in _OF_OTHERS
+    return f"{title}: our formulation at our sizes" if is_of_others else title
+
 
 @dataclasses.dataclass(frozen=True)
 class Reproduction:
@@ -34,7 +44,7 @@ class Reproduction:
             for title, caption, cells in self._tables()
         ]
         parts.append(formats.paragraph(report.footer(self.environment)))
-        parts += self._caveat()
+        parts += [*self._caveat(), *self._verdicts_heading("{}.")]
         for statement, verdict, evidence in map(_row, self.claims):
             text = f"{verdict.upper()}: {statement}. {evidence}"
             parts.append(formats.paragraph(text, indent=4))
@@ -52,6 +62,7 @@ class Reproduction:
             f"{escaped(self.paper.reference)}. This page is the output of",
             f"    dbojax reproduce {self.paper.name}{flag}",
             *self._caveat(),
+            *self._verdicts_heading("## {}"),
             formats.as_markdown(verdicts, numbers=False),
             *map(escaped, self._differences()),
         ]
@@ -60,8 +71,8 @@ class Reproduction:
             if isinstance(each, Figure):
                 parts += [f"![{caption}]({each.name}.png)", caption]
             else:
-                heading = f"## {escaped(each.title)}"
-                parts += [heading, caption, formats.as_markdown(each.cells)]
+                title = f"## {escaped(_heading(self.paper, each.title))}"
+                parts += [title, caption, formats.as_markdown(each.cells)]
         return "\n\n".join([*parts, report.footer(self.environment)]) + "\n"
 
     def write(self, out: Path) -> None:
@@ -75,12 +86,20 @@ class Reproduction:
         caveats = {"short": caveat, "full": self.paper.full}
         return [caveats[self.size]] if caveats.get(self.size) else []
 
+    def _verdicts_heading(self, form: str) -> list[str]:
+        text = _heading(self.paper, _VERDICTS)
+        return [form.format(text)] if self.claims and text != _VERDICTS else []
+
     def _differences(self) -> list[str]:
         text = " ".join(["How our setting differs:", *self.differences])
         return [text] if self.differences else []
 
     def _tables(self) -> list[Table]:
-        return [each for each in self.exhibits if isinstance(each, Table)]
+        return [
+            each._replace(title=_heading(self.paper, each.title))
+            for each in self.exhibits
+            if isinstance(each, Table)
+        ]
 
 
 def names_of(paper: Paper, out: Path) -> list[str]:
@@ -93,9 +112,7 @@ def write(reproduction: Reproduction, out: directory.Directory) -> None:
     """Write the files of a reproduction to a directory that is claimed."""
     name, exhibits = reproduction.paper.name, reproduction.exhibits
     captioned = [
-        (f"{each.title}. {each.caption}", each.cells)
-        for each in exhibits
-        if isinstance(each, Table)
+        (f"{each.title}. {each.caption}", each.cells) for each in reproduction._tables()
     ]
     contents: dict[str, str | bytes] = {
         f"{name}.md": reproduction.as_markdown(),
