@@ -57,9 +57,9 @@ def layout_of(directory):
 
 @functools.cache
 def recipes():
-    """Return the functions that the manual defines."""
-    page, names = (DATA.parents[1] / "docs/running.md").read_text("utf-8"), {}
-    for example in doctest.DocTestParser().get_examples(page):
+    """Return the functions that the docstring of `migrate` defines."""
+    names = {"jax": jax, "jnp": jax.numpy}
+    for example in doctest.DocTestParser().get_examples(dbo.migrate.__doc__):
         if example.source.startswith(("import ", "from ", "def ")):
             exec(example.source, names)
     return names
