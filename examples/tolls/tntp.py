@@ -75,7 +75,10 @@ def _trips(path: Path, nodes: int) -> np.ndarray:
 
 
 def read(path: Path) -> Town:
-    """Read NAME_net.tntp, with NAME_node.tntp and NAME_trips.tntp beside it."""
+    """Read NAME_net.tntp, with NAME_node.tntp and NAME_trips.tntp beside it.
+
+    Of the public networks that we know, only Sioux Falls passes the checks below.
+    """
     metadata, lines = _parts(path)
     name, found, suffix = path.name.rpartition("_net")
     _require(found, path, "the name must have the form NAME_net.tntp")
