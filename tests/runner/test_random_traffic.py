@@ -162,6 +162,21 @@ def test_each_seed_has_its_own_totals(tmp_path):
     assert f"{120 + 2 * heads.min()} to {120 + 2 * heads.max()}" in repr(history)
 
 
+def test_an_exchange_may_stand_in_a_branch():
+    link = dbo.channels.server()
+
+    def step(key, v, batch):
+        def send():
+            return link.send(key, v, link.init(v))
+
+        is_due = v.max() > 2
+        new = jax.lax.cond(is_due, lambda: send()[0] - 2, lambda: v + np.eye(2)[0])
+        return new, {"traffic": jax.eval_shape(send)[2].times(is_due)}
+
+    _, history = dbo.run(step, KEY, jnp.zeros(2), None, 8)
+    assert history["total_bytes"].tolist() == [0, 0, 0, 32, 32, 32, 32, 64]
+
+
 def test_a_sweep_may_vary_the_probability():
     def build(p):
         return dbo.Algorithm(lambda x, y: x, lambda *given: flipping(*given, p))
