@@ -1,4 +1,4 @@
-"""States of 6792300e (v0_5) to cf13f6cc (v0_12) open from all serializers, and resume.
+"""States of 6792300e (v0_5) to 30ab2e00 (v0_13) open from all serializers, and resume.
 
 Every file is opened. Of the checkpoints with one layout, only the first is resumed.
 """
@@ -30,7 +30,7 @@ from tests.compat.test_systems import released_rule, without_restarts
 
 pytestmark = pytest.mark.slow
 DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6", "v0_7")
-LATER = "v0_8", "v0_9", "v0_10", "v0_11", "v0_12"
+LATER = "v0_8", "v0_9", "v0_10", "v0_11", "v0_12", "v0_13"
 
 
 def unpack(release, name, directory):
@@ -57,9 +57,9 @@ def layout_of(directory):
 
 @functools.cache
 def recipes():
-    """Return the functions that the manual defines."""
-    page, names = (DATA.parents[1] / "docs/running.md").read_text("utf-8"), {}
-    for example in doctest.DocTestParser().get_examples(page):
+    """Return the functions that the docstring of `migrate` defines."""
+    names = {"jax": jax, "jnp": jax.numpy}
+    for example in doctest.DocTestParser().get_examples(dbo.migrate.__doc__):
         if example.source.startswith(("import ", "from ", "def ")):
             exec(example.source, names)
     return names
