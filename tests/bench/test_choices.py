@@ -105,7 +105,7 @@ def test_curves_start_at_the_untrained_model_and_old_directories_plot(
     results, out = by_norm
     assert results.to_frame().step.min() == 10
     for ax in results.figure().axes:
-        assert ax.lines[0].get_xydata()[0].tolist() == [0, 5]
+        assert ax.lines[0].get_xydata()[0].tolist() == [0, pytest.approx(8**0.5)]
         assert ax.get_xlim()[0] <= 0
     for source in results, out:
         assert plot(source, LOSS, "bytes").axes[0].lines[0].get_xydata()[

@@ -102,15 +102,42 @@ def test_a_plus_form_accepts_a_lower_step_and_a_schedule_and_says_it_ignores_the
 ):
     methods = ["ef_soba_plus+none", "soba:upper_step=0.05"]
     [plain] = run(methods=methods[:1]).comparisons[0].outcomes
-    run(tmp_path, methods=methods, grid={"lower_step": [0.01, 0.2]}, schedule="linear")
-    [stored] = bench.read(tmp_path / "experiment.toml")
-    results = run(tmp_path, methods=methods, grid=stored.grid, schedule=stored.schedule)
+    grid = {"lower_step": [0.01, 0.2]}
+    results = run(tmp_path, methods=methods, grid=grid, schedule="linear")
     plus, soba = results.comparisons[0].outcomes
     assert _effects.are_equal(plus.curves, plain.curves)
-    assert (results.computed, plus.trials, plus.step_sizes) == (0, [], (0, 0))
+    assert (plus.trials, plus.step_sizes) == ([], (0, 0))
     assert plus.notes[1:] == ("`lower_step` had no effect", "does not use `schedule`")
     assert soba.trials
     assert "EF-SOBA+" not in (tmp_path / "tuning.csv").read_text()
+
+
+# As version 0.13.0 wrote it, which also ran both values of the grid.
+RELEASED = """
+record.dbojax = "0.13.0"
+task = "coefficients"
+data = "digits"
+samples = 200
+features = 8
+methods = ["ef_soba_plus+none"]
+capacities = [1.0, 0.5, 0.25]
+nodes = 4
+partition = "label:0.8"
+steps = 10
+evaluations = 2
+seeds = 1
+controls = "none"
+grid.lower_step = [0.01, 0.2]
+"""
+
+
+@pytest.mark.slow
+def test_a_released_file_that_tunes_the_lower_step_of_a_plus_form_runs(tmp_path):
+    (file := tmp_path / "released.toml").write_text(RELEASED)
+    [outcome] = bench.run(*bench.read(file), out=tmp_path).comparisons[0].outcomes
+    assert outcome.notes == ("needs no step sizes", "`lower_step` had no effect")
+    assert outcome.mean("validation_loss") < outcome.untrained[0]["validation_loss"]
+    assert bench.read(tmp_path / "experiment.toml") == bench.read(file)
 
 
 def test_only_our_plus_forms_lose_their_lower_step():

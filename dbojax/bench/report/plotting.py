@@ -153,7 +153,8 @@ def _lines(rows: list[Row], swept: list[str], x: str) -> list[Line]:
     ]
     cells.sort(key=lambda cell: cell[0])
     each = _grouped(cells, lambda cell: (cell[0], *map(cell[1][0].get, others)))
-    unlike = "experiment", "seconds", ESTIMATE, *others
+    shown = [name for name in others if name not in IN_LABELS]
+    unlike = "experiment", "seconds", ESTIMATE, *shown
 
     def runs(line: list[tuple[int, list[Row]]]) -> str:
         own = (row for _, point in line for row in point)
@@ -172,7 +173,7 @@ def _lines(rows: list[Row], swept: list[str], x: str) -> list[Line]:
         label = figures.common_title([own[0]["method"] for own in points])
         name, *options = label.split(", ")
         parts = [name, *map(_names.in_words, options)]
-        parts += (named(n, equal) for n in others if n not in IN_LABELS)
+        parts += (named(n, equal) for n in shown)
         lines.append((", ".join(parts), points))
     return lines
 
