@@ -17,7 +17,6 @@ kept by the content of the package and of the programs, so the same command resu
 """
 
 import argparse
-import shutil
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -31,19 +30,10 @@ from benchmarks.against.results import results_of
 from benchmarks.against.training import Program
 from benchmarks.against.verdict import harm
 from benchmarks.common.report import ROOT, table
-from benchmarks.common.versions import checkout
+from benchmarks.common.versions import unpacked
 
 SEEDS, OTHER_SEEDS = range(5), range(5, 10)
 Result = dict[str, Any] | None
-
-
-def unpacked(commit: str | None, folder: Path) -> Path:
-    """Return a directory with a commit's package, or a copy of the working tree's."""
-    folder.mkdir()
-    if commit:
-        return checkout(commit, folder)
-    shutil.copytree(ROOT / "dbojax", folder / "dbojax")
-    return folder
 
 
 def measured(

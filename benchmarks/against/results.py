@@ -1,20 +1,19 @@
 """Compute and keep the results of one version, in a process that imports it."""
 
-import hashlib
 import importlib.metadata
 import json
 import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import jax
 
 from benchmarks.against.training import Program, rows_of
-from benchmarks.common.versions import environment
+from benchmarks.common.versions import digest, environment, results_directory
 
 _SOURCES = "data.py", "sparse.py", "tasks.py", "training.py", "../common/rates.py"
 _LIBRARIES = "jax", "jaxlib", "optax", "flax", "numpy"
@@ -24,10 +23,6 @@ if jax.__version__.startswith("0.10."):  # later ones refuse it
     _FLAGS += " --xla_cpu_use_fusion_emitters=false"
 
 
-def _digest(parts: Iterable[str]) -> str:
-    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
-
-
 def results_of(
     folder: Path, programs: Sequence[Program], seeds: Sequence[int], out: Path
 ) -> list[dict[str, Any] | None]:
@@ -35,12 +30,10 @@ def results_of(
 
     A file in ``out`` is named by all that its result depends on, so none is stale.
     """
-    package = sorted((folder / "dbojax").rglob("*.py"))
-    directory = out / _digest(file.read_text("utf-8") for file in package)
-    directory.mkdir(parents=True, exist_ok=True)
+    directory = results_directory(folder, out)
     setting = [(Path(__file__).parent / name).read_text("utf-8") for name in _SOURCES]
     setting += [*map(importlib.metadata.version, _LIBRARIES), str(list(seeds))]
-    files = {p: directory / f"{_digest([p.name, *setting])}.json" for p in programs}
+    files = {p: directory / f"{digest([p.name, *setting])}.json" for p in programs}
     jobs = [(p, list(seeds), str(f)) for p, f in files.items() if not f.exists()]
     if jobs:
         options = {

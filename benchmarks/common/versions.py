@@ -1,8 +1,10 @@
 """Other versions of the package, for benchmarks that compare commits."""
 
+import hashlib
 import os
 import shutil
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 
 from benchmarks.common.report import ROOT
@@ -16,6 +18,27 @@ def checkout(commit: str, folder: Path) -> Path:
         raise SystemExit(f"This needs a clone with the commit {commit}.")
     shutil.unpack_archive(archive, folder / "checkout")
     return folder / "checkout"
+
+
+def unpacked(commit: str | None, folder: Path) -> Path:
+    """Return a directory with a commit's package, or a copy of the working tree's."""
+    folder.mkdir()
+    if commit:
+        return checkout(commit, folder)
+    shutil.copytree(ROOT / "dbojax", folder / "dbojax")
+    return folder
+
+
+def digest(parts: Iterable[str]) -> str:
+    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
+
+
+def results_directory(folder: Path, out: Path) -> Path:
+    """Return a directory in ``out`` that is named by the package in ``folder``."""
+    package = sorted((folder / "dbojax").rglob("*.py"))
+    directory = out / digest(file.read_text("utf-8") for file in package)
+    directory.mkdir(parents=True, exist_ok=True)
+    return directory
 
 
 def environment(folder: Path) -> dict[str, str]:

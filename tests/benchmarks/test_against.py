@@ -9,6 +9,7 @@ from benchmarks.against import __main__ as command
 from benchmarks.against.programs import PROGRAMS
 from benchmarks.against.training import Program
 from benchmarks.against.verdict import harm
+from benchmarks.common import versions
 from benchmarks.common.report import ROOT
 
 USUAL = np.array([0.30, 0.31, 0.32, 0.33, 0.34])
@@ -60,7 +61,7 @@ def test_each_version_runs_its_own_package_and_only_once(tmp_path, monkeypatch, 
 
     program = Program("cd_adam_plus", "digits", steps=20, rate=0.01)
     monkeypatch.setattr(command, "PROGRAMS", [PROGRAMS[0], program])
-    monkeypatch.setattr(command, "checkout", checkout)
+    monkeypatch.setattr(versions, "checkout", checkout)
     status, printed, progress = run("sound", "idle")
     assert (status, progress.count("1 of 1")) == (1, 2)
     assert f"| {program.name} | all seeds are worse |" in printed
