@@ -1,0 +1,1 @@
+"""Whether two versions of the package take exactly the same steps."""
