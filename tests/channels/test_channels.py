@@ -330,6 +330,17 @@ def test_rounded_weights_do_not_move_the_mean():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("residual", [False, True])
+def test_the_decay_of_a_link_acts_on_its_residual_alone(residual, key):
+    exact = dbo.compressors.identity()
+    link = dbo.channels.Link(exact, lambda d: 0.5, residual, gain=1.0, decay=0.9)
+    channel, v = dbo.channels.over_server(link, link), jnp.arange(6.0).reshape(2, 3)
+    state, send = channel.init(0 * v), jax.jit(channel.send)
+    for _ in range(3):  # without compression, every estimate is exact
+        mean, state, _ = send(key, v, state)
+        np.testing.assert_allclose(mean[0], v.mean(0))
+
+
 def test_masks_of_any_type_name_the_workers():
     v = jnp.arange(4.0)[:, None]
     for here in (

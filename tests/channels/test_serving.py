@@ -83,6 +83,21 @@ def test_chunks_give_the_results_of_one_server_for_two_messages(name, devices, k
     assert sum(dbo.testing.wire(compiled).values()) < 1.1 * len(MASKS) * traffic.total
 
 
+@pytest.mark.parametrize(("name", "devices"), [("ef14", 8), ("ef21", 4)])
+def test_serve_gets_the_whole_mean_of_a_server_in_chunks(name, devices, key):
+    channel, mesh = CHANNELS[name](), dbo.mesh(N, devices=jax.devices()[:devices])
+
+    def normalized(mean):  # each entry depends on all chunks
+        assert jax.tree.map(jnp.shape, mean) == SHAPES
+        return optax.tree.scale(1 / optax.tree.norm(mean), mean)
+
+    send = jax.jit(functools.partial(channel.send, key, serve=normalized))
+    v, known, init = drawn(N), drawn(N, seed=1), jax.jit(channel.init)
+    in_chunks, whole = init(dbo.place(known, mesh)), init(known)
+    assert jax.tree.map(jnp.shape, in_chunks) != jax.tree.map(jnp.shape, whole)
+    assert_same(send(dbo.place(v, mesh), in_chunks), send(v, whole))
+
+
 def test_chunks_are_refused_where_they_cannot_work():
     with pytest.raises(ValueError, match="can be cut"):
         C.ef21(K.top_k(0.1), chunks=True)

@@ -1,4 +1,4 @@
-"""The two forms of C²DFB+'s state: with the velocities of gossip, and without.
+"""The state of C²DFB+, in its two forms: with the velocities of gossip, and without.
 
 A state keeps its form. The velocities are stored beside the channels' states, so that
 all other leaves have the same names in both forms.
@@ -10,10 +10,14 @@ from typing import NamedTuple
 
 import jax
 
-from dbojax.algorithms._plus import upper
-from dbojax.algorithms.compose import BilevelState
+from dbojax import nodes
+from dbojax._helpers import _trees
+from dbojax.algorithms._plus import agreement, upper
+from dbojax.algorithms._plus.links import Channels, gossip
+from dbojax.algorithms.compose import BilevelState, Phase, compose
 from dbojax.base import State, Tree
-from dbojax.channels._momentum import Accelerated
+from dbojax.channels._momentum import Accelerated, is_off
+from dbojax.strategies import gradient_tracking
 
 Velocities = dict[str, tuple[Tree, Tree]]  # by variable: of its value, and its tracker
 
@@ -22,10 +26,10 @@ class _RuleState(NamedTuple):
     monitor: upper.MonitorState
     numbers: jax.Array  # (1 + delay, entries), oldest first; the oldest are in use
     gammas: jax.Array  # (2,), the largest stable consensus steps of x, and of y and z
-    log_norms: Tree  # (n, ...), of each node's preconditioner; () with the penalty
+    log_norms: Tree  # (n, ...), ℓ of each node's preconditioner; () with the penalty
     channel: State  # of `log_norms`
     power: Tree  # (n, ...), the vectors of the power iterations
-    dual: Tree  # (n, ...), what a node's probes add to `log_norms` beyond the mean
+    dual: Tree  # (n, ...), ψ: what a node's probes add to ℓ beyond the mean
 
 
 class WithVelocity(NamedTuple):
@@ -43,6 +47,31 @@ class WithVelocity(NamedTuple):
     def without_velocity(self) -> _RuleState:
         """Return the other form, which checkpoints find by this method's name."""
         return _RuleState(*self[:-1])
+
+
+def first(channels: Channels, inner_steps: int, x: Tree, y: Tree) -> BilevelState:
+    """Return the state before the first step, given stacked x and y."""
+    (plan, rule, mix, *_), plain = channels, channels.plain()
+    x_strategy = gradient_tracking(
+        gossip(mix, channels.x_compressor), upper.transform(plan)
+    )
+    y_strategy = gradient_tracking(plain, rule.transform())
+    at_rest = compose(
+        rule.problem, rule.oracle, Phase(x_strategy, y_strategy, y_strategy)
+    )
+    state = at_rest.init(nodes.vmap(plan.projected)(x), y)
+    zeros = rule.vectors(nodes.zeros(_trees.wide(y)))
+    memory = _RuleState(
+        monitor=upper.MonitorState.first(),
+        numbers=agreement.empty_queue(len(mix.neighbours), inner_steps, x),
+        gammas=channels.gammas(x, y),
+        log_norms=zeros,
+        channel=plain.init(zeros) if channels.has_preconditioner else (),
+        power=zeros,
+        dual=zeros,
+    )
+    velocity = None if is_off(channels.momentum) else like_variables(state)
+    return merged(state._replace(memory=memory), nodes.zeros(_trees.wide(velocity)))
 
 
 def split(state: BilevelState) -> tuple[BilevelState, Velocities | None]:

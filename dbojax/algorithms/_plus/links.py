@@ -1,26 +1,127 @@
-"""The channels of C²DFB+, and their consensus steps."""
+"""The channels of C²DFB+: their consensus steps, units, rotation and momentum."""
 
 from __future__ import annotations
 
 import functools
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from dbojax import channels, nodes
+from dbojax._helpers import _trees
 from dbojax._helpers._memory import is_large
 from dbojax._helpers._staging import staged, stages
 from dbojax.algorithms._plus import measurements
+from dbojax.algorithms._plus.rule import Rule
+from dbojax.algorithms._plus.upper import Plan
+from dbojax.algorithms.c2dfb import EXACT_GAMMA
 from dbojax.base import (
     Channel,
     Compressor,
     State,
     Tree,
 )
+from dbojax.channels._momentum import accelerated, stable_gamma
 from dbojax.compressors import direct
 from dbojax.compressors._balanced import balanced
 from dbojax.mixing import Mix
+
+_UNROTATED = 0.5  # the share of the momentum that messages without a rotation tolerate
+
+
+class Channels(NamedTuple):
+    """Chooses the channels of a step without local steps.
+
+    ``gammas`` are the two results of :meth:`gammas`, which a state keeps.
+    """
+
+    plan: Plan
+    rule: Rule
+    mix: Mix
+    x_compressor: Compressor | None
+    y_compressor: Compressor | None  # also of z and ℓ
+    momentum: Any  # β
+    # With momentum, it replaces `x_compressor`, whose small entries wait too long.
+    rotated: Compressor | None
+
+    @property
+    def has_preconditioner(self) -> bool:
+        """Whether the nodes gossip ℓ."""
+        return "probe" in self.rule.signals
+
+    @property
+    def has_noisy_tracker(self) -> bool:
+        """Whether a rotation adds noise to entries of x that have no direction."""
+        return bool(self.rotated and not self.plan.optimizer)
+
+    @property
+    def _measured_for_x(self) -> Compressor | None:
+        """The compressor whose consensus step a state holds for x."""
+        return self.y_compressor if self.rule.rotates else self.x_compressor
+
+    def gammas(self, x: Tree, y: Tree) -> jax.Array:
+        """Return the largest stable consensus steps of a stacked x, and of y and z."""
+        pairs = (self._measured_for_x, x), (self.y_compressor, y)
+        return jnp.stack([consensus_step(self.mix, c, nodes.one(v)) for c, v in pairs])
+
+    def speed(self, gammas: jax.Array) -> jax.Array:
+        """Return min(γ / 0.6, 1), the factor of the step sizes for slow gossip."""
+        # On a directed graph, disagreement circulates and resonates with the momentum.
+        damping = 1 if self.mix.is_symmetric() else 0.12
+        return jnp.minimum(gammas[1] / EXACT_GAMMA, 1) * damping
+
+    def upper(
+        self, gammas: jax.Array, units: Tree, like: Tree
+    ) -> tuple[Channel, Channel]:
+        """Return the channels of x and of its tracker; one node's x is ``like``.
+
+        x is compressed in its ``units`` U, and the tracker in their reciprocals. A
+        measured slope would not do: one near zero would amplify a rotation's noise.
+        """
+        mix, own, gamma = self.mix, self.x_compressor, gammas[0]
+        # Stored states hold the step for rotated messages, which contract better.
+        if own is not self._measured_for_x:
+            sample = jnp.zeros(min(_trees.size(like), 4096))
+            gamma = jnp.minimum(gamma, consensus_step(mix, own, sample))
+        gamma = stable_gamma(gamma, self.momentum)
+
+        for_value = for_tracker = self.rotated or own
+        share = 1.0
+        is_coarse = any(_trees.eps(leaf) > 1e-4 for leaf in jax.tree.leaves(like))
+        if self.rotated and (self.plan.optimizer or is_coarse):
+            # A user's Adam would turn a rotation's noise into steps of unused entries.
+            # So would ours in half precision, where it no longer sums to zero.
+            for_tracker, share = own, _UNROTATED
+
+        has_moved = jax.tree.map(lambda a: a > 0, units)
+        units = jax.tree.map(lambda m, a: jnp.where(m, a, 1), has_moved, units)
+        value, tracker = (
+            gossip(mix, compressor and direct.in_units(compressor, unit), gamma)
+            for compressor, unit in (
+                (for_value, units),
+                (for_tracker, jax.tree.map(jnp.reciprocal, units)),
+            )
+        )
+        value = only_where(has_moved, value) if self.plan.optimizer else value
+        tracker = accelerated(tracker, share * self.momentum)
+        return accelerated(value, self.momentum), tracker
+
+    def lower(self, gammas: jax.Array, copies: State) -> tuple[Channel, Channel]:
+        """Return the channels of y or z, and of its tracker.
+
+        They compress in the units of the preconditioner, of which the state of ℓ's
+        channel has the ``copies`` that both ends of a link know.
+        """
+        # Gradient tracking with momentum is unstable with full consensus steps.
+        value = tracker = plain = self.plain(jnp.minimum(gammas[1], EXACT_GAMMA))
+        if self.y_compressor is not None and self.has_preconditioner:
+            value, tracker = (preconditioned(plain, a, copies) for a in (-0.5, 0.5))
+        return accelerated(value, self.momentum), accelerated(tracker, self.momentum)
+
+    def plain(self, gamma: Any = 1.0) -> Channel:
+        """Return the channel of ℓ, which is that of y without units or momentum."""
+        return gossip(self.mix, self.y_compressor, gamma)
 
 
 def gossip(mix: Mix, compressor: Compressor | None, gamma: Any = 1.0) -> Channel:
