@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 
 from dbojax import _joined, nodes
 from dbojax._helpers import _trees
@@ -18,11 +19,10 @@ from dbojax.algorithms._metrics import measured
 from dbojax.algorithms._phases import at_all_nodes, run_phase
 from dbojax.algorithms._plus import upper
 from dbojax.algorithms._plus.gossip_state import _RuleState
-from dbojax.algorithms._plus.rule import Rule
+from dbojax.algorithms._plus.links import Channels
 from dbojax.algorithms.compose import BilevelState, Phase, one_number
 from dbojax.base import InnerBatches, Metrics, State, Traffic, Tree, Variables
 from dbojax.nodes._summaries import pooled, sketch
-from dbojax.nodes.axis import repeated
 
 
 class Node(NamedTuple):
@@ -35,32 +35,38 @@ class Node(NamedTuple):
     dual: Tree  # ψ
 
 
+def for_each(state: BilevelState, numbers: Tree) -> Tree:
+    """Repeat numbers for the nodes of a state, without placing them on a mesh."""
+    rows = len(jax.tree.leaves(state.y)[0])
+    return jax.tree.map(lambda a: jnp.broadcast_to(a, rows), numbers)
+
+
 @dataclasses.dataclass(frozen=True, eq=False)
 class Nodes:
-    """The n nodes during one step, with their batch.
+    """The nodes during one step, with their batch.
 
     The ``memory`` travels beside the state, whose own field holds that of the oracle.
     """
 
-    plan: upper.Plan
-    rule: Rule
-    n: int
+    channels: Channels  # with the plan and the rule
     inner_steps: int
     batch: Tree
 
     @functools.cached_property
     def _run(self) -> Callable:
-        local = _joined.oracle(self.rule.oracle).directions
+        local = _joined.oracle(self.channels.rule.oracle).directions
         directions = jax.jit(at_all_nodes(local, ()), inline=True)  # traced once
-        return functools.partial(run_phase, directions, mask=None, tie=self.rule.tie)
+        return functools.partial(
+            run_phase, directions, mask=None, tie=self.channels.rule.tie
+        )
 
     @staged
     def rounds(
         self, phase: Phase, key: jax.Array, state: BilevelState, memory: _RuleState
     ) -> Stages[tuple[BilevelState, Traffic, Tree]]:
         """Run a phase; return the state, one round's traffic, and x's direction."""
-        own = self.rule.memory(memory.monitor.curvatures)
-        state = state._replace(memory=repeated(state.y, value=own))
+        own = self.channels.rule.memory(memory.monitor.curvatures)
+        state = state._replace(memory=for_each(state, own))
         return (yield from stages(self._run, phase, key, state, self.batch))
 
     def together(self, x_round: Callable, other: Callable) -> tuple[tuple, tuple]:
@@ -93,42 +99,45 @@ class Nodes:
     def ended(
         self,
         state: BilevelState,
-        sent: tuple[Traffic, Traffic, Traffic],
+        sent_x: Traffic,
+        sent_norms: Traffic,
+        sent_lower: Traffic,
         direction: Tree,
         bend: jax.Array,
     ) -> tuple[BilevelState, Metrics]:
         """Return the state at the end of a step, and the step's metrics.
 
-        ``sent`` is the traffic of x, of ℓ, and of one round of y and z.
+        ``sent_lower`` is the traffic of one round of y and z.
         """
+        (plan, rule, *_), n = self.channels, len(self.channels.mix.neighbours)
         state = settled(nodes.one(state[:2]), state)
-        traffic = sent[0] + sent[2] * self.inner_steps
-        numbers = one_number(traffic, self.n) * state.memory.numbers.shape[1]
-        traffic |= sent[1] | numbers
-        x_calls, y_calls, z_calls = self.rule.oracle.calls
+        traffic = sent_x + sent_lower * self.inner_steps
+        numbers = one_number(traffic, n) * state.memory.numbers.shape[1]
+        traffic |= sent_norms | numbers
+        x_calls, y_calls, z_calls = rule.oracle.calls
         calls = x_calls + (y_calls + z_calls) * self.inner_steps
-        calls += self.rule.calls(beside_oracle=False)
+        calls += rule.calls(beside_oracle=False)
         point = Variables(state.x, state.y, state.z)
         ends = state.strategies["x"].optimizer.origin, *point
         origin, *sketches = pooled(tuple(map(sketch, ends)))
         metrics = measured(
-            self.rule.problem,
+            rule.problem,
             point,
             self.batch,
             direction,
             traffic,
             calls,
             common=(),
-            solution=self.rule.oracle.solution,
+            solution=rule.oracle.solution,
             sketches=Variables(*sketches),
         )
         origin, x, mean_y = nodes.node_mean((origin, *sketches[:2]))
         size = max(1, _trees.size(nodes.one(state.x)))
         # `progress` takes means over the entries, of which a sketch has fewer.
         origin, x = _trees.scaled(math.sqrt(_trees.size(x) / size), (origin, x))
-        spread = metrics.consensus.x / math.sqrt(self.n * size)
+        spread = metrics.consensus.x / math.sqrt(n * size)
         progress = upper.progress(
-            self.plan, state.memory.monitor, origin, x, spread, state.step, bend
+            plan, state.memory.monitor, origin, x, spread, state.step, bend
         )
-        drift = upper.drift(metrics.consensus.y, mean_y, self.n)
+        drift = upper.drift(metrics.consensus.y, mean_y, n)
         return state, metrics._replace(progress=progress._replace(drift=drift))
