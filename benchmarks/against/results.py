@@ -2,7 +2,6 @@
 
 import importlib.metadata
 import json
-import subprocess
 import sys
 import time
 import traceback
@@ -13,7 +12,7 @@ from typing import Any
 import jax
 
 from benchmarks.against import survey, training
-from benchmarks.common.versions import digest, environment, results_directory
+from benchmarks.common.versions import digest, results_directory, run_worker
 
 Program = training.Program | survey.Program
 # Each has a `Program`, the function `rows_of`, and the `SOURCES` that it depends on.
@@ -47,20 +46,7 @@ def results_of(
         if not file.exists()
     ]
     if jobs:
-        options = {
-            "JAX_PLATFORMS": "cpu",
-            "JAX_ENABLE_X64": "0",
-            "JAX_COMPILATION_CACHE_DIR": str(out / "executables"),
-            "XLA_FLAGS": _FLAGS,
-        }
-        worker = subprocess.run(
-            [sys.executable, "-P", "-m", __name__],
-            input=json.dumps(jobs).encode(),
-            env=environment(folder) | options,
-            check=False,
-        )
-        if worker.returncode:
-            raise SystemExit("The programs were cut short. The same command resumes.")
+        run_worker(__name__, jobs, folder, out, XLA_FLAGS=_FLAGS)
     return [json.loads(f.read_bytes()) if f.exists() else None for f in files.values()]
 
 

@@ -1,11 +1,14 @@
 """Other versions of the package, for benchmarks that compare commits."""
 
 import hashlib
+import json
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from benchmarks.common.report import ROOT
 
@@ -44,3 +47,25 @@ def results_directory(folder: Path, out: Path) -> Path:
 def environment(folder: Path) -> dict[str, str]:
     """Return that in which ``python -P`` imports the package from ``folder``."""
     return os.environ | {"PYTHONPATH": f"{folder}{os.pathsep}{ROOT}"}
+
+
+def run_worker(
+    module: str, jobs: Any, folder: Path, out: Path, **variables: str
+) -> None:
+    """Run a module on a CPU with the package in ``folder``; it reads JSON from stdin.
+
+    All versions share the compiled programs in ``out``.
+    """
+    variables |= {
+        "JAX_PLATFORMS": "cpu",
+        "JAX_ENABLE_X64": "0",
+        "JAX_COMPILATION_CACHE_DIR": str(out / "executables"),
+    }
+    worker = subprocess.run(
+        [sys.executable, "-P", "-m", module],
+        input=json.dumps(jobs).encode(),
+        env=environment(folder) | variables,
+        check=False,
+    )
+    if worker.returncode:
+        raise SystemExit("The programs were cut short. The same command resumes.")

@@ -5,7 +5,6 @@ import importlib.metadata
 import json
 import os
 import platform
-import subprocess
 import sys
 import time
 import traceback
@@ -17,7 +16,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from benchmarks.common.versions import digest, environment, results_directory
+from benchmarks.common.versions import digest, results_directory, run_worker
 from benchmarks.same_steps import settings
 from benchmarks.same_steps.hashes import hashed, of_array, of_program
 
@@ -46,22 +45,12 @@ def records_of(
         return record if record and ("bits" in record or not compiles) else None
 
     if jobs := [(n, compiles, str(f)) for n, f in files.items() if not stored(f)]:
-        options = {
-            "JAX_PLATFORMS": "cpu",
+        variables = {
             "JAX_NUM_CPU_DEVICES": str(settings.N),
-            "JAX_ENABLE_X64": "0",
-            "JAX_COMPILATION_CACHE_DIR": str(out / "executables"),
             "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
             "XLA_FLAGS": _FLAGS,
         }
-        worker = subprocess.run(
-            [sys.executable, "-P", "-m", __name__],
-            input=json.dumps(jobs).encode(),
-            env=environment(folder) | options,
-            check=False,
-        )
-        if worker.returncode:
-            raise SystemExit("The settings were cut short. The same command resumes.")
+        run_worker(__name__, jobs, folder, out, **variables)
     return [*map(stored, files.values())]
 
 
