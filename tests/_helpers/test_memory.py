@@ -119,6 +119,12 @@ def test_entries_find_their_leaves(count):
     np.testing.assert_array_equal(leaf, np.searchsorted(starts, entries, "right") - 1)
 
 
+def test_the_search_for_leaves_gathers_no_constants():
+    """The compiler would compute them for each entry, which takes seconds."""
+    program = jax.make_jaxpr(lambda v: _leaf_of(v, np.int32([0, 5, 7])))(jnp.arange(99))
+    assert str(program).count(" gather[") == 1  # for the second of two comparisons
+
+
 def test_a_gpu_finds_a_bad_entry_in_any_leaf(code_of):
     code_of("cuda")
     before = [np.array(a) for a in drawn(len(MANY) + 1, shapes=MANY)]
