@@ -10,7 +10,7 @@ from __future__ import annotations
 import collections
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from benchmarks.performance.accelerator_targets import executed
@@ -46,6 +46,54 @@ class Kernel(NamedTuple):
     moved: float  # bytes of one launch
 
 
+class Launches(NamedTuple):
+    """What the host does for a computation on a GPU."""
+
+    kernels: int = 0  # and copies
+    waits: int = 0  # for a result of the device that decides what to launch next
+    branches: int = 0  # that need no wait, because a CUDA graph can hold them
+
+
+def of_step(text: str) -> Launches:
+    """Return the launches in one round of the longest loop of a compiled program.
+
+    Of a branch, the side with the most kernels counts. A loop of unknown length counts
+    as one round, in which the host waits for the condition. It also waits at a branch
+    that contains a loop, because XLA puts no loops into CUDA graphs.
+    """
+    bodies, entry = wire._computations(text)
+
+    def added(parts: Iterable[Launches]) -> Launches:
+        return Launches(*map(sum, zip(*parts, strict=True)))
+
+    def has_loop(name: str) -> bool:
+        return any(
+            wire._LOOP.search(line) or any(map(has_loop, wire._called(line)))
+            for line in bodies[name]
+        )
+
+    def of_body(name: str) -> Launches:
+        return added(map(of_line, bodies[name]))
+
+    def of_line(line: str) -> Launches:
+        if loop := wire._LOOP.search(line):
+            condition, body = map(of_body, loop.groups())
+            if trips := wire._trips(line, bodies):
+                return added([body] * trips)
+            return added([condition, Launches(waits=1), body])
+        if " conditional(" in line:
+            sides = wire._called(line)
+            own = (
+                Launches(waits=1) if any(map(has_loop, sides)) else Launches(branches=1)
+            )
+            return added([own, max(map(of_body, sides))])
+        if " call(" in line:
+            return added(map(of_body, wire._called(line)))
+        return Launches(kernels=int(_launches(_parsed(line))))
+
+    return max(of_line(line) for line in bodies[entry] if wire._LOOP.search(line))
+
+
 def totals(text: str) -> tuple[int, float]:
     """Return the launches of all kernels, and the bytes that they move."""
     found = list(kernels(text))
@@ -69,7 +117,7 @@ def kernels(text: str) -> Iterator[Kernel]:
     sizes = {i.name: wire.nbytes(i.result) for body in bodies.values() for i in body}
     for line, launches in executed(text):
         own = _parsed(line)
-        if own is None or own.kind in _FREE or own.kind.endswith("-done"):
+        if not _launches(own):
             continue
         moved = sizes[own.name]
         if own.kind == "custom-call":  # cuBLAS returns its work space, too
@@ -88,6 +136,10 @@ def _parsed(line: str) -> Instruction | None:
         return None
     name, result, kind, operands = parts.groups()
     return Instruction(name, result, kind, re.findall(r"%([\w.-]+)", operands))
+
+
+def _launches(own: Instruction | None) -> bool:
+    return not (own is None or own.kind in _FREE or own.kind.endswith("-done"))
 
 
 def _read(body: list[Instruction], sizes: dict[str, int]) -> float:
