@@ -15,7 +15,7 @@ def hard(d, dtype):
     rng = np.random.default_rng(0)
     info, normal = jnp.finfo(dtype), rng.normal(size=d)
     missing = normal.copy()
-    missing[rng.integers(0, d, 5)] = [np.nan, np.nan, np.nan, -np.inf, np.inf]
+    missing[rng.integers(0, d, 5)] = [np.nan, -np.nan, np.nan, -np.inf, np.inf]
     rows = [
         normal,
         np.round(2 * normal) / 2,  # ties
@@ -35,21 +35,24 @@ def hard(d, dtype):
     [
         (130, 13, jnp.float32),  # by `lax.top_k`
         (300, 300, jnp.float32),
-        (5001, 700, jnp.float32),  # by counting
+        (5001, 700, jnp.float32),  # by counting, except on a GPU
         (4224, 4224, jnp.float32),
         (4224, 4223, jnp.float64),
         (4200, 300, jnp.bfloat16),
         (4200, 300, jnp.float16),
     ],
 )
-@pytest.mark.parametrize("platform", ["cpu", "tpu"])
+@pytest.mark.parametrize("platform", ["cpu", "cuda", "tpu"])
 def test_largest(d, k, dtype, platform, code_of):
     v = hard(d, dtype)
     code_of(platform)
     found = jax.jit(jax.vmap(lambda v: _kernels.largest(v, k)))(v)
-    for row, at in zip(np.abs(np.asarray(v, float)), found, strict=True):
-        order = np.lexsort((np.arange(d), -row, ~np.isnan(row)))  # NaN, then by size
+    sparse = jax.jit(jax.vmap(lambda v: _kernels.only_largest(v, k)))(v)
+    for row, at, kept in zip(np.asarray(v, float), found, sparse, strict=True):
+        order = np.lexsort((np.arange(d), -abs(row), ~np.isnan(row)))  # NaN, then size
         np.testing.assert_array_equal(np.sort(at), np.sort(order[:k]))
+        wanted = np.where(np.isin(np.arange(d), order[:k]), row, 0)
+        np.testing.assert_array_equal(np.asarray(kept, float), wanted)
 
 
 def test_node_mean():

@@ -1,0 +1,224 @@
+"""Small steps have few loops on a GPU, and the same results as on a CPU."""
+
+import re
+
+import chex
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import dbojax as dbo
+from benchmarks.performance import accelerator_kernels, accelerator_steps
+from dbojax._helpers import _hashing, _memory
+
+
+def lowered(f, *args, platform="cuda"):
+    return jax.jit(f).trace(*args).lower(lowering_platforms=(platform,)).as_text()
+
+
+def loops(f, *args, platform="cuda"):
+    """Return the rounds of each loop; None if they depend on the data."""
+    text = lowered(f, *args, platform=platform)
+    found = []
+    for condition in re.findall(r"stablehlo\.while.*?cond \{(.*?)\} do \{", text, re.S):
+        limit = re.search(r"constant dense<(\d+)>", condition)
+        only_counts = limit and condition.count("stablehlo.") == 3
+        found.append(int(limit[1]) if only_counts else None)
+    return found
+
+
+@pytest.mark.parametrize(("size", "searches"), [(6400, False), (2**17 + 1, True)])
+def test_top_k_searches_only_in_long_vectors(size, searches, key):
+    top_k = dbo.compressors.top_k(0.2)
+    mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(10)))
+    channel, v = dbo.channels.choco(mix, top_k, gamma=0.3), jnp.zeros((10, size))
+
+    def exchange(v):
+        return channel.send(key, v, channel.init(v))[:2]
+
+    for f in (exchange, lambda v: top_k.compress(key, v[0])):
+        assert (None in loops(f, v)) == searches
+        assert None in loops(f, v, platform="cpu")
+
+
+def test_a_minibatch_needs_no_loop(key):
+    sampler = dbo.data.samplers.minibatches(jnp.zeros((10, 1000, 8)), 32)
+    assert loops(sampler, key, 0) == []
+    assert 20 in loops(sampler, key, 0, platform="cpu")
+
+
+def test_a_gpu_draws_the_permutations_of_a_cpu(key, code_of):
+    sizes = jnp.array([1, 257, 1000])
+
+    def drawn():
+        def of_size(size):
+            return _hashing.permuted(
+                _hashing.seed_of(key), jnp.arange(1000) % size, size
+            )
+
+        return jax.jit(jax.vmap(of_size))(sizes)
+
+    wanted = drawn()
+    code_of("cuda")
+    np.testing.assert_array_equal(drawn(), wanted)
+    np.testing.assert_array_equal(np.sort(wanted[2]), np.arange(1000))
+
+
+def upper(x, y, batch):
+    return jnp.sum((y - batch) ** 2) + jnp.sum(jnp.sin(x))
+
+
+def lower(x, y, batch):
+    return jnp.sum((y - jnp.tanh(x[: len(y)])) ** 2 + y**4 / 9)
+
+
+def rafbo_plus(capacities):
+    return dbo.federated.rafbo_plus(
+        dbo.Problem(upper, lower),
+        capacities=capacities,
+        labels=("unit", "unit"),
+        upper_step=0.02,
+        lower_step=0.1,
+    )
+
+
+def test_a_round_does_not_visit_small_clients_one_by_one(key):
+    method = rafbo_plus([1.0] * 23 + [0.5] * 77)
+    state = jax.eval_shape(method.init, jnp.zeros((1, 64)), jnp.zeros((1, 64)))
+    rounds = loops(method.step, key, state, jnp.ones(100))
+    assert None not in rounds
+    assert sum(rounds) < 23
+
+
+@pytest.mark.slow
+def test_a_gpu_takes_the_rounds_of_a_cpu(key, code_of):
+    data = jnp.linspace(0, 2, 8)
+
+    def end(mesh=None):
+        method, v = rafbo_plus([1.0] * 3 + [0.5] * 5), jnp.linspace(-1, 1, 16)
+        state, batch = method.init(v[None], v[None]), data
+        if mesh:  # devices have slots that no client uses
+            state, batch = dbo.start(method, v, v, mesh, 8), dbo.place(data, mesh)
+        state, _ = dbo.run(method, key, state, batch, 5)
+        return jax.device_get((state.x[0], state.y[0], state.z[0]))
+
+    wanted = end()
+    assert np.abs(wanted[2]).max() > 0.1
+    code_of("cuda")
+    chex.assert_trees_all_close(end(dbo.mesh(2)), wanted, rtol=1e-9, atol=1e-12)
+
+
+@pytest.mark.parametrize("platform", ["cpu", "cuda"])
+def test_terms_add_up_in_the_precision_of_their_total(platform, code_of):
+    """The sum 257 needs more digits than bfloat16 has; an unused row is NaN."""
+    rows = np.ones((258, 4))
+    rows[0], rows[1, 1], rows[2, 2], rows[3:5, 3] = np.nan, np.nan, np.inf, -np.inf
+    used = np.arange(258) > 0
+
+    def term(used, row):
+        return {"a": jnp.where(used, row, 0)}
+
+    code_of(platform)
+    total = {"a": jnp.full(4, 0.5, jnp.float32)}
+    found = _memory.plus_each(total, term, used, jnp.asarray(rows, jnp.bfloat16))["a"]
+    assert found.dtype == jnp.float32
+    np.testing.assert_array_equal(found, [257.5, np.nan, np.inf, -np.inf])
+
+
+@pytest.mark.parametrize(("count", "rounds"), [(31, []), (32, [32])])
+def test_large_terms_are_added_one_at_a_time(count, rounds):
+    def summed(total, factors):
+        return _memory.plus_each(total, lambda factor: factor * total, factors)
+
+    total = jax.ShapeDtypeStruct((2**20,), float)
+    assert loops(summed, total, jnp.ones(count)) == rounds
+
+
+@pytest.mark.parametrize("reuse", [False, True])
+@pytest.mark.parametrize(("size", "at_once"), [(3, False), (3, True), (5, True)])
+def test_a_gpu_takes_the_differences_of_a_cpu(size, at_once, reuse, code_of):
+    """The second of three nodes has an infinite entry, which stays its own."""
+    x, y, z = map(np.random.default_rng(0).standard_normal, [size, (3, 3), (3, 3)])
+    y[1, 0] = np.inf
+    oracle = dbo.oracles.finite_difference(
+        dbo.Problem(upper, lower), 1e-2, reuse, at_once
+    )
+
+    def directions(x, y=y, z=z):
+        def of_node(y, z):
+            return oracle.directions(None, x, y, z, (), 0.3)[0]
+
+        return jax.vmap(of_node)(y, z)
+
+    def with_jacobian(x):
+        return directions(x), jax.jacrev(directions)(x, y[:1], z[:1])
+
+    assert loops(directions, x) == []
+    wanted = jax.jit(with_jacobian)(x)
+    code_of("cuda")
+    found = jax.jit(lambda x: with_jacobian(x))(x)  # a new function is traced again
+    chex.assert_trees_all_close(found, wanted, rtol=1e-9, atol=1e-12)
+    assert np.isfinite(wanted[0][2]).all(1).tolist() == [True, False, True]
+
+
+def test_a_pass_waits_for_the_one_before_without_reading_its_result():
+    passes = [lambda _, v: jnp.sin(v), lambda _, v: jnp.cos(v)]
+    text = lowered(lambda v: _memory.in_sequence(passes, v, v), jnp.ones(3))
+    first = re.search(r"(%\w+) = stablehlo\.sine", text)[1]
+    barrier = re.search(rf"(%\w+):2 = stablehlo\.optimization_barrier {first},", text)[
+        1
+    ]
+    assert f"stablehlo.cosine {barrier}#1" in text
+
+
+COMPILED = """
+%goes_on (a: f32[]) -> pred[] {
+  %a = f32[] parameter(0)
+  ROOT %less = pred[] fusion(%a), kind=kLoop, calls=%fused
+}
+
+%fused (b: f32[]) -> f32[] {
+  %b = f32[] parameter(0)
+  ROOT %negative = f32[] negate(%b)
+}
+
+%one (c: f32[]) -> f32[] {
+  %c = f32[] parameter(0)
+  ROOT %copied = f32[] copy(%c)
+}
+
+%five (d: f32[]) -> f32[] {
+  %d = f32[] parameter(0)
+  ROOT %fixed = f32[] while(%d), condition=%goes_on, body=%one, \
+backend_config={"known_trip_count":{"n":"5"}}
+}
+
+%step (e: f32[]) -> f32[] {
+  %e = f32[] parameter(0)
+  %f = f32[] conditional(%e, %e, %e), branch_computations={%one, %one}
+  %g = f32[] conditional(%f, %f, %f), branch_computations={%one, %five}
+  ROOT %search = f32[] while(%g), condition=%goes_on, body=%one
+}
+
+ENTRY %main (h: f32[]) -> f32[] {
+  %h = f32[] parameter(0)
+  %before = f32[] while(%h), condition=%goes_on, body=%one
+  %run = f32[] while(%before), condition=%goes_on, body=%step
+  ROOT %after = f32[] copy(%run)
+}
+"""
+
+
+def test_launches_are_counted_for_one_round_of_the_longest_loop():
+    # The run's condition, the two branches, and a round of the search.
+    assert accelerator_kernels.of_step(COMPILED) == (1 + 1 + 5 + 2, 1 + 0 + 1 + 1, 1)
+
+
+def test_the_counted_loop_is_the_one_that_run_takes(key):
+    def step(key, state, batch):
+        return state + batch, {}
+
+    loop, inputs = accelerator_steps.loop_of(step, key, jnp.zeros(3), jnp.ones(3), 9)
+    [end], *_ = loop(*inputs[:-1], np.int32(7))  # the last input counts the steps
+    assert end.tolist() == [7, 7, 7]
