@@ -54,13 +54,19 @@ class Launches(NamedTuple):
     branches: int = 0  # that need no wait, because a CUDA graph can hold them
 
 
-def of_step(text: str) -> Launches:
+def of_step(text: str, thunks: str) -> Launches:
     """Return the launches in one round of the longest loop of a compiled program.
 
     Of a branch, the side with the most kernels counts. A loop of unknown length counts
     as one round, in which the host waits for the condition. It also waits at a branch
     that contains a loop, because XLA puts no loops into CUDA graphs.
+
+    Args:
+        text: of the compiled program.
+        thunks: the compiler's file ``thunk_metadata.txt``. It names an instruction once
+            for each of its kernels, of which a long sort has several.
     """
+    named = collections.Counter(re.findall(r'profile_annotation: "([^"]*)"', thunks))
     bodies, entry = wire._computations(text)
 
     def added(parts: Iterable[Launches]) -> Launches:
@@ -83,13 +89,13 @@ def of_step(text: str) -> Launches:
             return added([condition, Launches(waits=1), body])
         if " conditional(" in line:
             sides = wire._called(line)
-            own = (
-                Launches(waits=1) if any(map(has_loop, sides)) else Launches(branches=1)
-            )
-            return added([own, max(map(of_body, sides))])
+            waits = any(map(has_loop, sides))
+            choice = Launches(waits=1) if waits else Launches(branches=1)
+            return added([choice, max(map(of_body, sides))])
         if " call(" in line:
             return added(map(of_body, wire._called(line)))
-        return Launches(kernels=int(_launches(_parsed(line))))
+        own = _parsed(line)
+        return Launches(max(named[own.name], 1) if _launches(own) else 0)
 
     return max(of_line(line) for line in bodies[entry] if wire._LOOP.search(line))
 

@@ -54,6 +54,7 @@ import importlib.util
 import os
 import re
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -279,9 +280,11 @@ def count_launches(programs: dict[str, Callable], options: argparse.Namespace) -
     [target], rows = options.targets, []
     mesh = dbo.mesh(1, devices=targets.devices(target))
     for name, make in programs.items():
-        done, _, _ = targets.compiled(make(mesh), target)
+        with tempfile.TemporaryDirectory() as dump:
+            done, _, _ = targets.compiled(make(mesh), target, dump)
+            [thunks] = map(Path.read_text, Path(dump).glob("*thunk_metadata.txt"))
         temporary = done.memory_analysis().temp_size_in_bytes
-        launches = accelerator_kernels.of_step(done.as_text())._asdict()
+        launches = accelerator_kernels.of_step(done.as_text(), thunks)._asdict()
         memory = {"temporaries, MB": f"{temporary / 1e6:.0f}"}
         rows.append({"step": name} | launches | memory)
         print(*rows[-1].values(), sep=" | ", file=sys.stderr, flush=True)

@@ -212,7 +212,10 @@ ENTRY %main (h: f32[]) -> f32[] {
 
 def test_launches_are_counted_for_one_round_of_the_longest_loop():
     # The run's condition, the two branches, and a round of the search.
-    assert accelerator_kernels.of_step(COMPILED) == (1 + 1 + 5 + 2, 1 + 0 + 1 + 1, 1)
+    wanted = 1 + 1 + 5 + 2, 1 + 0 + 1 + 1, 1
+    assert accelerator_kernels.of_step(COMPILED, "") == wanted
+    thunks = 3 * 'thunk_info {\n  profile_annotation: "less"\n}\n'  # in two conditions
+    assert accelerator_kernels.of_step(COMPILED, thunks).kernels == wanted[0] + 2 * 2
 
 
 def test_the_counted_loop_is_the_one_that_run_takes(key):
