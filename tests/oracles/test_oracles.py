@@ -516,7 +516,12 @@ def test_moreau_picks_the_best_of_a_circle_of_lower_solutions(name, key):
 
 
 @pytest.mark.parametrize("reuse", [False, True])
-def test_differences_pass_a_network_in_x_once_and_give_the_same_directions(reuse):
+@pytest.mark.parametrize("platform", ["cpu", "cuda"])
+def test_differences_pass_a_network_in_x_once_and_give_the_same_directions(
+    platform, reuse, code_of
+):
+    code_of(platform)
+
     def loss(x, y, inputs):
         return jnp.sum(jnp.cos(jnp.tanh(inputs @ x) @ y))
 
