@@ -1,20 +1,18 @@
 """Compute and keep the results of one version, in a process that imports it."""
 
-import hashlib
 import importlib.metadata
 import json
-import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import jax
 
 from benchmarks.against import survey, training
-from benchmarks.common.versions import environment
+from benchmarks.common.versions import digest, results_directory, run_worker
 
 Program = training.Program | survey.Program
 # Each has a `Program`, the function `rows_of`, and the `SOURCES` that it depends on.
@@ -26,10 +24,6 @@ if jax.__version__.startswith("0.10."):  # later ones refuse it
     _FLAGS += " --xla_cpu_use_fusion_emitters=false"
 
 
-def _digest(parts: Iterable[str]) -> str:
-    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
-
-
 def results_of(
     folder: Path, programs: Sequence[Program], seeds: Sequence[int], out: Path
 ) -> list[dict[str, Any] | None]:
@@ -37,15 +31,13 @@ def results_of(
 
     A file in ``out`` is named by all that its result depends on, so none is stale.
     """
-    package = sorted((folder / "dbojax").rglob("*.py"))
-    directory = out / _digest(file.read_text("utf-8") for file in package)
-    directory.mkdir(parents=True, exist_ok=True)
+    directory = results_directory(folder, out)
     setting = [*map(importlib.metadata.version, _LIBRARIES), str(list(seeds))]
 
     def file_of(p: Program) -> Path:
         sources = _MODULES[p.__module__].SOURCES
         texts = [(Path(__file__).parent / name).read_text("utf-8") for name in sources]
-        return directory / f"{_digest([p.name, *texts, *setting])}.json"
+        return directory / f"{digest([p.name, *texts, *setting])}.json"
 
     files = {p: file_of(p) for p in programs}
     jobs = [
@@ -54,20 +46,7 @@ def results_of(
         if not file.exists()
     ]
     if jobs:
-        options = {
-            "JAX_PLATFORMS": "cpu",
-            "JAX_ENABLE_X64": "0",
-            "JAX_COMPILATION_CACHE_DIR": str(out / "executables"),
-            "XLA_FLAGS": _FLAGS,
-        }
-        worker = subprocess.run(
-            [sys.executable, "-P", "-m", __name__],
-            input=json.dumps(jobs).encode(),
-            env=environment(folder) | options,
-            check=False,
-        )
-        if worker.returncode:
-            raise SystemExit("The programs were cut short. The same command resumes.")
+        run_worker(__name__, jobs, folder, out, XLA_FLAGS=_FLAGS)
     return [json.loads(f.read_bytes()) if f.exists() else None for f in files.values()]
 
 
