@@ -13,10 +13,14 @@ def test_all_settings_have_the_same_compressed_methods(monkeypatch):
     for experiment in dbo.bench.read(ranking.FILE):
         for _, e in sweeps.expanded(experiment):
             rows = entries.entries_of(e)
-            assert {row.compression for row in rows} == {"blockwise"}
-            found.setdefault((e.task, e.nodes), set()).update(
-                r.method.label for r in rows
-            )
+            assert (e.messages, e.gamma) == ("blockwise", None)
+            for row in rows:
+                is_dense = row.name.endswith("+none")
+                assert row.compression == ("none" if is_dense else "blockwise")
+                setting = row.method.network, e.task, e.nodes
+                found.setdefault(setting, set()).add(row.method.label)
+    servers = [found.pop(key) for key in list(found) if key[0] == "server"]
+    assert servers == [{"EF-SOBA+", "EF-SOBA", "SOBA", "SOBA with Adam"}] * 2
     first, *others = found.values()
     assert others == [first] * 3
     assert len(first) >= 8
@@ -60,3 +64,13 @@ def test_a_row_that_is_run_again_moves_the_ranks_of_the_others():
     better = "weak", [0.5, 0.9], 1
     found = ranking.merged(rows(weak, fast, goal=0.8), rows(better, goal=0.8))
     assert found == rows(better, fast, goal=0.8)
+
+
+def test_the_compressors_saving_is_told_from_that_of_our_forms():
+    sent = {"A": "2", "A, float32": "30", "B": "never", "B, float32": "5"}
+    sent |= {"A, x frozen": "1", "A+": "4", "A+, float32": "40", "B+": "never"}
+    rows = [
+        {"setting": "s", "method": name, ranking.COSTS[1]: cost, ranking.SEARCH: "77"}
+        for name, cost in sent.items()
+    ]
+    assert ranking.savings(rows)[2] == "| s | A | A+ | 10 to 15 | 0.5 | 2 | 77 |"

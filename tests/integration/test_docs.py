@@ -286,15 +286,29 @@ def test_the_headline_of_the_readme_is_that_of_the_suite():
     assert f"about {alone:.0f} times fewer bytes by compression alone" in text
 
 
-def test_the_race_of_the_readme_is_that_of_its_page():
+def test_the_readme_names_the_race_that_we_lose():
     claim = "[another compressed method can beat ours](benchmarks/results/link.md)"
     assert claim in README
     row = "EF-SOBA+, local steps / FedBiO, compressed"
     ratios = [float(measured("link", race, row)[0]) for race in ("Race 1", "Race 2")]
     assert 0.9 < ratios[0] < 1.1 < ratios[1]  # a tie and a loss, within a tenth
-    racers = "Adam, local steps", "DiLoCo, bfloat16", "DiLoCo, compressed", "PowerSGD"
-    seconds = [measured("link", "Race 1", racer)[1].split()[0] for racer in racers]
-    assert re.findall(r"([\d.]+)\ss\b", README) == seconds
+
+
+def test_the_readme_divides_the_saving_as_the_ranking_does():
+    page, text = read("../benchmarks/results/ranking"), " ".join(README.split())
+    rows = re.findall(r"^\| (?:coefficients|representation), .*", page, re.M)
+    rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in rows]
+    factors = [int(each) for row in rows for each in row[3].split(" to ")]
+    assert f"on digits with {min(factors)} to {max(factors)} times fewer bytes" in text
+    server, rings = (
+        [float(row[4]) for row in rows if network in row[0]]
+        for network in ("server", "ring")
+    )
+    assert min(server) == 0.5 < max(server) < 1  # up to twice the bytes
+    assert min(rings) == 1
+    assert f"ties or needs up to {max(rings)} times fewer" in text
+    least = min(float(row[6]) / float(row[5]) for row in rows)
+    assert f"at least {int(least)} times more bytes" in text
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)
