@@ -1,5 +1,6 @@
 """`messages` gives all methods one compressor, and a row says what bypasses it."""
 
+import dataclasses
 import functools
 
 import jax
@@ -233,6 +234,23 @@ def test_a_tuned_consensus_step_is_the_one_that_runs():
     assert tuned._search.megabytes == pytest.approx(sent)
     [default] = bench.run(run()).comparisons[0].outcomes
     assert default.notes == ("consensus step 0.3 (`setting.gamma`), not tuned",)
+
+
+def test_a_users_keyword_gamma_keeps_its_default_and_a_caption_no_tuned_value():
+    def own(setting, gamma=0.6):
+        return gossiping(dataclasses.replace(setting, gamma=gamma))
+
+    def other(setting, gamma=5.0):
+        return gossiping(setting)
+
+    [job] = running.jobs_of(toys.experiment(methods=[own, other], messages="sign"))
+    assert [plan.start.get("gamma") for plan in job.plans.values()] == [0.6, None]
+    given = {"methods": [own], "step_sizes": {"own": (0.05, 0.1)}, "seeds": 1}
+    given |= {"task": toys.pull(4), "compressor": "top_k:0.5"}
+    [outcome] = bench.run(toys.experiment(**given)).comparisons[0].outcomes
+    assert outcome.notes == ("consensus step 0.6 (its `gamma`), not tuned",)
+    tuned = toys.experiment(**given, gamma=0.123, grid={"gamma": [0.1, 0.7]})
+    assert "0.123" not in str(bench.run(tuned))
 
 
 @pytest.mark.parametrize(
