@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dbojax.hypergradients import _roots
 from dbojax.solver import _lbfgs
 from dbojax.solver._lbfgs import Pairs, dot, inner, norm
 from dbojax.solver._node import Values, Vector
@@ -57,6 +58,20 @@ def direct(state: Linear, values: Values, eps: float) -> Linear:
         errors=(errors[0], errors[1]),
         exhausted=True,
         curvature=float(curvatures[0]),
+    )
+
+
+def least_squares(state: Linear, values: Values, eps: float) -> Linear:
+    """Solve with H = J'J, by the singular values of the Jacobian J of a field.
+
+    These resolve a condition of J near 1 / eps, and not only its square root.
+    """
+    scale, singular, basis = _roots.decomposed(values.curvature, eps)
+    rights = (np.stack([values.g_y, values.f_y]) * scale) @ basis.T
+    step, z = rights / np.where(singular > 0, singular**2, np.inf) @ basis * scale
+    errors = tuple(norm(b[singular == 0]) / (norm(b) or 1) for b in rights)
+    return state._replace(
+        scale=scale, solutions=(step, z), errors=errors, exhausted=True
     )
 
 
