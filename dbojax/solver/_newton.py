@@ -129,8 +129,15 @@ def question(settings: Settings, state: State) -> Question | None:
     """Return what the server asks next; None if the run has ended."""
     lower = state.lower
     if state.phase == "hypergradient":
-        return Question("hypergradient", lower.x, lower.y, (lower.z,))
+        return hypergradient(settings, lower)
     return lower.question(settings.lower) if state.phase == "lower" else None
+
+
+def hypergradient(settings: Settings, lower: Solve) -> Question:
+    """Return the question for the hypergradient of a finished solve."""
+    if isinstance(lower, Lower) and settings.lower.is_field and settings.lower.hessian:
+        return Question("adjoint", lower.x, lower.y, lower.linear.directions[1:])
+    return Question("hypergradient", lower.x, lower.y, (lower.z,))
 
 
 @np.errstate(all="ignore")  # a trial may overflow; it is then rejected

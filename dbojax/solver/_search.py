@@ -277,5 +277,5 @@ def _downhill(x: Vector, gradient: Vector) -> Vector:
 
 def evaluated(settings: Settings, lower: Solve, ask: Callable) -> Point:
     """Return the point of a finished solve, with its hypergradient."""
-    gradient = ask(Question("hypergradient", lower.x, lower.y, (lower.z,)))
+    gradient = ask(_newton.hypergradient(settings, lower))
     return _newton.point_of(settings, lower, settings.unit * gradient)
