@@ -1,1 +1,1 @@
-"""EF-SOBA+ on lower levels that are equilibria."""
+"""EF-SOBA+ and `dbo.minimize` on lower levels that are equilibria."""

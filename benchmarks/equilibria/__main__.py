@@ -1,22 +1,60 @@
-"""Measure EF-SOBA+ at its defaults on lower levels that are equilibria.
+"""Measure EF-SOBA+ and `dbo.minimize` at their defaults on equilibria.
 
-python -m benchmarks.equilibria [--harder] [--steps 4000] [--seeds 0 1 2] [--save]
+python -m benchmarks.equilibria [--harder | --newton | --published | --conditions]
+    [--steps 4000] [--seeds 0 1 2] [--save]
 """
 
 from __future__ import annotations
 
 import argparse
+import warnings
+from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
-from benchmarks.equilibria.games import GAMES, HARDER, Game, Reference
+from benchmarks.equilibria.games import GAMES, HARDER, Game, Reference, linear
+from benchmarks.equilibria.published import PUBLISHED
 
 PAGE = ROOT / "benchmarks" / "results" / "equilibria.md"
+PARTS = {
+    "harder": "take the harder games",
+    "newton": "solve the games by Newton's method",
+    "published": "take the constrained problems of MacMPEC and BOLIB",
+    "conditions": "take linear fields with growing condition numbers",
+}
+
+
+def constrained(upper: Callable, field: Callable, project: Callable) -> dbo.Problem:
+    """Return the problem in u of the manual's recipe, where y = project(x, u)."""
+
+    def normal_map(x, u, batch):
+        y = project(x, u)
+        r, pull = jax.vjp(lambda y: field(x, y, batch), y)
+        probe = jnp.cos(jnp.arange(y.size)).reshape(y.shape)
+        c = optax.safe_norm(pull(probe)[0], 0.0) / jnp.linalg.norm(probe)
+        return r + c * (u - y)
+
+    def f(x, u, batch):
+        return upper(x, project(x, u), batch)
+
+    return dbo.Problem(f, dbo.equilibrium(normal_map))
+
+
+def minimized(game: Game, **options: Any) -> dbo.Solution:
+    """Return the result of `dbo.minimize` in float32, without its warning."""
+    problem = dbo.Problem(game.upper, dbo.equilibrium(game.field))
+    if game.project:
+        problem = constrained(game.upper, game.field, game.project)
+    start = jax.tree.map(jnp.float32, (game.x, game.y, game.data))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "`minimize` ended")
+        return dbo.minimize(problem, *start, bounds=game.bounds, **options)
 
 
 def solved(game: Game, steps: int, seed: int, **options: Any) -> tuple[Any, ...]:
@@ -51,17 +89,63 @@ def row(name: str, steps: int, seeds: list[int]) -> dict[str, Any]:
     }
 
 
+def verdicts(
+    games: list[Game], ways: dict[str, dict], least: float | None = None
+) -> dict[str, Any]:
+    """Return for each set of options the worst share, the statuses and the rounds."""
+    references, cells = list(map(Reference, games)), {}
+    for way, options in ways.items():
+        results = [minimized(game, **options) for game in games]
+        pairs = zip(references, results, strict=True)
+        cells[way] = f"{min(own.share(end.x, least) for own, end in pairs):z.4f}"
+        cells[f"{way}: status"] = ", ".join(sorted({end.status for end in results}))
+        if "method" not in options:
+            cells[f"{way}: rounds"] = max(end.traffic.rounds for end in results)
+    return cells
+
+
+def rows_of(part: str, steps: int, seeds: list[int]) -> list[dict[str, Any]]:
+    """Return the lines of one table of the page."""
+    newton = {"Jacobian": {}, "products": {"hessian": False}}
+    if part == "newton":
+        return [
+            {"game": name} | verdicts(list(map(make, seeds)), newton)
+            for name, make in GAMES.items()
+        ]
+    if part == "conditions":
+        return [
+            {"condition": f"{condition:g}", "skew": skew}
+            | verdicts([linear(seed, skew, condition) for seed in seeds], newton)
+            for skew in (0, 1)
+            for condition in (10, 100, 1e3, 1e4, 3e4, 1e5, 1e6)
+        ]
+    if part == "published":
+        plus = {"method": dbo.algorithms.ef_soba_plus, "steps": steps}
+        ways = {"Newton": {}, "EF-SOBA+": plus}
+        return [
+            {"problem": name, "collection": collection, "least F": f"{least:g}"}
+            | verdicts(list(map(make, seeds)), ways, least)
+            for name, (make, collection, least) in PUBLISHED.items()
+        ]
+    return [row(name, steps, seeds) for name in (HARDER if part == "harder" else GAMES)]
+
+
 def main() -> None:
     """Print a table of the games."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--harder", action="store_true", help="take the harder games")
+    parts = parser.add_mutually_exclusive_group()
+    for part, text in PARTS.items():
+        parts.add_argument(
+            f"--{part}", dest="part", action="store_const", const=part, help=text
+        )
     parser.add_argument("--steps", type=int, default=4000)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--save", action="store_true", help=f"write {PAGE.name}")
     options = parser.parse_args()
-    part, games = ("harder", HARDER) if options.harder else ("games", GAMES)
-    rows = [row(name, options.steps, options.seeds) for name in games]
-    setting = f"{options.steps} steps, seeds {', '.join(map(str, options.seeds))}"
+    part = options.part or "games"
+    rows = rows_of(part, options.steps, options.seeds)
+    steps = f"{options.steps} steps, " * (part not in ("newton", "conditions"))
+    setting = f"{steps}seeds {', '.join(map(str, options.seeds))}"
     lines = [f"{header()}; {setting}.", "", *table(rows, left=2)]
     print("\n".join(lines))
     if options.save:

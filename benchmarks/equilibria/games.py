@@ -24,6 +24,7 @@ class Game(NamedTuple):
     y: np.ndarray
     data: Any
     bounds: tuple[float, float] | None = None
+    project: Callable | None = None  # (x, y) -> y, if y has a constraint
 
 
 def market(seed: int = 0, elasticity: float = 1.0, firms: int = 4) -> Game:
@@ -153,21 +154,32 @@ HARDER = {
 
 
 class Reference:
-    """The exact F of a game and its minimizer, by SciPy in float64."""
+    """The exact F of a game and its minimizer, by SciPy in float64.
+
+    With a constraint, y is a root of the natural map of the pooled field.
+    """
 
     def __init__(self, game: Game):
         def means(x, y):
             point = x.reshape(game.x.shape), y.reshape(game.y.shape)
             each = (jax.vmap(h, (None, None, 0))(*point, game.data) for h in game[:2])
-            return [rows.mean(0).ravel() for rows in each]
+            f, field = (rows.mean(0) for rows in each)
+            if game.project:
+                field = point[1] - game.project(point[0], point[1] - field)
+            return f.ravel(), field.ravel()
 
-        self._start = game.y.ravel()
+        self._game, self._start = game, game.y.ravel()
         self._parts = jax.jit(
             lambda *at: (means(*at), jax.jacobian(means, (0, 1))(*at))
         )
-        bounds = game.bounds and [game.bounds] * game.x.size
         self.first = self.exact(game.x)[0]
-        self.best = scipy.optimize.minimize(
+
+    @functools.cached_property
+    def best(self) -> scipy.optimize.OptimizeResult:
+        """The end of a local search from the start."""
+        game = self._game
+        bounds = game.bounds and [game.bounds] * game.x.size
+        return scipy.optimize.minimize(
             self.exact,
             game.x.ravel(),
             jac=True,
@@ -191,11 +203,12 @@ class Reference:
         for _ in range(50):  # SciPy may stop early, so Newton's method finishes
             (f, field), ((f_x, f_y), (r_x, r_y)) = parts(y)
             step = np.linalg.solve(r_y, field)
-            if np.linalg.norm(step) <= 1e-10 * np.linalg.norm(y):
+            if np.linalg.norm(step) <= 1e-10 * np.linalg.norm(y) + 1e-14:
                 return f[0], f_x[0] - r_x.T @ np.linalg.solve(r_y.T, f_y[0])
             y = y - step
         raise ArithmeticError("Newton's method has found no equilibrium.")
 
-    def share(self, x: Any) -> float:
-        """Return the part of the possible decrease of F that x reaches."""
-        return (self.first - self.exact(x)[0]) / (self.first - self.best.fun)
+    def share(self, x: Any, least: float | None = None) -> float:
+        """Return the part of the decrease to the least F that x reaches."""
+        least = self.best.fun if least is None else least
+        return (self.first - self.exact(x)[0]) / (self.first - least)
