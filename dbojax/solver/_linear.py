@@ -62,19 +62,19 @@ def direct(state: Linear, values: Values, eps: float) -> Linear:
 
 
 def least_squares(state: Linear, values: Values, eps: float) -> Linear:
-    """Solve with H = J'J, by the singular values of the Jacobian J of a field.
+    """Solve with H = J'J, by the singular values of J; the curvature has J above r.
 
     These resolve a condition of J near 1 / eps, and not only its square root. So does
     the product J z in float64, which takes the place of the second direction.
     """
-    scale, singular, basis = _roots.decomposed(values.curvature, eps)
+    scale, singular, basis = _roots.decomposed(values.curvature[:-1], eps)
     rights = (np.stack([values.g_y, values.f_y]) * scale) @ basis.T
     step, z = rights / np.where(singular > 0, singular**2, np.inf) @ basis * scale
     errors = tuple(norm(b[singular == 0]) / (norm(b) or 1) for b in rights)
     return state._replace(
         scale=scale,
         solutions=(step, z),
-        directions=(step, values.curvature @ z),
+        directions=(step, values.curvature[:-1] @ z),
         errors=errors,
         exhausted=True,
     )
