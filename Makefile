@@ -66,6 +66,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.hubs --save
 	$(RUN) benchmarks.equilibria --save
 	$(RUN) benchmarks.equilibria --save --harder --seeds 3 4 5
+	for part in newton published conditions; do $(RUN) benchmarks.equilibria --save --$$part || exit 1; done
 	$(RUN) benchmarks.own_loop --save
 	$(RUN) benchmarks.networks --save
 	$(RUN) benchmarks.networks.small --save
