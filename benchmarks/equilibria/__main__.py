@@ -40,10 +40,9 @@ def constrained(upper: Callable, field: Callable, project: Callable) -> dbo.Prob
         c = optax.safe_norm(pull(probe)[0], 0.0) / jnp.linalg.norm(probe)
         return r + c * (u - y)
 
-    def f(x, u, batch):
-        return upper(x, project(x, u), batch)
-
-    return dbo.Problem(f, dbo.equilibrium(normal_map))
+    return dbo.Problem(
+        lambda x, u, b: upper(x, project(x, u), b), dbo.equilibrium(normal_map)
+    )
 
 
 def minimized(game: Game, **options: Any) -> dbo.Solution:

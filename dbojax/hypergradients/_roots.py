@@ -41,8 +41,8 @@ def flaw(jacobian: np.ndarray, eps: float) -> str:
     rates = rates[np.argsort(-abs(rates))[: values.size]]
     if (growing := rates.real < SADDLE * abs(rates)).any():
         return (
-            "the root of the field is unstable: its Jacobian has an eigenvalue with the "
-            f"real part {rates.real[growing].min():.2g}. Check the sign of the field, "
+            "the root of the field is unstable: its Jacobian has an eigenvalue with "
+            f"the real part {rates.real[growing].min():.2g}. Check the field's sign, "
             "since y moves along -r, or try another `y0`."
         )
     return ""

@@ -69,8 +69,8 @@ def test_nodes_get_only_what_has_changed():
 
 def test_a_hessian_in_blocks_is_exact():
     h = np.random.default_rng(0).normal(size=(7, 7))
-    found = _node._triangle(lambda v: v @ h, jnp.zeros(7), _node._ENTRIES // 3)
-    np.testing.assert_allclose(found, h[np.triu_indices(7)])
+    found = _node.matrix(lambda v: v @ h, jnp.zeros(7), np.empty(_node._ENTRIES // 3))
+    np.testing.assert_allclose(found, h)
 
 
 def test_a_hessian_needs_no_copy_of_the_rows_for_each_column():
