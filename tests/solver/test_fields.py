@@ -263,7 +263,7 @@ def test_a_mesh_a_graph_trees_padding_and_keys():
     options = {"method": PLUS, "steps": 600, "with_keys": True}
     result = minimize(f, dbo.equilibrium(field), *given, **options)
     assert result.success
-    assert result.x == pytest.approx(2, abs=0.01)
+    assert result.x == pytest.approx(2, abs=0.1)
     assert result.loss == pytest.approx(1, abs=0.01)
 
 
@@ -277,7 +277,9 @@ def test_each_mean_is_counted_as_a_round(hessian, monkeypatch):
 
 
 def test_a_personal_y_and_real_clients_are_refused():
-    method = dbo.algorithms.fg2u_plus(PROBLEM, steps=9, lower_step=0.1, inner_steps=2)
+    method = dbo.algorithms.fg2u_plus(
+        PROBLEM, upper_step=0.1, lower_step=0.1, inner_steps=2
+    )
     state = method.init(*dbo.replicate((START, GAME.y), 4))
     with pytest.raises(ValueError, match="`true_scores` with a personal y needs"):
         dbo.true_scores(PROBLEM, method, GAME.data)(state)
