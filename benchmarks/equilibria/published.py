@@ -15,7 +15,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from benchmarks.equilibria.games import Game
+from benchmarks.equilibria.games import Game, market
 
 
 def _offsets(seed: int, size: int) -> np.ndarray:
@@ -28,25 +28,19 @@ def _positive(x, y):
 
 
 def gnash(seed: int, capacity: float, elasticity: float) -> Game:
-    """A leader, and four firms with capacities and linear marginal costs."""
-
-    def price(total):
-        return (5000 / total) ** (1 / elasticity)
-
-    def loss(x, y, firm):
-        cost = 10 * x + 1.2 / 2.2 * 5 * (x / 5) ** (2.2 / 1.2)
-        return cost - x * price(x + y.sum())
+    """The `market`, whose firms have capacities and linear marginal costs."""
 
     def field(x, y, firm):
         row, base, power = firm
         output, total = row @ y, x + y.sum()
-        revenue = price(total) * (1 - output / (total * elasticity))
+        price = (5000 / total) ** (1 / elasticity)
+        revenue = price * (1 - output / (total * elasticity))
         return row * (base + 5 ** (-1 / power) * output - revenue)
 
     def project(x, y):
         return jnp.clip(y, 0, capacity)
 
-    data = np.eye(4), np.linspace(8, 2, 4), np.linspace(1.1, 0.8, 4)
+    loss, _, _, _, data, *_ = market(elasticity=elasticity)
     y = capacity * np.random.default_rng(seed).uniform(0.3, 0.7, 4)
     return Game(loss, field, np.array(capacity / 5), y, data, (1e-3, capacity), project)
 

@@ -193,11 +193,12 @@ def test_logits_may_be_singular_and_terms_may_cancel_at_zero():
     assert result.success
     assert result.loss < 1e-8
     # The mean of these offsets is a rounding error, which no step of y = 0 removes.
-    offsets = np.float32([[0.1], [0.2], [0.4], [-0.7]]) * np.float32([[1, 3]])
     field = dbo.equilibrium(lambda x, y, own: y - x + own)
-    result = minimize(first_entry, field, np.zeros(1), np.zeros(2), offsets)
-    assert result.success
-    np.testing.assert_allclose(result.x, 0.5, atol=1e-3)
+    for drawn in np.random.default_rng(0).normal(size=(20, 4, 2)):
+        offsets = drawn - drawn.mean(0)
+        result = minimize(first_entry, field, np.zeros(1), np.zeros(2), offsets)
+        assert result.success
+        np.testing.assert_allclose(result.x, 0.5, atol=1e-3)
 
 
 @pytest.mark.slow
