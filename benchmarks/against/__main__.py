@@ -26,7 +26,6 @@ resumes.
 
 import argparse
 import collections
-import shutil
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -40,19 +39,10 @@ from benchmarks.against.programs import PROGRAMS
 from benchmarks.against.results import Program, results_of
 from benchmarks.against.verdict import counts, harm
 from benchmarks.common.report import ROOT, table
-from benchmarks.common.versions import checkout
+from benchmarks.common.versions import unpacked
 
 SEEDS, OTHER_SEEDS = range(5), range(5, 10)
 Result = dict[str, Any] | None
-
-
-def unpacked(commit: str | None, folder: Path) -> Path:
-    """Return a directory with a commit's package, or a copy of the working tree's."""
-    folder.mkdir()
-    if commit:
-        return checkout(commit, folder)
-    shutil.copytree(ROOT / "dbojax", folder / "dbojax")
-    return folder
 
 
 def measured(
