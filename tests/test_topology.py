@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dbojax import topology
-from dbojax.mixing import mixer
+from dbojax.mixing import mixer, of_graph
 
 # name: (adjacency, its degrees)
 UNDIRECTED = {
@@ -93,7 +93,12 @@ def test_one_peer_graphs_average_exactly_in_a_turn():
 def test_a_stack_of_matrices_is_used_in_turn():
     ws = topology.one_peer_exponential(8)
     np.testing.assert_equal(mixer(ws), mixer(*ws))
+    np.testing.assert_equal(
+        mixer(topology.one_peer_exponential(8, sparse=True)), mixer(ws)
+    )
     assert len(mixer(ws).weights) == 3
+    with pytest.raises(ValueError, match=r"got several.*mixer\(\*matrices\)"):
+        of_graph(ws)
 
 
 def test_matchings_average_in_pairs_of_neighbours():

@@ -22,10 +22,22 @@ def is_networkx(graph: Any) -> bool:
     return networkx is not None and isinstance(graph, networkx.Graph)
 
 
+def is_stack(given: Any) -> bool:
+    """Return whether a value is a list of matrices, or an array of them."""
+    if isinstance(given, list | tuple):
+        return bool(given) and getattr(given[0], "ndim", 0) == 2
+    return getattr(given, "ndim", 0) == 3
+
+
 def csr(graph: Matrix, name: str) -> Csr:
     """Return a sparse copy of a square matrix, or the links of a networkx graph."""
     if is_networkx(graph):
         return of_networkx(graph, None, None)
+    _check.that(
+        not is_stack(graph),
+        f"`{name}` needs one matrix, got several. To use mixing matrices in turn, pass "
+        "`dbo.mixing.mixer(*matrices)` as the graph.",
+    )
     if not scipy.sparse.issparse(graph):
         graph = np.asarray(graph)
     shape = graph.shape

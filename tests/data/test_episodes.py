@@ -51,6 +51,7 @@ def test_episodes_draw_distinct_examples_of_the_same_classes_uniformly(key):
 
 def test_queries_from_one_pool_are_no_support_examples(key):
     train = episodes.distribute(numbered(20, 6), n=2).train
+    train = train._replace(inputs=train.inputs.at[0, 0, 0, 0].set(np.nan))
     for other in train, jax.tree.map(lambda leaf: leaf.copy(), train):
         sampler = episodes.sampler(Batch(train, other), ways=2, shots=2, queries=4)
         drawn = jax.jit(jax.vmap(sampler, (None, 0)))(key, np.arange(100))
