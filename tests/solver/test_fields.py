@@ -8,6 +8,7 @@ import re
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import dbojax as dbo
@@ -329,3 +330,30 @@ def test_the_manuals_recipe_with_a_g_and_a_node_without_a_field():
     result = minimize(*problem, 0.6, np.zeros(3), np.array([0.0, 1, 3]))
     assert result.success
     np.testing.assert_allclose(project(result.x, result.y), [0.8, 0, 1], atol=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay", [100.0, 1000.0])
+def test_large_multipliers_hide_no_wrong_y(delay):
+    times, tolled = jnp.array([1.0, 1.3, 1.6]), jnp.array([1.0, 0, 0])
+    roads = constrained(
+        lambda x, y, _: y @ (times + 2 * y) + 0.01 * x**2,
+        lambda x, y, _: delay + times + 2 * y + x * tolled,
+        lambda x, u: optax.projections.projection_simplex(u),
+    )
+    given = roads, jnp.array(2.0), jnp.ones(3) / 3, jnp.zeros((4, 1))
+    result = minimize(*given, bounds=(1, 3))
+    flows = optax.projections.projection_simplex(result.y)
+    np.testing.assert_allclose(flows, [0.15, 0.5, 0.35], atol=1e-3)
+    for error, status in (0.0, "success"), (0.3, "lower level"):
+        end = ending_at(result.x, result.y + error * jnp.array([0, -1, 1]))
+        assert minimize(*given, bounds=(1, 3), **end).status == status
+
+
+def test_an_error_about_y_is_not_blamed_on_the_batch():
+    def field(x, y, batch):
+        return {"a": y["a"] * y.size}
+
+    problem = dbo.Problem(lambda x, y, _: y["a"] ** 2, dbo.equilibrium(field))
+    with pytest.raises(AttributeError, match="size"):
+        dbo.minimize(problem, 0.5, {"a": 0.0})
