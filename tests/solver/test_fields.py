@@ -341,7 +341,7 @@ def test_large_multipliers_hide_no_wrong_y(delay):
         lambda x, y, _: delay + times + 2 * y + x * tolled,
         lambda x, u: optax.projections.projection_simplex(u),
     )
-    given = roads, jnp.array(2.0), jnp.ones(3) / 3, jnp.zeros((4, 1))
+    given = *roads, jnp.array(2.0), jnp.ones(3) / 3, jnp.zeros((4, 1))
     result = minimize(*given, bounds=(1, 3))
     flows = optax.projections.projection_simplex(result.y)
     np.testing.assert_allclose(flows, [0.15, 0.5, 0.35], atol=1e-3)
