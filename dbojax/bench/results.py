@@ -36,10 +36,14 @@ class Results(Tables):
       seed's test rows. It is unknown for ``few_shot`` and for your own tasks.
     - If a row's mean ends beyond the goal and its median seed does not, *MB to* has the
       cost of the seeds that reach it, and their number. It says "in passing" if no seed
-      ends at the goal.
+      ends at the goal. Its header has the goal with enough digits to be true of all
+      rows. The cost is that of an evaluation, and so an upper bound.
+    - If a method communicates at random, its costs are the medians of the seeds. Notes
+      give the range of their bytes, and the share of a budget that a seed exceeded.
     - A row *still improves* if the last quarter of its runs made over 2 % of their
-      progress. If the row beats the score without a learned x, progress counts from
-      that score, and otherwise from the better of its start and the constant.
+      progress, beyond the best of the third quarter. If the row beats the score without
+      a learned x, progress counts from that score, and otherwise from the better of its
+      start and the constant.
     - A seed has *collapsed* if it improves on the untrained model or the constant by
       less than 2 %. *Balanced* accuracy is the mean of the classes' accuracies. It is
       shown if a class has fewer than half the rows of an average class.
@@ -56,7 +60,10 @@ class Results(Tables):
       its smallest upper step size.
     - ``results.csv`` has no row for the start of a run; ``untrained.csv`` holds those.
     - In ``tuning.csv``, ``validation_loss`` holds what ``tuned_by`` names, such as
-      ``1 - val_accuracy``. If that is a norm, ``trial_true_loss`` has F.
+      ``1 - val_accuracy``. If that is a norm, ``trial_true_loss`` has F. Its ``seed``
+      counts the seeds of the tuning from 0; they differ from those of ``results.csv``.
+    - ``experiment.toml`` also lists defaults that a task of your own does not read,
+      such as ``data`` and ``partition``.
     - In ``results.csv``, ``total_megabytes`` is the tables' *MB*. The column
       ``megabytes``, which is the default of ``Outcome.cost_to``, counts only what one
       node sends over one link.
@@ -67,7 +74,7 @@ class Results(Tables):
         return _check.require("pandas", "`to_frame`", "bench").DataFrame(self.rows())
 
     def to_latex(self) -> str:
-        """Return the tables of ``summary.tex``."""
+        """Return the tables of ``summary.tex``, with labels such as ``tab:ridge-1``."""
         return report.as_latex(self)
 
     def figure(self, name: str = "curves") -> Any:

@@ -195,14 +195,16 @@ def still_improves(
     """Return whether the last quarter of the runs made over 2 % of their progress.
 
     Progress counts from `without_x`, or else from `without_learning`. The mean score
-    and the validation loss must both show it, since test scores jitter.
+    and the validation loss must both show it, since test scores jitter. The last
+    quarter counts from the best of the third, since runs may oscillate.
     """
 
     def does(name: str, share: float, start: np.ndarray | None = None) -> bool:
         start = without_learning(outcome, name) if start is None else start
         means = sign(outcome, name) * over_time(outcome, name).mean(1)
         progress = means[-1] - sign(outcome, name) * start.mean()
-        late = means[-1] - means[-1 - len(means) // 4]
+        third = means[len(means) // 2 : len(means) - len(means) // 4]
+        late = means[-1] - np.fmax.reduce(third)
         return bool(progress > 0 and late > share * progress)
 
     start = without_x(outcome, table, score)
@@ -356,12 +358,14 @@ def spread(values: Sequence[float] | np.ndarray, signed: bool = False) -> str:
     return f"({mean:{plus}.{digits}f} ± {std:.{digits}f})e{power}"
 
 
-def number(value: float, signed: bool = False) -> str:
-    """Write three significant digits, with an exponent only for extreme values."""
+def number(value: float, signed: bool = False, digits: int = 3) -> str:
+    """Write so many significant digits, with an exponent only for extreme values."""
     if value and math.isfinite(value) and not 1e-3 <= abs(value) < 1e6:
-        digits, power = f"{value:{'+' * signed}.2e}".split("e")
-        return f"{digits.rstrip('0').rstrip('.')}e{int(power)}"
-    return np.format_float_positional(value, 3, fractional=False, trim="-", sign=signed)
+        first, power = f"{value:{'+' * signed}.{digits - 1}e}".split("e")
+        return f"{first.rstrip('0').rstrip('.')}e{int(power)}"
+    return np.format_float_positional(
+        value, digits, fractional=False, trim="-", sign=signed
+    )
 
 
 def shown(values: np.ndarray | float, score: str) -> str:

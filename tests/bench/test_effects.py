@@ -191,7 +191,44 @@ def test_the_tuning_of_a_server_names_no_graph():
     names = ["D-SOBA, lower step 0.1, ring", "SOBA, lower step 0.1"]
     assert [row[0] for row in table[1:]] == [*names, "D-SOBA, lower step 0.1, star"]
     titles = [ax.get_title() for ax in results.figure("tuning").axes]
-    assert ["ring" in title or "star" in title for title in titles] == [True, False] * 2
+    assert ["ring" in each or "star" in each for each in titles] == [True, False, True]
+
+
+@pytest.mark.slow
+def test_the_captions_say_what_was_tuned_and_rows_stand_once():
+    results = run(
+        methods=["d_soba", "d_soba:linear_step=0.05"],
+        messages="sign",
+        grid={"linear_step": [0.01, 0.1]},
+        tune=12,
+        controls="first",
+    )
+    said = "only step sizes and gamma (by bracketing) and linear_step (on a grid),"
+    assert said in tables.caption(*results.comparisons)
+    given = ["`linear_step` is given" in r["notes"] for r in rows_of(results)]
+    assert given == [False, True, False]
+    [(caption, table)] = choices.captioned(results.comparisons)
+    assert "seeds of the results, not of the tuning. Gamma is the consensus" in caption
+    assert [row[1].startswith("lower ") for row in table[1:]] == [False, False, True]
+    drawn = results.figure("tuning")
+    drawn.draw_without_rendering()
+    assert any("best over" in ax.get_ylabel() for ax in drawn.axes)
+    assert not any(ax.yaxis.get_offset_text().get_text() for ax in drawn.axes)
+
+
+def test_the_table_of_the_tuning_names_only_swept_values_with_an_effect():
+    results = run(
+        methods=[own], tune=1, sweep={"unused": [1.0, 2.0], "scale": [0.5, 1.0, 2.0]}
+    )
+    [(caption, table)] = choices.captioned(results.comparisons)
+    names = ["own, scale 0.5", "own, scale 1.0 or scale 2.0"]
+    assert [row[0] for row in table[1:]] == names
+    assert "Gamma" not in caption
+
+
+def test_a_searched_keyword_that_the_only_row_sets_has_a_note():
+    results = run(methods=[f"mdbo{SIZES}:terms=2"], search=["terms"])
+    assert results.comparisons[0].outcomes[0].notes == ("`terms` is given, not tuned",)
 
 
 def test_the_store_separates_only_the_options_that_a_row_reads():

@@ -220,3 +220,8 @@ def test_a_row_takes_a_compressor_from_a_file(tmp_path):
     methods = f"c_soba+{file}:half", f"c_soba:lower-step=1e+0+{file}:half:k=3"
     entries = entries_of(Experiment(methods=methods, controls="none"))
     assert [entry.compression for entry in entries] == ["half", "half:k=3"]
+
+
+def test_the_docstring_of_a_setting_names_its_fields():
+    names = [field.name for field in dataclasses.fields(bench.Setting)]
+    assert all(f"{n}: " in bench.Setting.__doc__ for n in names if n[0] != "_")

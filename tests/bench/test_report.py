@@ -102,7 +102,17 @@ def test_latex_wraps_cells_at_spaces_before_it_breaks_a_word():
     text = formats.as_latex(table, "")
     assert "parbox" in text
     assert "Regularization" in text
-    assert "resizebox" not in text
+    assert r"\ifdim\width>\linewidth" in text  # the line may be shorter than ours
+
+
+def test_a_scaled_latex_table_wraps_its_numbers_only_if_it_would_be_tiny():
+    table = [
+        ["method", *"abcdefghijkl"],
+        ["SOBA", *["1.07 ± 0.06"] * 6, *["0.499"] * 6],
+    ]
+    assert r"$\pm$~" not in formats.as_latex(table, "")
+    assert r"$\pm$~" in formats.as_latex(TWELVE, "")
+    assert r"\label{tab:1-x-1-script-b-5-1}" in RESULTS.to_latex()
 
 
 def test_a_wide_latex_table_is_scaled_and_keeps_its_words():
@@ -179,6 +189,52 @@ def test_a_row_that_ends_above_the_goal_has_a_cost(goal):
         dataclasses.replace(COMPARISON, outcomes=rows, goal=goal)
     )
     assert row[header.index("MB to 85 %")] == "2 (1 of 2 seeds)"
+
+
+def losses(*rows, **fields):
+    outcomes = [outcome(n, *runs, score="test_loss", start=4.0) for n, *runs in rows]
+    return dataclasses.replace(COMPARISON, outcomes=outcomes, **fields)
+
+
+@pytest.mark.parametrize(("second", "goal"), [(1.1195, "1.119"), (1.13, "1.12")])
+def test_the_costs_to_a_goal_are_those_of_the_written_number(second, goal):
+    comparison = losses(("a", [2, second, 1.0]), goal=1.1191)
+    header, row = tables.cells(comparison)
+    assert row[header.index(f"MB to {goal}")] == "3"
+    assert "first evaluation" in tables.legend(comparison)
+
+
+def test_a_note_has_the_bytes_of_unequal_seeds_and_an_overspent_budget():
+    def note(budget, *ends):
+        experiment = bench.Experiment(budget=budget)
+        comparison = losses(("a", *[[2, 1]] * len(ends)), experiment=experiment)
+        for curve, end in zip(comparison.outcomes[0].curves, ends, strict=True):
+            curve["total_megabytes"] = [end / 2, end]
+        return dict(zip(*tables.cells(comparison), strict=True)).get("notes")
+
+    spread = "costs are medians: its seeds sent 0.475 to 0.52 MB"
+    assert note(None, 0.52, 0.475, 0.48) == note("rounds:2", 0.52, 0.475) == spread
+    over = "a seed spent 104 % of the budget"
+    assert note("megabytes:0.5", 0.52, 0.475) == f"{spread}, and {over}"
+    assert note("megabytes:0.5", 0.52) == over
+    assert note("megabytes:0.5", 0.5, 0.5) is None
+
+
+@pytest.mark.slow
+def test_a_sweep_explains_varies_and_its_figures_show_no_artifacts():
+    sweep, same = bench.Experiment(sweep={"k": [1, 2]}), ("a", [3, 2], [3, 2.5])
+    group = [
+        losses(same, ("b", [1, end], [1, 0.1]), sweep=sweep, swept={"k": k})
+        for k, end in ((1, 0.1), (2, 0.9))
+    ]
+    assert "Varies:" in tables.legend(*group)
+    assert "Varies:" not in tables.legend(group[0])
+    results = bench.Results(group, {})
+    assert results.figure("sweep").axes[1].get_ylim()[0] == 0
+    [ax] = bench.plot(results, "test_loss_gap").axes
+    assert ax.get_yscale() == "log"
+    corners = [p.vertices[:, 1].min() for c in ax.collections for p in c.get_paths()]
+    assert 0 < min(corners) < ax.get_ylim()[0]
 
 
 @pytest.mark.slow

@@ -150,6 +150,7 @@ def test_new_evidence_still_names_broken_runs():
         ([0.5, 0.6, 0.7, 0.8], [4, 3, 2, 1], True),
         ([0.5, 0.7, 0.8, 0.801], [4, 3, 2, 1], False),
         ([0.5, 0.8, 0.7, 0.8], [4, 1, 1, 1.1], False),  # the test score jitters
+        ([0.5, 0.6, 0.7, 0.8, 0.8, 0.6, 0.8, 0.8], [4, 3, 2, 1, 1, 3, 1, 1], False),
     ],
 )
 def test_a_curve_that_still_rises_is_noticed(accuracies, losses, wanted):

@@ -39,6 +39,18 @@ def test_the_default_search_brackets_the_optimum(start):
     assert len([each for each in choice.tries if each.values == choice.values]) >= 3
 
 
+def test_few_runs_move_the_step_sizes_before_gamma_and_many_keep_their_order():
+    def tries(runs):
+        def loss(seed, gamma, **sizes):
+            return bowl(seed, **sizes) + gamma / 1000
+
+        return search(loss, START | {"gamma": 0.3}, runs=runs).tries
+
+    assert max(each.values["upper_step"] for each in tries(12)) >= 316
+    assert tries(120)[:20] == tries(None)[:20]
+    assert tries(120)[1].values["gamma"] > 0.3
+
+
 def test_a_plateau_of_too_small_steps_is_crossed():
     def loss(seed, upper_step):
         return 1 / (1 + upper_step / 1e4) + (upper_step / 1e6) ** 2

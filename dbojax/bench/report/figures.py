@@ -17,7 +17,7 @@ from dbojax._helpers._text import for_figure
 from dbojax.bench import _names, _outcomes, statistics
 from dbojax.bench._method import STEPS
 from dbojax.bench._outcomes import ESTIMATE, Comparison, Outcome, Tables, costs_of
-from dbojax.bench.report import colors, tables
+from dbojax.bench.report import choices, colors, tables
 from dbojax.solver import _truth
 
 Panel = Callable[[Any], object]  # draws on matplotlib axes
@@ -84,7 +84,9 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
     )
     if cost:
         ax.set_ylabel("MB over all links, both ways")
-        logarithmic(ax, "y")
+        scale_by_range(ax, "total_megabytes")
+        if ax.get_yscale() == "linear":  # else a budget's rounding would fill the axis
+            ax.set_ylim(0, 1.05 * ax.get_ylim()[1])
     else:
         _score_axis(ax, group[0])
 
@@ -113,13 +115,14 @@ def common_title(titles: Sequence[str]) -> str:
     return ", ".join(p for p in parts[0] if all(p in each for each in parts))
 
 
-def draw_tuning(comparison: Comparison, outcome: Outcome, ax: Any) -> None:
+def draw_tuning(where: str, outcome: Outcome, ax: Any) -> None:
     """Draw the loss on the first seed over a row's step sizes, and mark the choice."""
     search: Any = outcome._search
-    chosen, best = _trials(outcome, search.losses)
+    chosen, best, others = _trials(outcome, search.losses)
     name = _truth.LOSS if search.score == _truth.NORM else search.quantity
     labels = [for_figure(each.replace("_", " ")) for each in (*chosen, name)]
-    labels[-1] += ", first seed"
+    over = f"\nbest over {for_figure(', '.join(others))}" * bool(others)
+    labels[-1] += ", first seed" + over
     columns = [np.array(column) for column in zip(*best, strict=True)]
     losses, star = np.array([*best.values()]), tuple(chosen.values())
     learns, is_finite = losses < search.start, np.isfinite(losses)
@@ -137,7 +140,7 @@ def draw_tuning(comparison: Comparison, outcome: Outcome, ax: Any) -> None:
         ax.plot(*(own[rows] for own in columns), mark, c="0.5", mfc="none", label=label)
     ax.plot(*star, "*", ms=12, mec="#D55E00", mfc="none", label="chosen")
     if len(chosen) == 2 and learns.any():
-        ax.figure.colorbar(dots, ax=ax, label=labels[2], extend="max")
+        ax.figure.colorbar(dots, ax=ax, label=labels[2], extend="max", format="%g")
     for axis, column in zip("xy", columns[: len(chosen)], strict=False):
         if column.dtype.kind != "U" and column.min() > 0:
             ax.set(**{f"{axis}scale": "log"})
@@ -145,23 +148,23 @@ def draw_tuning(comparison: Comparison, outcome: Outcome, ax: Any) -> None:
             ticks = tried[:: _trees.ceil_div(len(tried), 3 if axis == "x" else 7)]
             own.set_ticks(ticks, list(map(statistics.number, ticks.astype(float))))
             own.set_ticks([], minor=True)
-    where = ", ".join([comparison.heading, *_outcomes.swept_for(comparison, outcome)])
     heading = title(f"{where}: {outcome.title}")
     ax.set(xlabel=labels[0], ylabel=labels[1], title=heading)
 
 
-def _trials(outcome: Outcome, losses: Sequence[float]) -> tuple[dict, dict]:
-    """Return two searched values of the choice, and the least loss at each pair."""
+def _trials(outcome: Outcome, losses: Sequence[float]) -> tuple[dict, dict, list]:
+    """Return two values of the choice, each pair's least loss, and what else varied."""
     points: dict[tuple, float] = {}
     for trial, more, loss in zip(outcome.trials, outcome.tried, losses, strict=True):
         point = *trial.step_sizes, *(_plain(v) for k, v in more.items() if k != "seed")
         points[point] = loss if np.isinf(loss) else points.get(point, loss)
     names = [*STEPS[:2], *(name for name in outcome.tried[0] if name != "seed")]
     chosen = *outcome.step_sizes, *(_plain(outcome.keywords[n]) for n in names[2:])
-    axes = [k for k in range(len(names)) if len({p[k] for p in points}) > 1][:2] or [1]
+    varied = [k for k in range(len(names)) if len({p[k] for p in points}) > 1]
+    axes = varied[:2] or [1]
     ranked = sorted(points, key=points.__getitem__, reverse=True)
     best = {tuple(point[k] for k in axes): points[point] for point in ranked}
-    return {names[k]: chosen[k] for k in axes}, best
+    return {names[k]: chosen[k] for k in axes}, best, [names[k] for k in varied[2:]]
 
 
 def _plain(value: Any) -> float | str:
@@ -178,8 +181,11 @@ def panels(results: Tables, name: str) -> list[Panel]:
         drawn = functools.partial(draw, numbers=colors.of_results(comparisons))
         return [functools.partial(drawn, c, cost=k) for c in comparisons for k in costs]
     if name == "tuning":
-        tuned = ((c, o) for c in comparisons for o in c.outcomes if o._search)
-        return [functools.partial(draw_tuning, *each) for each in tuned]
+        return [
+            functools.partial(draw_tuning, ", ".join([group[0].heading, *swept]), row)
+            for group in results.groups()
+            for row, swept in choices.tuned(group)
+        ]
     _check.that(
         name == "sweep",
         f"The figures are curves, sweep, systems and tuning; got {name!r}.",
@@ -324,6 +330,9 @@ def logarithmic(ax: Any, name: str) -> None:
         return
     getattr(ax, f"set_{name}scale")("log", nonpositive="mask")
     low, high = getattr(ax, f"get_{name}lim")()
+    # A masked corner would tear a band, so one that reaches zero leaves the axes.
+    for path in (p for c in ax.collections if name == "y" for p in c.get_paths()):
+        path.vertices[path.vertices[:, 1] <= 0, 1] = low / 1e3
     if low > 1e-4 and high < 1e5:
         marks = (1,) if high > 100 * low else (1, 2, 5)
         is_narrow = high < 4 * low

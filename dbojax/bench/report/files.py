@@ -181,7 +181,8 @@ def as_latex(results: Tables) -> str:
         caption = f"{_captioned(group)} {tables.legend(*group, brief=True)}"
         own = (caption, tables.cells(*group)), *choices.captioned(group)
         captioned += ((text + _provenance(group), cells) for text, cells in own)
-    return latex_file(captioned, results.environment)
+    name = "-".join(re.findall("[a-z0-9]+", results.comparisons[0].heading.lower()))
+    return latex_file(captioned, results.environment, name)
 
 
 def _provenance(group: list[Comparison]) -> str:
@@ -205,10 +206,15 @@ def _captioned(group: list[Comparison]) -> str:
 
 
 def latex_file(
-    captioned: Iterable[tuple[str, tables.Cells]], environment: Mapping[str, str]
+    captioned: Iterable[tuple[str, tables.Cells]],
+    environment: Mapping[str, str],
+    name: str = "",
 ) -> str:
-    """Return tables with their captions in LaTeX."""
-    parts = [formats.as_latex(tables.briefly(cells), text) for text, cells in captioned]
+    """Return tables with their captions in LaTeX; a ``name`` gives them labels."""
+    parts = [
+        formats.as_latex(tables.briefly(cells), text, name and f"tab:{name}-{number}")
+        for number, (text, cells) in enumerate(captioned, 1)
+    ]
     comment = f"% Needs \\usepackage{{booktabs,graphicx}}. {footer(environment)}"
     return "\n\n".join([comment, *parts]) + "\n"
 
