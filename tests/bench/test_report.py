@@ -224,7 +224,7 @@ def test_a_note_has_the_bytes_of_unequal_seeds_and_an_overspent_budget():
 def test_a_sweep_explains_varies_and_its_figures_show_no_artifacts():
     sweep, same = bench.Experiment(sweep={"k": [1, 2]}), ("a", [3, 2], [3, 2.5])
     group = [
-        losses(same, ("b", [1, end], [1, 0.1]), sweep=sweep, swept={"k": k})
+        losses(same, ("b", [0.2, end], [0.2, 0.1]), sweep=sweep, swept={"k": k})
         for k, end in ((1, 0.1), (2, 0.9))
     ]
     assert "Varies:" in tables.legend(*group)
