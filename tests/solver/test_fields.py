@@ -337,17 +337,18 @@ def test_the_manuals_recipe_with_a_g_and_a_node_without_a_field():
 def test_large_multipliers_hide_no_wrong_y(delay):
     times, tolled = jnp.array([1.0, 1.3, 1.6]), jnp.array([1.0, 0, 0])
     roads = constrained(
-        lambda x, y, _: y @ (times + 2 * y) + 0.01 * x**2,
+        lambda x, y, _: y @ (times + 2 * y) + (x - 1) ** 2,
         lambda x, y, _: delay + times + 2 * y + x * tolled,
         lambda x, u: optax.projections.projection_simplex(u),
     )
     given = *roads, jnp.array(2.0), jnp.ones(3) / 3, jnp.zeros((4, 1))
-    result = minimize(*given, bounds=(1, 3))
+    result = minimize(*given)
     flows = optax.projections.projection_simplex(result.y)
-    np.testing.assert_allclose(flows, [0.15, 0.5, 0.35], atol=1e-3)
+    exact = optax.projections.projection_simplex(-(times + result.x * tolled) / 2)
+    np.testing.assert_allclose(flows, exact, atol=1e-3)
     for error, status in (0.0, "success"), (0.3, "lower level"):
         end = ending_at(result.x, result.y + error * jnp.array([0, -1, 1]))
-        assert minimize(*given, bounds=(1, 3), **end).status == status
+        assert minimize(*given, **end).status == status
 
 
 def test_an_error_about_y_is_not_blamed_on_the_batch():
