@@ -95,6 +95,9 @@ def test_latex_tables_fit_the_text_block(size, tmp_path):
     log = subprocess.check_output(command, cwd=tmp_path, errors="replace", timeout=120)
     assert "Output written" in log
     assert "Overfull" not in log
+    source = (tmp_path / "a.tex").read_text("utf-8")
+    (tmp_path / "a.tex").write_text(source.replace(",graphicx", ""), "utf-8")
+    subprocess.check_output(command, cwd=tmp_path, timeout=120)  # older documents
 
 
 def test_latex_wraps_cells_at_spaces_before_it_breaks_a_word():
