@@ -14,7 +14,7 @@ from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
 from dbojax._strategies.parts import has_replicas
 from dbojax._tracing import cache as programs
-from dbojax.base import Participation, State, Strategy, Traffic, Tree, static_traffic
+from dbojax.base import Participation, State, Strategy, Traffic, Tree, _static_traffic
 from dbojax.optim._conventions import as_in_optax
 from dbojax.optim._places import (
     ONE_PER_DEVICE,
@@ -89,7 +89,7 @@ def moving(
                 jax.random.key_data(key),
                 _joined.split(memory),
                 jnp.int32(~finite),
-                static_traffic(traffic),
+                _static_traffic(traffic),
             )
 
     def update(
