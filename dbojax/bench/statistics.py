@@ -358,8 +358,12 @@ def spread(values: Sequence[float] | np.ndarray, signed: bool = False) -> str:
     return f"({mean:{plus}.{digits}f} ± {std:.{digits}f})e{power}"
 
 
-def number(value: float, signed: bool = False, digits: int = 3) -> str:
-    """Write so many significant digits, with an exponent only for extreme values."""
+def number(value: float, signed: bool = False) -> str:
+    """Write three significant digits, with an exponent only for extreme values."""
+    return _with_digits(value, 3, signed)
+
+
+def _with_digits(value: float, digits: int, signed: bool = False) -> str:
     if value and math.isfinite(value) and not 1e-3 <= abs(value) < 1e6:
         first, power = f"{value:{'+' * signed}.{digits - 1}e}".split("e")
         return f"{first.rstrip('0').rstrip('.')}e{int(power)}"
