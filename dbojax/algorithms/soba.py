@@ -346,7 +346,7 @@ def ef_soba(
 
 
 def _check_channels(channel: Channel, lower_channel: Channel) -> None:
-    """Refuse gossip in the caller's terms; `allreduce` refuses what is no channel."""
+    """Check that both channels have a server; `allreduce` checks their type."""
     for name, given in ("channel", channel), ("lower_channel", lower_channel):
         _check.that(
             getattr(given, "kind", "server") == "server",

@@ -47,12 +47,12 @@ class Channels(NamedTuple):
 
     @property
     def has_preconditioner(self) -> bool:
-        """Whether the nodes gossip ℓ."""
+        """True if the nodes gossip ℓ."""
         return "probe" in self.rule.signals
 
     @property
     def has_noisy_tracker(self) -> bool:
-        """Whether a rotation adds noise to entries of x that have no direction."""
+        """True if a rotation adds noise to entries of x that have no direction."""
         return bool(self.rotated and not self.plan.optimizer)
 
     @property
