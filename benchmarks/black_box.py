@@ -16,8 +16,8 @@ from sklearn.svm import SVR
 
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
+from dbojax._runner.callbacks import Watcher
 from dbojax.bench.statistics import spread
-from dbojax.runner.callbacks import Watcher
 from examples import black_box as example
 
 PAGE, FITS = ROOT / "benchmarks" / "results" / "gallery.md", 100

@@ -14,10 +14,8 @@ from benchmarks.bootstrap import ensure
 ensure("bench")
 
 import argparse
-import shutil
 
 from dbojax import cli
-from dbojax.bench import directory, report
 
 
 def main():
@@ -29,13 +27,9 @@ def main():
     options = parser.parse_args()
     out, tune = options.out, "auto" if options.tune else None
     flags = {"steps": options.steps, "seeds": options.seeds, "tune": tune, "out": out}
-    if (out / "table.md").exists() and not (out / directory.RUNS).exists():
-        with directory.claimed(out) as claimed:  # this script wrote it, without a list
-            claimed.adopt(name for name in report.FILES if (out / name).exists())
     given = [f"--{name}={value}" for name, value in flags.items() if value is not None]
     if status := cli.main(["bench", "--fresh", *given]):
         sys.exit(status)
-    shutil.copy(out / "summary.md", out / "table.md")
     if options.tune:
         print("", (out / "tuning.csv").read_text("utf-8"), sep="\n")
 

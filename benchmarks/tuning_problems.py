@@ -10,8 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 
 import dbojax as dbo
+from dbojax._solver._truth import LOSS, NORM
 from dbojax.bench.registry import components
-from dbojax.solver._truth import LOSS, NORM
 
 KINDS = "exp", "sigmoid", "linear"
 NODES, SIZE, STEPS, EVALUATIONS = 4, 8, 200, 20

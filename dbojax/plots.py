@@ -10,7 +10,7 @@ import numpy as np
 from dbojax._helpers._columns import LOSSES, column
 from dbojax._helpers._text import for_figure
 
-__all__ = ["Columns", "curves", "panels"]
+__all__ = ["curves", "panels"]
 
 Columns = Mapping[str, np.ndarray]
 

@@ -10,10 +10,6 @@ own direction, as in diffusion. Give them to :func:`gradient_tracking` or
 :func:`allreduce`. For such pairings, ``init`` gives a :class:`~dbojax.BiasWarning`.
 """
 
-from dbojax._strategies import diffusion as _diffusion
-from dbojax._strategies import parts as _parts
-from dbojax._strategies import tracking as _tracking
-from dbojax._strategies import wrappers as _wrappers
 from dbojax._strategies.diffusion import (
     diffusion_atc,
     diffusion_cta,
@@ -22,10 +18,6 @@ from dbojax._strategies.diffusion import (
     nids,
 )
 from dbojax._strategies.fixed import fixed
-from dbojax._strategies.parts import Sides as Sides
-from dbojax._strategies.parts import is_common as is_common
-from dbojax._strategies.parts import projection_of as projection_of
-from dbojax._strategies.parts import sides_of as sides_of
 from dbojax._strategies.server import allreduce
 from dbojax._strategies.tracking import (
     gradient_push,
@@ -33,9 +25,6 @@ from dbojax._strategies.tracking import (
     gradient_tracking_atc,
 )
 from dbojax._strategies.wrappers import moving_average, projected
-from dbojax.base import Channel as Channel
-from dbojax.base import Strategy as Strategy
-from dbojax.mixing import Mix as Mix
 
 __all__ = [
     "allreduce",
@@ -51,9 +40,3 @@ __all__ = [
     "nids",
     "projected",
 ]
-
-
-# Pickled states look for their classes here.
-_Plain, _Average = _parts._Plain, _wrappers._Average
-_Dual, _Nids = _diffusion._Dual, _diffusion._Nids
-_Tracking, _PushSum = _tracking._Tracking, _tracking._PushSum

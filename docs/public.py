@@ -23,16 +23,7 @@ ROOT = "dbojax"
 INDEX = Path(__file__).with_name("api.md")
 MODULE = re.compile(rf"`({ROOT}[\w.]*)`")  # as that page lists it
 CONTRACTS = {"base"}  # its names are documented where they are exported
-TIERS = "Main names", "Advanced names", "Frozen names", "Modules"
-FROZEN = (
-    "_applications",
-    "_legacy",
-    "algorithms.adaptive",
-    "algorithms.step_rule",
-    "federated.baselines",
-    "hypergradients.online",
-    "optim.one_bit",
-)
+TIERS = "Main names", "Advanced names", "Modules"
 
 
 class Name(NamedTuple):
@@ -53,8 +44,7 @@ def names_of(path: str) -> list[Name]:
     module = importlib.import_module(path)
     found = {
         name: Name(f"{path}.{name}", _kind(value), value)
-        for name in _written(ast.parse(inspect.getsource(module)))
-        if not name.startswith("_")
+        for name in module.__all__
         for value in [getattr(module, name)]
     }
     return sorted(found.values(), key=lambda name: (_tier(name), name.path))
@@ -195,17 +185,6 @@ def _targets(node):
     return [target.id for target in targets if isinstance(target, ast.Name)]
 
 
-def _written(tree: ast.Module):
-    for node in tree.body:
-        if isinstance(node, ast.ImportFrom):
-            yield from (a.name for a in node.names if a.name == a.asname)
-        elif isinstance(node, ast.FunctionDef | ast.ClassDef):
-            yield node.name
-        elif isinstance(node, ast.Assign | ast.AnnAssign):
-            targets = list(_targets(node))
-            yield from ast.literal_eval(node.value) if "__all__" in targets else targets
-
-
 @functools.cache
 def _main_objects():
     package = importlib.import_module(ROOT)
@@ -215,9 +194,6 @@ def _main_objects():
 def _tier(name):
     """Return a name's index in `TIERS`."""
     if name.kind == "module":
-        return 3
-    home = getattr(inspect.getmodule(name.value), "__name__", "")
-    if home.removeprefix(f"{ROOT}.").startswith(FROZEN):
         return 2
     return 0 if any(name.value is main for main in _main_objects()) else 1
 

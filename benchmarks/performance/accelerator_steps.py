@@ -14,9 +14,9 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks.performance.accelerator_cases import Program
+from dbojax._runner import _chunks
 from dbojax.bench.registry.entries import entries_of
 from dbojax.bench.registry.trainers import Trainers
-from dbojax.runner import _chunks
 
 _MANY = {"nodes": 100, "partition": "iid"}
 # A method of the default benchmark, and changes to its experiment.

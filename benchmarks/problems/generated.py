@@ -19,7 +19,7 @@ import optax
 
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
-from dbojax.algorithms._plus.penalized import TIE, TRACKING_TIE
+from dbojax._systems.step_sizes.penalized import TIE, TRACKING_TIE
 
 PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 DRAWS, DX, DY, EXAMPLES = 32, 8, 16, 160

@@ -13,7 +13,7 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks.common.report import header, table
-from dbojax.solver._questions import Nodes
+from dbojax._solver._questions import Nodes
 
 RUNS = {
     "Newton's method": {"max_rounds": 400},

@@ -17,10 +17,12 @@ import numpy as np
 import dbojax as dbo
 from benchmarks import problems
 from benchmarks.common.report import ROOT, header, insert, table
-from dbojax.algorithms import plus
-from dbojax.algorithms._plus import automatic, gossip, server, upper
-from dbojax.algorithms._plus.update import Update
-from dbojax.runner._chunks import take_step
+from dbojax._runner._chunks import take_step
+from dbojax._systems.c2dfb import plus
+from dbojax._systems.c2dfb import step as gossip
+from dbojax._systems.soba import server
+from dbojax._systems.soba.update import Update
+from dbojax._systems.step_sizes import automatic, upper
 
 PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 LINKS = {"shift": server.SHIFT, "dual": gossip.DUAL}

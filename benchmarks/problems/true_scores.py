@@ -16,8 +16,8 @@ import dbojax as dbo
 from benchmarks import problems
 from benchmarks.common.report import header, table
 from benchmarks.problems.referee import flat
+from dbojax._solver._truth import Truth
 from dbojax.hypergradients._bounds import blocked
-from dbojax.solver._truth import Truth
 
 
 def errors(case: problems.Case) -> Iterator[np.ndarray]:

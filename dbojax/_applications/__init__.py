@@ -1,1 +1,1 @@
-"""Frozen applications. They use the rest of the package, which loads them on demand."""
+"""Applications. They use the rest of the package, which loads them on demand."""

@@ -29,10 +29,6 @@ from dbojax.base import (
 )
 
 
-class Omitted(int):
-    """A default that differs from the same number as an argument."""
-
-
 def that(condition: Any, message: str) -> None:
     """Raise a ValueError with this message unless the condition holds."""
     if not condition:

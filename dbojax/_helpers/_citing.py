@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from typing import Any
 
 from dbojax._helpers import _check
@@ -24,7 +25,6 @@ _PAPERS = {
     "Gradient Method for Distributed Nonconvex Optimization. AISTATS, "
     "PMLR 151:6292-6320.",
 }
-_EXPORTED = {"source_weighting": "algorithms", "source_weights": "tasks"}
 
 
 def cite(*parts: Any) -> None:
@@ -50,10 +50,9 @@ def cite(*parts: Any) -> None:
         known = name and module and module.__name__.startswith("dbojax.")
         message = "`cite` needs functions of dbojax, e.g. `dbo.algorithms.soba`; got "
         _check.that(known, f"{message}{type(part).__name__}.")
-        assert module is not None
-        rooms = module.__name__.split(".")[1:]
-        package = next((room for room in rooms if room[0] != "_"), "dbojax")
-        package = _EXPORTED.get(str(name), package)
+        root = vars(sys.modules["dbojax"])
+        faces = (n for n in root["__all__"] if inspect.ismodule(root.get(n)))
+        package = next((n for n in faces if vars(root[n]).get(name) is part), "dbojax")
         references = _references(part)
         for paper in _PAPERS.values():  # the full citation below has the title
             title = paper.partition("). ")[2].partition(".")[0]

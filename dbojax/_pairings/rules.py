@@ -36,10 +36,6 @@ FIXED_Z = (
     "on it. Give z a strategy like that of y. For a minimax problem, write an oracle "
     "of plain gradients, whose `calls` of z are `dbo.Calls()`."
 )
-STORED_X = (
-    "The optimizer stores x at initialization, so it ignores each change of x within "
-    "an episode. Use `lambda x: optax.sgd(x)`, without `inject_hyperparams`."
-)
 
 
 class Descent(optax.GradientTransformationExtraArgs):

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dbojax._solver import _truth
 from dbojax.bench import _names, statistics
 from dbojax.bench._link import Link
 from dbojax.bench._predictor import Fitted
 from dbojax.bench.experiment import Experiment
-from dbojax.solver import _truth
 
 StepSizes = tuple[float, float]  # upper, lower
 # The columns of one run, with a row per evaluation. A score may be a nested list.

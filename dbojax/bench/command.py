@@ -13,7 +13,6 @@ from typing import Any
 import jax
 
 from dbojax import data
-from dbojax._applications.sources.bench import command as sources_command
 from dbojax._helpers import _check, _progress
 from dbojax.bench import _names, _systems, presets, report, running
 from dbojax.bench.engine.compilation_cache import cache_compilations
@@ -22,6 +21,7 @@ from dbojax.bench.experiment_files import read
 from dbojax.bench.registry import components, tasks
 from dbojax.bench.registry.methods import METHODS
 from dbojax.bench.report import formats
+from dbojax.bench.sources import command as sources_command
 from dbojax.distributed._ray_tasks import spare_accelerators
 
 DESCRIPTION = (

@@ -6,26 +6,20 @@ import contextlib
 import hashlib
 import itertools
 import json
-import re
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from etils import epath
 
+from dbojax._checkpoint import lock
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_terminal
-from dbojax.checkpoint import lock
+from dbojax.bench import _earlier
 
 RUNS = "finished"  # also holds the lock, and the list of our files
 EARLIER = "earlier"  # gets the files that would otherwise be replaced
 _LIST = "files.json"
-# What releases without that list left: runs, those of a paper's parts, checkpoints of
-# `--task sources`, and the record of an experiment.
-_OLD_RUNS = re.compile(
-    rf"([^/]+/)?{RUNS}/[0-9a-f]{{24}}\.json|source_runs/\w+-[0-9a-f]{{12}}"
-)
-_OLD_RECORD = re.compile(rb'^\[record\]\s+dbojax = "', re.MULTILINE)
 
 
 class Directory:
@@ -43,27 +37,13 @@ class Directory:
         theirs = [name for name in names if (self.path / name).exists()]
         if self._digests is not None:
             theirs = [name for name in theirs if name not in self._digests]
-        elif theirs and self._is_old():
+        elif theirs and _earlier.is_unlisted(self.path):
             self._digests, theirs = {name: [] for name in theirs}, []
         _check.that(
             not theirs,
             f"{self.path} holds {', '.join(theirs)}, which no benchmark wrote. Choose "
             "another directory with `out`.",
         )
-
-    def _is_old(self) -> bool:
-        record = self.path / "experiment.toml"
-        if record.is_file() and _OLD_RECORD.search(record.read_bytes()):
-            return True
-        patterns = f"{RUNS}/*", f"*/{RUNS}/*", "source_runs/*"
-        paths = itertools.chain(*map(self.path.glob, patterns))
-        return any(
-            _OLD_RUNS.fullmatch(p.relative_to(self.path).as_posix()) for p in paths
-        )
-
-    def adopt(self, names: Iterable[str]) -> None:
-        """Accept files of an earlier release; they move aside when they are written."""
-        self._list({name: [] for name in names} | (self._digests or {}))
 
     def _list(self, digests: dict[str, list[str]]) -> None:
         self._digests = digests

@@ -7,6 +7,7 @@ import functools
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from dbojax.bench import _earlier
 from dbojax.bench.experiment import Experiment
 
 # `dbojax bench --tune auto` finds these `step_sizes`, or a neighbor that is not clearly
@@ -97,33 +98,7 @@ _TUNED_SYSTEMS = (
 )
 _TUNED = (
     *_TUNED_SYSTEMS,
-    # The next two serve the `experiment.toml` of released default benchmarks.
-    _tuned(
-        task="distillation",
-        model="linear",
-        nodes=4,
-        steps=100,
-        step_sizes={
-            "fg2u": (1.0, 0.316),
-            "unrolled": (10.0, 0.316),
-            "fg2u_plus_both": (10.0, 0.316),
-            "unrolled_both": (10.0, 0.316),
-            "unrolled_alone": (0.01, 3.16),
-        },
-    ),
-    _tuned(
-        task="cleaning",
-        methods=("fg2u", "unrolled", "fg2u_plus"),
-        nodes=4,
-        partition="iid",
-        steps=200,
-        step_sizes={
-            "fg2u": (0.316, 3.16),
-            "unrolled": (0.316, 3.16),
-            "fg2u_plus": (0.316, 3.16),
-            "frozen fg2u": (0.0, 0.316),
-        },
-    ),
+    *(_tuned(**fields) for fields in _earlier.TUNED),
     _tuned(
         task="representation",
         data="mnist",

@@ -8,16 +8,8 @@ from typing import Any
 from dbojax._helpers import _check
 from dbojax.bench import report
 from dbojax.bench._outcomes import (
-    COSTS,
-    Comparison,
-    Curve,
-    Outcome,
-    StepSizes,
     Tables,
-    Trial,
 )
-
-__all__ = ["COSTS", "Comparison", "Curve", "Outcome", "Results", "StepSizes", "Trial"]
 
 
 @dataclasses.dataclass(frozen=True, repr=False)

@@ -16,7 +16,7 @@ import jax
 
 from dbojax._helpers import _check, _progress
 from dbojax.bench import _link, directory, report, statistics, sweeps
-from dbojax.bench._outcomes import on_link
+from dbojax.bench._outcomes import Comparison, on_link
 from dbojax.bench.comparing import Job, groups_of, precision
 from dbojax.bench.engine import executors
 from dbojax.bench.engine.dispatch import Dispatcher
@@ -25,7 +25,7 @@ from dbojax.bench.engine.store import Store
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.registry import problems
 from dbojax.bench.registry.trainers import Trainers
-from dbojax.bench.results import Comparison, Results
+from dbojax.bench.results import Results
 from dbojax.distributed._ray_tasks import RayExecutor, spare_accelerators
 
 # Up to so many rows and steps in all, a worker's start would cost more than it saves.

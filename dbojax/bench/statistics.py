@@ -16,22 +16,8 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from dbojax.runner.history import mean_and_std
-from dbojax.solver import _truth
-
-__all__ = [
-    "Claim",
-    "all_of",
-    "any_of",
-    "cheaper",
-    "collapsed",
-    "cost_to",
-    "diverged",
-    "final",
-    "higher",
-    "reaches",
-    "within",
-]
+from dbojax._runner.history import mean_and_std
+from dbojax._solver import _truth
 
 # In `Outcome.untrained`, before a score: its value at the first x, with y solved.
 SOLVED = "solved_"
@@ -347,7 +333,7 @@ def spread(values: Sequence[float] | np.ndarray, signed: bool = False) -> str:
     mean, std = map(float, mean_and_std(np.asarray(values, float)))
     plus = "+" * signed
     if not (std > 0 and math.isfinite(std)):
-        return number(mean, signed) + " ± 0" * (len(values) > 1 and std == 0)
+        return number(mean, signed=signed) + " ± 0" * (len(values) > 1 and std == 0)
     power = math.floor(math.log10(max(abs(mean), std)))
     # Two digits of a deviation below 3, otherwise one; five of the mean at most.
     last = max(math.floor(math.log10(std / 3)), power - 4)
@@ -358,12 +344,8 @@ def spread(values: Sequence[float] | np.ndarray, signed: bool = False) -> str:
     return f"({mean:{plus}.{digits}f} ± {std:.{digits}f})e{power}"
 
 
-def number(value: float, signed: bool = False) -> str:
-    """Write three significant digits, with an exponent only for extreme values."""
-    return _with_digits(value, 3, signed)
-
-
-def _with_digits(value: float, digits: int, signed: bool = False) -> str:
+def number(value: float, digits: int = 3, *, signed: bool = False) -> str:
+    """Write significant digits, with an exponent only for extreme values."""
     if value and math.isfinite(value) and not 1e-3 <= abs(value) < 1e6:
         first, power = f"{value:{'+' * signed}.{digits - 1}e}".split("e")
         return f"{first.rstrip('0').rstrip('.')}e{int(power)}"

@@ -7,13 +7,10 @@ Without communication: :func:`local`.
 """
 
 from dbojax.channels._tree import spanning_tree
-from dbojax.channels.gossip import _LinkCopies as _LinkCopies  # of saved states
 from dbojax.channels.gossip import choco, choco_links, exact, local
 from dbojax.channels.relay import relay
 from dbojax.channels.server import (
     Link,
-    ServerState,
-    SmoothedState,
     diana,
     ef14,
     ef21,
@@ -24,8 +21,6 @@ from dbojax.channels.server import (
 
 __all__ = [
     "Link",
-    "ServerState",
-    "SmoothedState",
     "choco",
     "choco_links",
     "diana",

@@ -24,8 +24,6 @@ from dbojax.compressors._sharded import on_shards
 from dbojax.mixing import Mix
 from dbojax.nodes._summaries import is_remote, unless_equal
 
-__all__ = ["choco", "choco_links", "exact", "local"]
-
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _Exact:

@@ -14,8 +14,6 @@ from dbojax.nodes._summaries import is_remote
 from dbojax.nodes.axis import forwarding
 from dbojax.nodes.flooding import Flooding
 
-__all__ = ["relay"]
-
 
 @_printing.as_call
 def relay(

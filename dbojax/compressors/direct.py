@@ -14,15 +14,6 @@ from dbojax._helpers._traits import declare, declared
 from dbojax.base import Compressor, Tree
 from dbojax.compressors._chunking import Chunked, Cut, wrapping
 
-__all__ = [
-    "Roundtrip",
-    "is_direct",
-    "message_bytes",
-    "roundtrip",
-    "with_roundtrip",
-    "without_payload",
-]
-
 # (key, v, like) -> decompress(compress(key, v), like)
 Roundtrip = Callable[[jax.Array, Tree, Tree], Tree]
 C = TypeVar("C", bound=Compressor)

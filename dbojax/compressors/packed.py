@@ -14,8 +14,6 @@ from dbojax.compressors import _kernels
 from dbojax.compressors._codes import from_codes
 from dbojax.compressors.sparse import cached, from_vectors, in_rows
 
-__all__ = ["codebook", "coded_bytes", "dct", "ternary"]
-
 
 @_printing.as_call
 @cached

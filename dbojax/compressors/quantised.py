@@ -14,10 +14,8 @@ from dbojax._tracing.rules import rounding
 from dbojax.base import Compressor
 from dbojax.compressors import _kernels
 from dbojax.compressors._chunking import entrywise
-from dbojax.compressors._codes import Packed, from_codes, pack, unpack
+from dbojax.compressors._codes import from_codes, pack, unpack
 from dbojax.compressors.sparse import cached, from_vectors, in_rows
-
-__all__ = ["Packed", "cast", "identity", "int8", "natural", "qsgd", "rounded", "sign"]
 
 
 def rounded(u: jax.Array, draws: jax.Array) -> jax.Array:

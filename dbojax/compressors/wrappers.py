@@ -15,8 +15,6 @@ from dbojax.base import Compressor, Tree
 from dbojax.compressors.direct import derived, pass_feedback, roundtrip
 from dbojax.compressors.sparse import cached, from_vectors, on_vectors
 
-__all__ = ["composed", "multi_step", "per_leaf", "scaled"]
-
 _EXAMPLE = "dbo.compressors.top_k(0.1)"
 
 

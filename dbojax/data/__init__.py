@@ -1,12 +1,10 @@
 """Data sets, their partitions over the nodes, padding and minibatches."""
 
-from typing import TYPE_CHECKING
-
-from dbojax.data import episodes, samplers
+from dbojax.data import episodes, samplers, text_files, texts
 from dbojax.data._source import Source
-from dbojax.data.datasets import Dataset, Samples, Shards, digits, distribute, stack
+from dbojax.data.datasets import Dataset, Shards, digits, distribute, stack
 from dbojax.data.loading import load, names, read
-from dbojax.data.padding import masked_mean, pad, weigh
+from dbojax.data.padding import pad, weigh
 from dbojax.data.partitions import (
     Partition,
     split,
@@ -15,9 +13,7 @@ from dbojax.data.partitions import (
     split_evenly,
 )
 from dbojax.data.sparse import SparseRows
-
-if TYPE_CHECKING:  # `_legacy.paths` loads these on demand
-    from dbojax._applications.language import corpora, text_files, texts
+from dbojax.nodes._padded import Samples, masked_mean
 
 __all__ = [
     "Dataset",
@@ -26,7 +22,6 @@ __all__ = [
     "Shards",
     "Source",
     "SparseRows",
-    "corpora",
     "digits",
     "distribute",
     "episodes",

@@ -3,8 +3,6 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["pa", "pc", "pcsv", "pq"]
-
 
 class _Module:
     def __init__(self, name: str):

@@ -16,8 +16,6 @@ from dbojax.data import datasets, downloads, features, formats, image_files, tab
 from dbojax.data.downloads import Remote
 from dbojax.data.formats import Labeled
 
-__all__ = ["NAMED"]
-
 # The training and test data. A copy that is not the canonical one has its own name.
 Copy = tuple[str, list[Labeled]]
 

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
-import operator
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from dbojax._helpers import _check
-from dbojax.base import AS_LOWER, Batch, IndexedBatch, InnerBatches, Tree
 from dbojax.data import _scaling, tables
-from dbojax.data.padding import Shard, pad, weigh
+from dbojax.data.padding import pad, weigh
 from dbojax.data.partitions import (
     Partition,
     split,
@@ -22,8 +19,7 @@ from dbojax.data.partitions import (
     two_levels,
 )
 from dbojax.data.sparse import SparseRows
-
-__all__ = ["Dataset", "Samples", "Shards", "digits", "distribute", "stack"]
+from dbojax.nodes._padded import Samples
 
 
 class Dataset(NamedTuple):
@@ -33,18 +29,6 @@ class Dataset(NamedTuple):
     labels: np.ndarray  # (m,), int, in 0 ... num_classes - 1; float for regression
     num_classes: int  # 0 for a real-valued target
     name: str
-
-
-class Samples(NamedTuple):
-    """Labeled samples, padded to one length; a node axis may come first."""
-
-    inputs: Any  # (m, d); any type with `inputs @ y`, zero where padded
-    labels: jax.Array | np.ndarray  # (m,), int32, or (m, ...), float, for regression
-    # (m,), False for padding. Floats: 0 for padding, otherwise the node's weight in
-    # means over the nodes.
-    mask: jax.Array | np.ndarray
-    # (m,), int32, unique over all nodes, for variables that have an entry per sample
-    ids: Any = None
 
 
 class Shards(NamedTuple):
@@ -301,48 +285,3 @@ def distribute(
         held_out = held_out._replace(ids=jax.numpy.asarray(ids, "int32"))
     parts = distributed(train), distributed(validation), held_out
     return Shards(*parts, dataset.num_classes, dataset.name)
-
-
-def is_padded(part: Any) -> bool:
-    """Return whether a part of a batch has a mask of ours."""
-    return isinstance(part, Shard | Samples)
-
-
-def unweighted(samples: Tree) -> Tree:
-    """Remove the nodes' weights from the data of a problem that each solves alone.
-
-    There, a weight would change the balance between the loss and its regularization.
-    Without any weights, the result is the same object.
-    """
-
-    def plain(part: Any) -> Any:
-        if not is_padded(part) or part.mask.dtype == bool:
-            return part
-        return part._replace(mask=(part.mask != 0).astype(part.mask.dtype))
-
-    parts, structure = jax.tree.flatten(samples, is_padded)
-    new = list(map(plain, parts))
-    return samples if all(map(operator.is_, new, parts)) else structure.unflatten(new)
-
-
-def for_personal(batch: Tree) -> tuple[Tree, Callable[[Callable], Callable]]:
-    """Return a step's batch, and a decorator for the functions that read it.
-
-    In those, `by_level` gives an `unweighted` lower level.
-    """
-    if isinstance(batch, InnerBatches):
-        (outer, first), (inner, second) = map(for_personal, batch)
-        return InnerBatches(outer, inner), lambda f: first(second(f))
-    upper, lower = batch if isinstance(batch, Batch) else (batch, batch)
-    if (own := unweighted(lower)) is lower:
-        return batch, lambda f: f
-    if isinstance(batch, Batch | IndexedBatch):
-        return Batch(upper, own), lambda f: f
-    # A user's solver expects the samples of both levels as they were, not a `Batch`.
-    return batch, _lower_unweighted()
-
-
-@contextlib.contextmanager
-def _lower_unweighted() -> Iterator[None]:
-    with AS_LOWER(unweighted):
-        yield

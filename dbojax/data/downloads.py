@@ -15,8 +15,6 @@ from typing import IO, Any, NamedTuple, TypeVar
 
 from dbojax._helpers import _check, _files, _progress
 
-__all__ = ["Remote", "cache", "local", "locate"]
-
 _CHUNK = 2**16  # bytes
 _PAUSES = 0.5, 2.0, 5.0  # seconds before each new try that follows one without progress
 _TRANSIENT = 408, 416, 429  # besides the server's own errors, from 500 on

@@ -18,8 +18,6 @@ from dbojax.data._encoder import Encoder, Origin, each_column
 from dbojax.data.formats import Labeled
 from dbojax.data.table_files import CLIENT, Table, cells_of, rows_of
 
-__all__ = ["labeled", "tfidf"]
-
 _MOST_CATEGORIES = 100  # a column with more becomes sparse
 _MOST_DENSE = 2**27  # entries; indicators that would fill more become sparse
 _MOST_CLASSES = 20  # more distinct integers, some in a single row, are a real target

@@ -18,20 +18,6 @@ import numpy as np
 
 from dbojax._helpers import _check
 
-__all__ = [
-    "MOST_COLUMNS",
-    "MOST_ENTRIES",
-    "PACKED",
-    "Labeled",
-    "check_size",
-    "content_of",
-    "idx",
-    "idx_directory",
-    "libsvm",
-    "npz",
-    "opened",
-]
-
 MOST_ENTRIES = 2**30  # of a dense data set: 4 GB in float32
 MOST_COLUMNS = 2**24  # of a sparse one, whose models are dense
 PACKED = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}

@@ -14,8 +14,6 @@ from dbojax.data._contents import Contents, listed
 from dbojax.data._directories import Place
 from dbojax.data.formats import Labeled, check_size
 
-__all__ = ["ARCHIVES", "read"]
-
 ARCHIVES = ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz"
 _IMAGES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".jp2", ".bmp", ".gif", ".tif"}
 _IMAGES |= {".tiff", ".webp", ".avif", ".tga", ".pbm", ".pgm", ".ppm", ".pnm"}

@@ -24,8 +24,6 @@ from dbojax.data.datasets import Dataset
 from dbojax.data.features import LabelType
 from dbojax.data.formats import Labeled
 
-__all__ = ["load", "names", "read"]
-
 
 def names() -> list[str]:
     """Return the names of the data sets that :func:`load` knows."""

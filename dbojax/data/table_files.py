@@ -18,8 +18,6 @@ from dbojax.data._cells import Cells, clean
 from dbojax.data._decoding import in_utf8
 from dbojax.data._delimited import Layout, Row
 
-__all__ = ["MOST_BYTES", "Table", "read"]
-
 MOST_BYTES = 2**28
 CLIENT = "(directory)"  # the column that `joined` adds
 _FRAME = Path("DataFrame")  # stands for the file in messages

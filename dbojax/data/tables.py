@@ -19,19 +19,6 @@ import numpy as np
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax.base import Tree
 
-__all__ = [
-    "Part",
-    "array",
-    "check_columns",
-    "check_numbers",
-    "count_rows",
-    "largest",
-    "part_of",
-    "read",
-    "sentence",
-    "titles",
-]
-
 _BLOCK = 2**24  # bytes of a memory-mapped array that are read at a time
 _SCALED = 3.0  # largest root mean square of a column that needs no scaling
 

@@ -12,8 +12,6 @@ import numpy as np
 from dbojax._helpers import _trees
 from dbojax.data.tables import Part, sentence
 
-__all__ = ["Loss", "check_labels", "check_values"]
-
 _LABELS = 100  # labels are looked for in arrays with at most this many columns
 _HOLES = 20  # at most this many columns with missing values are tried
 

@@ -16,10 +16,10 @@ from typing import Any
 import jax
 import optax
 
+from dbojax._checkpoint.manifest import checksum
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax._tracing import cache, fingerprint, kept
 from dbojax.base import RoundProtocol
-from dbojax.checkpoint.manifest import checksum
 from dbojax.distributed._packets import layout
 
 _RTOL = 1e-5  # of constants

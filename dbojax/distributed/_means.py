@@ -11,10 +11,12 @@ import jax
 import numpy as np
 import optax
 
+from dbojax._checkpoint import trees
 from dbojax._helpers import _check, _precision, _trees
+from dbojax._solver._node import Node
+from dbojax._solver._questions import QUESTIONS, Absent, Nodes, Question, Remote, flat
 from dbojax._tracing import cache
 from dbojax.base import Problem, Tree
-from dbojax.checkpoint import trees
 from dbojax.distributed import _identity
 from dbojax.distributed._packets import (
     Packet,
@@ -24,15 +26,6 @@ from dbojax.distributed._packets import (
     packed,
     reply_to,
     unpacked,
-)
-from dbojax.solver._node import Node
-from dbojax.solver._questions import (
-    QUESTIONS,
-    Absent,
-    Nodes,
-    Question,
-    Remote,
-    flat,
 )
 
 Exchange = Callable[[Mapping[int, Packet]], Mapping[int, Packet | str]]

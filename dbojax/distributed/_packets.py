@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from dbojax._checkpoint import trees
+from dbojax._checkpoint.manifest import as_bytes, checksum
 from dbojax._helpers import _check, _trees
 from dbojax.base import Payload, Tree
-from dbojax.checkpoint import trees
-from dbojax.checkpoint.manifest import as_bytes, checksum
 
 Load = Callable[[int, int, str], Tree]  # (client, round, directory) -> its batch
 FIRST_TAG = 2**62 + 1  # smaller tags are of dbojax 0.9 or earlier

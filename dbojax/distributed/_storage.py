@@ -10,13 +10,13 @@ import jax
 import numpy as np
 from etils import epath
 
+from dbojax._checkpoint import listing, loading, save, trees
+from dbojax._checkpoint._pool import Pool
+from dbojax._checkpoint.manifest import Leaf
 from dbojax._helpers import _check, _warnings
 from dbojax._rounds.replicas import for_sampling
 from dbojax._rounds.views import views_of
 from dbojax.base import RoundProtocol
-from dbojax.checkpoint import listing, loading, save, trees
-from dbojax.checkpoint._pool import Pool
-from dbojax.checkpoint.manifest import Leaf
 from dbojax.distributed import _replay, _tagged
 from dbojax.distributed._ledger import Ledger, begun
 

@@ -9,10 +9,10 @@ from typing import NamedTuple
 import numpy as np
 from etils import epath
 
+from dbojax._checkpoint import listing, loading, save, store
+from dbojax._checkpoint.manifest import Entry, Leaf
+from dbojax._systems.rabo.client_side import WithFeedback
 from dbojax.base import State
-from dbojax.checkpoint import listing, loading, save, store
-from dbojax.checkpoint.manifest import Entry, Leaf
-from dbojax.federated._client_side import WithFeedback
 
 INITIAL = 0  # the tag of `protocol.init_client()`
 

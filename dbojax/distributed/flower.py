@@ -22,10 +22,10 @@ from typing import Any
 
 import jax
 
+from dbojax._checkpoint import listing, lock, paths
 from dbojax._helpers import _check
 from dbojax._tracing import kept
 from dbojax.base import RoundProtocol, Tree
-from dbojax.checkpoint import listing, lock, paths
 from dbojax.distributed import _means
 from dbojax.distributed._ray_tasks import spare_accelerators
 from dbojax.distributed.rounds import (

@@ -14,7 +14,6 @@ from dbojax.hypergradients.implicit import cg, dense, hessian_free, implicit, ne
 from dbojax.hypergradients.implicit_diff import fixed_point, implicit_diff, prox_l1
 from dbojax.hypergradients.inner import Inner, descent
 from dbojax.hypergradients.linear import auto
-from dbojax.hypergradients.online import online_forward_gradient
 from dbojax.hypergradients.subspace import subspace
 from dbojax.hypergradients.two_phase import two_phase
 from dbojax.hypergradients.unrolled import (
@@ -47,7 +46,6 @@ __all__ = [
     "implicit_diff",
     "nested",
     "neumann",
-    "online_forward_gradient",
     "penalty",
     "prox_l1",
     "reverse",

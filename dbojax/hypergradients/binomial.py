@@ -18,8 +18,6 @@ from dbojax.hypergradients._steps import Unroll
 from dbojax.hypergradients.inner import Inner
 from dbojax.hypergradients.unrolled import for_reverse
 
-__all__ = ["binomial"]
-
 
 class _Stack(NamedTuple):
     """Checkpoints in the order of their steps."""

@@ -15,8 +15,6 @@ from dbojax.base import Calls, Hypergradient, InnerBatches, Problem, Tree
 from dbojax.hypergradients import _common
 from dbojax.hypergradients.inner import levels, schedule
 
-__all__ = ["darts", "penalty"]
-
 
 @_printing.as_call
 def darts(

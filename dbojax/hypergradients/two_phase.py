@@ -11,8 +11,6 @@ from dbojax._helpers import _check, _printing
 from dbojax.base import Calls, Hypergradient, Info, State
 from dbojax.hypergradients import _common
 
-__all__ = ["two_phase"]
-
 
 class _State(NamedTuple):
     done: jax.Array  # estimates so far, at most the length of the first phase; int32

@@ -16,8 +16,6 @@ from dbojax.hypergradients import directions as sampling
 from dbojax.hypergradients._bounds import Bounds
 from dbojax.hypergradients.inner import Solver, objective, solve_calls
 
-__all__ = ["zeroth_order"]
-
 
 class _Attempt(NamedTuple):
     """The differences along all directions, with one step."""

@@ -11,8 +11,8 @@ import jax
 import jax.numpy as jnp
 
 from dbojax._helpers import _warnings
+from dbojax._systems.rabo.labels import WHOLE, Axis, parse
 from dbojax.base import Tree
-from dbojax.federated.labels import WHOLE, Axis, parse
 from dbojax.models._layers import HEADS, IN, OUT, Adapter, at, unchanged
 from dbojax.models._wiring import OUTPUTS, Edge, Port, Wiring, trace
 

@@ -12,8 +12,6 @@ from dbojax.base import Tree
 from dbojax.models import _parts
 from dbojax.models._layers import Adapter, unchanged
 
-__all__ = ["Model", "from_flax", "split"]
-
 
 class Model:
     """The parameters of a flax model, and its forward pass; see :func:`from_flax`.

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
 else:
     nn = _check.require("flax.linen", "`dbo.models`")
 
-__all__ = ["CNN", "MLP", "ResNet"]
-
 
 class MLP(nn.Module):
     """Dense layers with ReLU. Each example is flattened first.

@@ -4,6 +4,8 @@ To write a channel, apply functions of one node with :func:`vmap`, and draw rand
 numbers with one key per node from :func:`keys`.
 """
 
+# The package itself also uses the names that `__all__` leaves out.
+# ruff: noqa: F401
 from dbojax._helpers._trees import threefry
 from dbojax.nodes._means import mean
 from dbojax.nodes.axis import (
@@ -37,30 +39,13 @@ from dbojax.nodes.placing import (
 )
 
 __all__ = [
-    "along",
-    "common",
-    "consensus_error",
     "count",
-    "exchange",
     "gather",
     "keys",
-    "load",
-    "mean",
-    "mesh",
-    "mesh_of",
-    "node_mean",
-    "on_blocks",
     "one",
     "own",
-    "participation",
-    "place",
     "present",
-    "replicate",
     "scale",
-    "start",
-    "threefry",
-    "transpose",
-    "unload",
     "vmap",
     "without_absent",
     "zeros",

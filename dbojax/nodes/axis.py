@@ -25,26 +25,6 @@ from dbojax.base import Participation, Tree
 from dbojax.nodes import routes
 from dbojax.nodes.flooding import Flooding
 
-__all__ = [
-    "along",
-    "common",
-    "count",
-    "exchange",
-    "gather",
-    "keys",
-    "mesh_of",
-    "node_mean",
-    "on_blocks",
-    "one",
-    "own",
-    "present",
-    "scale",
-    "transpose",
-    "vmap",
-    "without_absent",
-    "zeros",
-]
-
 # Name of the mesh axis of the nodes, and the mesh for arrays whose type has none.
 _SETTING = contextvars.ContextVar[Any]("setting", default=("nodes", None))
 _FLOODING = contextvars.ContextVar[Flooding | None]("flooding", default=None)

@@ -21,17 +21,6 @@ from dbojax.base import Algorithm, InnerBatches, Participation, State, Tree
 from dbojax.nodes import _departures, _sites
 from dbojax.nodes.axis import along, count, node_mean, one
 
-__all__ = [
-    "consensus_error",
-    "load",
-    "mesh",
-    "participation",
-    "place",
-    "replicate",
-    "start",
-    "unload",
-]
-
 
 def replicate(tree: Tree, n: int) -> Tree:
     """Give each of ``n`` nodes a copy of ``tree``.
@@ -517,3 +506,24 @@ def _length(tree: Tree, axis: int = 0) -> int:
 def _spec(leaf, n, axis):
     stacked = np.ndim(leaf) > axis and np.shape(leaf)[axis] == n
     return jax.P(*(None,) * axis, "nodes") if stacked else jax.P()
+
+
+def of_this_process(data: Tree) -> tuple[Tree, Sequence[int] | None]:
+    """Return the rows that this process can read, and their nodes unless it is all."""
+
+    def blocks(leaf: Any) -> dict[int, Any]:
+        if getattr(leaf, "is_fully_addressable", True) or leaf.is_fully_replicated:
+            return {}
+        return {
+            shard.index[0].start or 0: shard.data for shard in leaf.addressable_shards
+        }
+
+    def rows(leaf: Any) -> np.ndarray:
+        own = [block for _, block in sorted(blocks(leaf).items())]
+        return np.concatenate(own) if own else np.asarray(leaf)[numbers]
+
+    first = next(filter(None, map(blocks, jax.tree.leaves(data))), None)
+    if first is None:
+        return data, None
+    numbers = [start + i for start in sorted(first) for i in range(len(first[start]))]
+    return jax.tree.map(rows, data), numbers

@@ -6,14 +6,10 @@ Variance reduction: :func:`saba`, :func:`storm`. :func:`scheduled` lets the sett
 any oracle depend on the step.
 """
 
-from dbojax.oracles import _terms
 from dbojax.oracles._scheduled import scheduled
 from dbojax.oracles.estimated import Estimated, from_hypergradient
 from dbojax.oracles.first_order import moreau, penalty
 from dbojax.oracles.second_order import finite_difference, neumann, soba
-from dbojax.oracles.variance_reduction import _SabaState as _SabaState
-from dbojax.oracles.variance_reduction import _StormState as _StormState
-from dbojax.oracles.variance_reduction import _Table as _Table
 from dbojax.oracles.variance_reduction import saba, storm
 
 __all__ = [
@@ -28,6 +24,3 @@ __all__ = [
     "soba",
     "storm",
 ]
-
-# Pickled states name these types, and the private ones above.
-_LowerTerms, _UpperTerms = _terms.LowerTerms, _terms.UpperTerms

@@ -16,8 +16,6 @@ from dbojax.hypergradients.inner import Inner, descent
 from dbojax.tasks import _biographies
 from dbojax.tasks.representation import affine
 
-__all__ = ["Adaptation", "Questions", "token_weights"]
-
 _CONTEXT = 3  # words that the model sees
 _CORPUS = 4, 56  # streams and documents of the pretraining
 _PRETRAINING = 300, 8  # steps, and documents of each

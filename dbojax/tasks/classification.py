@@ -15,9 +15,9 @@ import optax
 from dbojax import data
 from dbojax._helpers import _check
 from dbojax.base import Batch, Problem, Tree
-from dbojax.data.datasets import Samples, Shards
-from dbojax.data.padding import masked_mean
+from dbojax.data.datasets import Shards
 from dbojax.data.samplers import minibatches
+from dbojax.nodes._padded import Samples, masked_mean
 from dbojax.tasks._batches import in_batches
 from dbojax.tasks.representation import is_mlp, mlp, start, without_padding
 from dbojax.tasks.task import Task, at_mean

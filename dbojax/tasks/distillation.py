@@ -13,8 +13,6 @@ from dbojax.data import Samples, Shards
 from dbojax.tasks.classification import _distributed, _network, _task, cross_entropy
 from dbojax.tasks.task import Task
 
-__all__ = ["condensation"]
-
 
 def condensation(
     shards: Shards | None = None,

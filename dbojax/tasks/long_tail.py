@@ -17,8 +17,6 @@ from dbojax.tasks._batches import in_batches
 from dbojax.tasks.classification import _distributed, _network, accuracy, cross_entropy
 from dbojax.tasks.task import Task, at_mean
 
-__all__ = ["loss_tuning"]
-
 
 def loss_tuning(
     shards: Shards | None = None,

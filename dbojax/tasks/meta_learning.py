@@ -16,8 +16,6 @@ from dbojax.tasks.classification import accuracy, cross_entropy
 from dbojax.tasks.representation import affine, mlp, start, without_padding
 from dbojax.tasks.task import Task, at_mean
 
-__all__ = ["few_shot"]
-
 _LENGTH = 4.0  # of the normalized features
 _EPISODES, _QUERIES = 400, 5  # of a score
 _FIT_STEPS = 50

@@ -11,8 +11,6 @@ import jax.numpy as jnp
 from dbojax.base import Problem
 from dbojax.tasks.spectral import Equation, solve
 
-__all__ = ["Coefficient", "observe", "pde_coefficient"]
-
 FRAMES = 9  # the observations are at the inner points of a 9 x 9 grid
 
 

@@ -11,8 +11,6 @@ import numpy as np
 from dbojax.base import Batch, Problem
 from dbojax.tasks.task import ClosedForm, Task, at_mean
 
-__all__ = ["RIDGE", "Curvature", "quadratic", "worker_quadratic"]
-
 RIDGE = 0.1  # of the upper level in x
 
 

@@ -17,7 +17,7 @@ from dbojax._helpers._check import require
 from dbojax.base import Tree
 from dbojax.models import Model, from_flax
 
-__all__ = ["Backbone", "affine", "as_backbone", "dense", "dense_layer", "mlp", "start"]
+__all__ = ["Backbone", "mlp"]
 
 
 class Backbone(NamedTuple):

@@ -13,8 +13,6 @@ import numpy as np
 
 from dbojax._helpers import _check
 
-__all__ = ["Equation", "allen_cahn", "burgers", "grid", "kdv", "solve"]
-
 Function = Callable[[jax.Array], jax.Array]  # of the grid (m,), or of wave numbers (k,)
 
 

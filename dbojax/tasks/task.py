@@ -11,12 +11,10 @@ import jax.numpy as jnp
 
 from dbojax._helpers import _check, _printing
 from dbojax.base import Batch, Problem, Tree, by_level
-from dbojax.data.padding import Shard
 from dbojax.data.samplers import Sampler, minibatches
 from dbojax.hypergradients.inner import Inner
 from dbojax.nodes import node_mean
-
-__all__ = ["ClosedForm", "Task", "at_mean", "from_problem"]
+from dbojax.nodes._padded import Shard
 
 
 class ClosedForm(NamedTuple):

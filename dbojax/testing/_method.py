@@ -10,8 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax._helpers import _check, _trees
+from dbojax._runner import run
 from dbojax.base import Algorithm, Problem, State, Tree
-from dbojax.runner import run
 from dbojax.testing import _problem
 
 _DIVERGED = 1e3  # the solutions have entries near 1

@@ -13,7 +13,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax import cli
-from dbojax.demos import images as which_images
+from dbojax._applications.demos import images as which_images
 
 
 def test_images_of_another_data_set_are_refused(tmp_path):

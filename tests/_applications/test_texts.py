@@ -11,8 +11,8 @@ import pytest
 
 import dbojax as dbo
 from dbojax import cli
+from dbojax._applications.demos import texts
 from dbojax.data import text_files as reading
-from dbojax.demos import texts
 from tests.helpers.language_models import gpt2
 
 pytest.importorskip("safetensors")

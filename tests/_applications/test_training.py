@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax._applications import metagradients
+from dbojax._applications import metagradients as metagradients
 
 T, N, SIZE = 30, 300, 50
 RATE, WEIGHT, DEPTH = 0.2, 1.3, 37

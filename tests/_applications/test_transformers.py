@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import pytest
 
-from dbojax._applications.language import _pretrained, causal_lm
+from dbojax.models import _pretrained, causal_lm
 
 pytestmark = pytest.mark.slow
 torch = pytest.importorskip("torch")

@@ -8,7 +8,6 @@ import pytest
 from scipy import sparse
 
 import dbojax as dbo
-from dbojax._legacy.solve.driver import weights_of
 
 T, mixer = dbo.topology, dbo.mixing.mixer
 
@@ -75,12 +74,6 @@ def test_sparse_graphs_and_weights_equal_dense_ones():
             np.testing.assert_array_equal(weights(graph).toarray(), weights(dense))
         matchings = [w.toarray() for w in T.random_matchings(graph, 9, 0)]
         np.testing.assert_array_equal(matchings, T.random_matchings(dense, 9, 0))
-
-
-def test_solve_takes_the_same_graphs():
-    expected = T.metropolis(T.star(4))
-    for graph in (nx.star_graph(3), T.star(4, sparse=True), sparse.csr_array(expected)):
-        np.testing.assert_array_equal(weights_of(graph, 4).toarray(), expected)
 
 
 def test_memory_is_linear_in_the_edges():

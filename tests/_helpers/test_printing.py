@@ -14,8 +14,8 @@ import optax
 import pytest
 
 import dbojax as dbo
+from dbojax._compose.compose import clipped
 from dbojax._helpers import _printing, _progress
-from dbojax.algorithms.compose import clipped
 
 PROBLEM = dbo.Problem(lambda x, y, b: y @ y, lambda x, y, b: jnp.sum((y - x) ** 2))
 ROOMS = "algorithms channels compressors federated hypergradients mixing optim oracles"

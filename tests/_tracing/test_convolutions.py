@@ -12,9 +12,9 @@ import pytest
 
 import dbojax as dbo
 from dbojax._helpers import _convolutions
+from dbojax._runner import _chunks
 from dbojax._tracing import cache, kept
 from dbojax.bench.engine import executables
-from dbojax.runner import _chunks
 
 
 def slow_convolutions(program):

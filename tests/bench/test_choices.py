@@ -12,8 +12,8 @@ import pytest
 import dbojax as dbo
 from benchmarks import tuning_problems
 from dbojax.bench import Experiment, Results, directory, plot, report, running
+from dbojax.bench._outcomes import Comparison
 from dbojax.bench.report import colors
-from dbojax.bench.results import Comparison
 from tests.bench import toys
 
 LOSS, NORM = "true_loss", "true_hypergradient_norm"

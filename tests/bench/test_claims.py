@@ -10,8 +10,8 @@ import pytest
 
 from dbojax import algorithms, federated, optim
 from dbojax.bench import Comparison, Experiment, sweeps
-from dbojax.bench.papers import PAPERS, Claim, Difference, Figure, Table, _ratios, csoba
-from dbojax.bench.papers.paper import Size
+from dbojax.bench.papers import PAPERS, _ratios, csoba
+from dbojax.bench.papers.paper import Claim, Difference, Figure, Size, Table
 from dbojax.bench.registry.entries import entries_of
 from dbojax.bench.report import figures
 from tests.bench import toys

@@ -54,7 +54,7 @@ def test_a_varied_keyword_without_an_effect_gets_its_note(options):
 
 
 def test_two_rows_with_the_same_runs_name_the_keyword_between_them():
-    methods = [f"mdbo{SIZES}{more}" for more in ("", ":clip=0.011", ":terms=2")]
+    methods = [f"d_soba{SIZES}{more}" for more in ("", ":clip=1000", ":average=0.5")]
     first, second, third = run(methods=methods).comparisons[0].outcomes
     assert second.notes == (f"the same runs as {first.title}, so `clip` had no effect",)
     assert first.notes == third.notes == ()

@@ -12,8 +12,8 @@ import dbojax as dbo
 from dbojax import bench
 from dbojax.algorithms import Phase, compose
 from dbojax.bench import running, statistics
+from dbojax.bench._outcomes import Comparison
 from dbojax.bench.report import tables
-from dbojax.bench.results import Comparison
 from tests.bench import toys
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")

@@ -15,12 +15,12 @@ from jax.extend import core
 from jax.interpreters import partial_eval
 
 from dbojax import bench
+from dbojax._runner import batches as batching
 from dbojax.bench import comparing
 from dbojax.bench._method import STEPS
 from dbojax.bench.registry.entries import keywords_of
 from dbojax.bench.registry.problems import Problems
 from dbojax.bench.registry.trainers import Trainers
-from dbojax.runner import batches as batching
 from tests.bench import toys
 
 pytestmark = [
@@ -36,7 +36,6 @@ WITHOUT_EFFECT = {
     for names, keywords in {
         "c2dfb_plus c2dfb_plus_local ef_soba_plus_tree": "lower_step",
         "ef_soba_plus ef_soba_plus_local": "chunks lower_step",
-        "mdbo mdbo_adaptive dsbo gdsbo": "clip linear_step",
         "nested": "segments",
         "rabo rafbo": "aligned normalise",
         "rafbo_plus rafbo_plus_both": "normalise",

@@ -14,14 +14,14 @@ import pytest
 from dbojax import cli
 from dbojax.bench import Experiment, command, papers
 from dbojax.bench.engine import training
-from dbojax.bench.papers import (
+from dbojax.bench.papers import reproducing
+from dbojax.bench.papers.paper import (
     Claim,
     Difference,
     Figure,
     Measurement,
     Paper,
     Table,
-    reproducing,
 )
 from dbojax.bench.report import figures, tables
 from dbojax.data import catalog

@@ -9,12 +9,11 @@ from sklearn.linear_model import LogisticRegression, Ridge
 
 from dbojax import bench, cli
 from dbojax.bench import _systems, presets, report
-from dbojax.bench._outcomes import Reference
+from dbojax.bench._outcomes import Comparison, Reference
 from dbojax.bench.registry import baselines
 from dbojax.bench.registry.entries import entries_of
 from dbojax.bench.registry.problems import Problems
 from dbojax.bench.report import page, tables
-from dbojax.bench.results import Comparison
 from dbojax.tasks.classification import _pooled
 from tests.bench import toys
 

@@ -7,7 +7,7 @@ import numpy as np
 
 import dbojax as dbo
 from dbojax.bench import Experiment, Outcome
-from dbojax.bench.results import COSTS
+from dbojax.bench._outcomes import COSTS
 
 N = 11  # nodes; they fit on one of the eight devices only
 

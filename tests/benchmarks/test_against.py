@@ -50,7 +50,7 @@ def test_each_version_runs_its_own_package_and_only_once(tmp_path, monkeypatch, 
 
     def checkout(commit, folder):
         shutil.copytree(ROOT / "dbojax", folder / "dbojax")
-        with (folder / "dbojax/optim/__init__.py").open("a") as file:
+        with (folder / "dbojax/optim.py").open("a") as file:
             if body := bodies.get(commit):
                 file.write(f"import optax\ncd_adam_plus = lambda *a, **k: {body}\n")
         return folder

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax.optim import _in_chunks
+from dbojax._systems.cd_adam import in_chunks as _in_chunks
 
 C, K = dbo.channels, dbo.compressors
 N = 8

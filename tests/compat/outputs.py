@@ -17,7 +17,7 @@ import numpy as np
 
 import dbojax.cli
 from dbojax import bench
-from tests.compat import bench_program, runs
+from tests.compat import paper, runs
 
 COMMON = """
 nodes = 2
@@ -128,7 +128,7 @@ def main(path):
             file = Path(other, f"{name}.toml")
             file.write_text(text, "utf-8")
             assert dbojax.cli.main(["bench", str(file), "--out", f"{top}/{name}"]) == 0
-        bench.papers.reproduce(bench_program.PAPER, out=Path(top, "paper"))
+        bench.papers.reproduce(paper.PAPER, out=Path(top, "paper"))
         listed = {task: columns(task, other) for task in TASKS.split()}
         Path(top, "columns.json").write_text(json.dumps(listed, indent=1), "utf-8")
         runs.pack(top, path)

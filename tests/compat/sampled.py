@@ -13,8 +13,7 @@ import jax
 import jax.numpy as jnp
 
 import dbojax as dbo
-from dbojax.tasks import samplers
-from dbojax.tasks.data import Samples
+from dbojax.data import Samples, samplers
 from tests.compat import runs
 
 STEPS, SIZES = 4, {"small": 20, "large": 400}

@@ -81,7 +81,7 @@ def run(batches, steps, mesh=None, **options):
 
 
 def sampler():
-    return dbo.tasks.samplers.minibatches(jnp.asarray(ROWS), batch_size=2)
+    return dbo.data.samplers.minibatches(jnp.asarray(ROWS), batch_size=2)
 
 
 def gradient(directory, steps_seen, interrupt=False):

@@ -75,11 +75,9 @@ def methods():
     inner = H.descent(problem, optax.sgd(0.1, 0.5), 2)
     sampled = dbo.Problem(*(over_samples(each) for each in problem))
     estimate = O.from_hypergradient(H.cg(problem, inner=inner, warm_start=True))
-    online = H.online_forward_gradient(problem, inner, episode=4, directions=2)
     clients = F.fleet(F.coordinates(np.ones(DX), np.ones(DY)), [1.0, 1.0, 0.5, 0.5])
     federated = {"channel": F.channel(clients, C.ef21(TOP)), "extracted": False}
     return {
-        "adaptive": A.adaptive(problem, upper_step=0.1, steps=9, **exact),
         "c2dfb": A.c2dfb(
             problem,
             lower_channel=C.choco(RING, TOP, 0.3),
@@ -104,7 +102,6 @@ def methods():
             hyper=H.forward_scalars(problem, inner, 2),
             **server,
         ),
-        "personal": A.personal(problem, upper_step=0.02, hyper=online, **exact),
         "rafbo": F.rafbo(
             problem, server_steps=(0.9, optax.adam(0.1), 1), **federated, **steps
         ),
@@ -237,23 +234,8 @@ def history():
     ]
 
 
-def result():
-    """Return the result of `dbo.solve` for three nodes of unlike size."""
-
-    def valid(x, y, shard):
-        return shard.mean((y - shard.data) ** 2)
-
-    def train(x, y, shard):
-        return shard.mean((y - shard.data) ** 2) + jnp.exp(x) * y**2
-
-    parts = [np.arange(1.0, 1 + size) for size in (1, 2, 3)]
-    data = dbo.shards(upper=parts, lower=parts)
-    found = dbo.solve(dbo.Problem(valid, train), 1.0, 0.0, data, steps=60)
-    return found._replace(x=np.asarray(found.x), y=np.asarray(found.y))
-
-
 def main(path):
-    found = {"history": history(), "result": result()}
+    found = {"history": history()}
     for name, (start, step) in walks().items():
         states = [start()]
         for number in range(STEPS + 1):

@@ -1,4 +1,4 @@
-"""Servers of a8ae24e0 to 30ab2e00 resume with their logs and vectors; clients too."""
+"""Servers of a8ae24e0 to 1e78e63b resume with their logs and vectors; clients too."""
 
 import functools
 import pickle
@@ -17,7 +17,7 @@ protocol_of = functools.cache(absent.protocol)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", absent.RUNS)
-@pytest.mark.parametrize("release", ["v0_11", "v0_12", "v0_13"])
+@pytest.mark.parametrize("release", ["v0_11", "v0_12", "v0_13", "v0_14"])
 def test_a_run_ends_where_the_release_ends(release, name, tmp_path):
     shutil.unpack_archive(Path(__file__).parent / release / "absent.zip", tmp_path)
     stored, end = pickle.loads((tmp_path / "ends").read_bytes())[name]

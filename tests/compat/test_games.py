@@ -1,4 +1,4 @@
-"""States of 30ab2e00 on an equilibrium and on a changing graph open and resume."""
+"""States of 30ab2e00 and 1e78e63b on an equilibrium and a changing graph resume."""
 
 import pickle
 
@@ -14,8 +14,11 @@ from tests.compat.test_stored_data import assert_agrees
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "place"), games.CASES)
-def test_a_state_opens_and_ends_where_the_release_ends(name, place, tmp_path, resume):
-    directory = unpack("v0_13", "games", tmp_path / "stored") / name / place
+@pytest.mark.parametrize("release", ["v0_13", "v0_14"])
+def test_a_state_opens_and_ends_where_the_release_ends(
+    release, name, place, tmp_path, resume
+):
+    directory = unpack(release, "games", tmp_path / "stored") / name / place
     step, like, mesh = games.start(name, place)
     half, end = pickle.loads((directory / "arrays").read_bytes())
     _, state = dbo.restore(directory / "run", like)
@@ -24,7 +27,7 @@ def test_a_state_opens_and_ends_where_the_release_ends(name, place, tmp_path, re
     assert_equal(state, *converted[:-1])  # those of `dbo.migrate`
     step = jax.jit(step)
     assert_agrees(resume(directory, step, like, mesh)[0], end, 1e-6, 1e-7)
-    if "turns" not in name or mesh:
+    if "turns" not in name or mesh or release != "v0_13":
         return
     message = state[1].traffic.message
     assert state[1].traffic.total == pytest.approx((8 + 8 + 12) / 3 * message, abs=1)

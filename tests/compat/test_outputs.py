@@ -1,4 +1,4 @@
-"""Output directories of 2be1587 (v0_3) to 30ab2e00 (v0_13).
+"""Output directories of 2be1587 (v0_3) to 1e78e63b (v0_14).
 
 From v0_6 on, they lack their figures. Their runs are kept, but computed again.
 """
@@ -15,11 +15,11 @@ import pytest
 import dbojax.cli
 from dbojax import bench
 from dbojax.bench import papers
-from tests.compat import bench_program, outputs
+from tests.compat import outputs, paper
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
-RELEASES = [f"v0_{minor}" for minor in range(3, 14)]
+RELEASES = [f"v0_{minor}" for minor in range(3, 15)]
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 
@@ -123,7 +123,7 @@ def test_an_experiment_file_runs_in_its_output_directory(name, top):
 def test_a_paper_is_reproduced_in_its_output_directory(top):
     out = top / "paper"
     stored, released = poison(out), emptied(out / "linear/results.csv")
-    found = papers.reproduce(bench_program.PAPER, out=out)
+    found = papers.reproduce(paper.PAPER, out=out)
     assert {file: file.read_bytes() for file in stored} == stored
     assert found.results["square"] == {"square": 9}
     assert_computed_again(outputs.rows(out / "linear/results.csv"), released)

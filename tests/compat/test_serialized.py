@@ -1,4 +1,4 @@
-"""States of 6792300e (v0_5) to 30ab2e00 (v0_13) open from all serializers, and resume.
+"""States of 6792300e (v0_5) to 1e78e63b (v0_14) open from all serializers, and resume.
 
 Every file is opened. Of the checkpoints with one layout, only the first is resumed.
 """
@@ -30,7 +30,7 @@ from tests.compat.test_systems import released_rule, without_restarts
 
 pytestmark = pytest.mark.slow
 DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6", "v0_7")
-LATER = "v0_8", "v0_9", "v0_10", "v0_11", "v0_12", "v0_13"
+LATER = "v0_8", "v0_9", "v0_10", "v0_11", "v0_12", "v0_13", "v0_14"
 
 
 def unpack(release, name, directory):

@@ -1,6 +1,6 @@
 """States of C²DFB+ on a slow graph open and resume.
 
-Those of a8ae24e0 have no velocities, and those of cf13f6cc and 30ab2e00 have.
+Those of a8ae24e0 have no velocities, and those of cf13f6cc to 1e78e63b have.
 """
 
 import pickle
@@ -56,7 +56,7 @@ def test_the_default_continues_with_the_released_iterates(name, top, resume):
         assert_agrees(arrays(state.x), end, 1e-6, 1e-7)
 
 
-@pytest.mark.parametrize("release", ["v0_12", "v0_13"])
+@pytest.mark.parametrize("release", ["v0_12", "v0_13", "v0_14"])
 def test_a_state_with_velocities_opens_unchanged_and_resumes(
     name, release, tmp_path, resume
 ):
@@ -70,7 +70,7 @@ def test_a_state_with_velocities_opens_unchanged_and_resumes(
 
     last, history = resume(directory, jax.jit(step), like, mesh, shifts=stars.SHIFTS)
     assert len(history) == STEPS
-    if name == "uncompressed" or release == "v0_13":
+    if name == "uncompressed" or release != "v0_12":
         assert_agrees(last, end, 1e-6, 1e-7)
         return
     # The rotated tracker follows another average, but x still takes the same way.

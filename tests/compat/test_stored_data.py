@@ -14,7 +14,7 @@ import pytest
 from etils import epath
 
 import dbojax as dbo
-from dbojax.checkpoint import listing, loading
+from dbojax._checkpoint import listing, loading
 from tests.compat import (
     ends,
     frozen,
@@ -35,7 +35,7 @@ RELEASES = "v0_1", "v0_2", "v0_3"
 
 def names_in(release):
     with zipfile.ZipFile(DATA / release / "states.zip") as archive:
-        return set(archive.namelist()) - {"history", "result"}
+        return set(archive.namelist()) - {"history", "result", "adaptive", "personal"}
 
 
 NAMES = {release: names_in(release) for release in RELEASES}

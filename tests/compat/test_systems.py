@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 from etils import epath
 
-from dbojax.algorithms._plus import automatic, upper
-from dbojax.checkpoint import listing, loading
+from dbojax._checkpoint import listing, loading
+from dbojax._systems.step_sizes import automatic, upper
 from tests.compat import resumed, systems
 from tests.compat.test_stored_data import assert_agrees
 

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from dbojax import data
+from dbojax._checkpoint.manifest import checksum
 from dbojax._helpers import _files
-from dbojax.checkpoint.manifest import checksum
 from dbojax.data import catalog, downloads
 from dbojax.data.downloads import Remote
 

@@ -12,7 +12,7 @@ import pytest
 import scipy.sparse
 
 import dbojax as dbo
-from dbojax.tasks import data as tasks
+from dbojax import data as tasks
 
 N = 60
 LABELS = np.arange(N) % 3
@@ -279,7 +279,7 @@ def train(x, y, batch):
 def solve(table, labels):
     halves = [[(table[start::2], labels[start::2])] for start in (0, 1)]
     problem = dbo.Problem(valid, train)
-    return dbo.solve(problem, 0.0, np.zeros((3, 3)), dbo.shards(*halves))
+    return dbo.minimize(problem, 0.0, np.zeros((3, 3)), dbo.shards(*halves))
 
 
 SHARDS = {
@@ -297,7 +297,7 @@ SHARDS = {
         r"another order. Write `table\[\['age', 'Height', 'price'\]\]`",
     ),
     "no shards": (
-        lambda: dbo.solve(
+        lambda: dbo.minimize(
             dbo.Problem(valid, train), 0.0, np.zeros((3, 3)), (INPUTS, LABELS)
         ),
         "need `dbo.shards`",

@@ -211,11 +211,6 @@ def test_other_methods_and_wrong_numbers_of_clients_are_refused():
         (method, 1, "`participants` must be at most 1"),
         (F.rabo(PROBLEM, capacities=[1.0] * 3, **STEPS), 2, "`method` has 3"),
         (A.d_soba(PROBLEM, channel=ring, **STEPS), 3, "SOBA family with a server"),
-        (
-            A.adaptive(PROBLEM, channel=CH.server(), upper_step=0.1, steps=9),
-            3,
-            "SOBA family",
-        ),
     ):
         with pytest.raises(ValueError, match=message):
             F.protocol(given, Y, Y, clients=clients)

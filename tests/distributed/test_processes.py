@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax.checkpoint import listing, paths
+from dbojax._checkpoint import listing, paths
 from dbojax.cli import main
 from tests.helpers import runs as walks
 

@@ -13,7 +13,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax.checkpoint import _orbax, listing, store
+from dbojax._checkpoint import _orbax, listing, store
 from dbojax.distributed import _identity, _tagged, rounds
 from tests.helpers.clients import one_round
 

@@ -16,7 +16,7 @@ from etils import epath
 
 import dbojax as dbo
 from benchmarks.common.clients import in_memory
-from dbojax.checkpoint import _pool, listing, store
+from dbojax._checkpoint import _pool, listing, store
 from dbojax.distributed import rounds
 from tests.helpers.clients import one_round
 

@@ -15,8 +15,8 @@ from jax.experimental.multihost_utils import process_allgather, sync_global_devi
 
 import dbojax as dbo
 from benchmarks.performance.network import hosts
+from dbojax._runner import _chunks
 from dbojax.nodes import _sites
-from dbojax.runner import _chunks
 
 if __name__ == "__main__":  # pytest imports this file, too
     dbo.processes.start()

@@ -70,7 +70,6 @@ def over_graphs(problem):
             **SIZES,
         ),
         "d_soba": A.d_soba(problem, channel=exact, **average, **SIZES),
-        "adaptive": A.adaptive(problem, channel=exact, upper_step=0.1, steps=STEPS),
         "ma_dsbo": A.ma_dsbo(
             problem, channel=exact, inner_steps=3, linear_steps=2, **average, **SIZES
         ),

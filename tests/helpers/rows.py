@@ -6,7 +6,7 @@ import numpy as np
 from jax.flatten_util import ravel_pytree
 
 import dbojax as dbo
-from examples.recipes.setting import setting
+from tests.helpers.setting import setting
 
 N, DX, DY, RIDGE, STEP_X, STEP_Y, GAMMA = 8, 3, 5, 0.5, 0.07, 0.05, 0.3
 W = dbo.topology.metropolis(dbo.topology.ring(N))

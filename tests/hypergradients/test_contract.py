@@ -25,13 +25,12 @@ ALL = {
     "forward_gradient": lambda p, i: h.forward_gradient(
         p, i, 4, 2, guide=h.truncated(p, i, 1)
     ),
-    "online": lambda p, i: h.online_forward_gradient(p, i, 3, 4, 2),
     "zeroth_order": lambda p, i: h.zeroth_order(p, i, 4, chunk=2),
     "cg": lambda p, i: h.cg(p, 3, inner=i, warm_start=True),
     "darts": lambda p, i: h.darts(p, 0.1),
     "penalty": lambda p, i: h.penalty(p, 10.0, optax.adam(0.1), 3),
     "two_phase": lambda p, i: h.two_phase(
-        h.truncated(p, i, 1), 2, h.online_forward_gradient(p, i, 3, 4, 2)
+        h.truncated(p, i, 1), 2, h.forward_gradient(p, i, 4, 2)
     ),
 }
 
@@ -91,7 +90,7 @@ def test_diverging_solvers_are_flagged_and_a_zero_gradient_is_fine():
     @jax.vmap
     def run(step, factor):
         found = {}
-        names = "reverse", "forward_gradient", "online", "zeroth_order", "cg"
+        names = "reverse", "forward_gradient", "zeroth_order", "cg"
         for name in (*names, "binomial", "subspace"):
             hyper = ALL[name](problem, descent(problem, step))
             args = X, Y, hyper.init(X, Y), factor

@@ -8,14 +8,11 @@ import pytest
 
 import dbojax as dbo
 from dbojax.hypergradients import (
-    Inner,
     descent,
     directions,
     forward_gradient,
     forward_scalars,
-    online_forward_gradient,
     reverse,
-    truncated,
     two_phase,
 )
 from tests.hypergradients.test_directions import within
@@ -82,7 +79,6 @@ def test_slopes_are_those_of_the_gradient_however_they_are_found(key):
             "exact": reverse(PROBLEM, inner),
             "one by one": forward_gradient(PROBLEM, inner, 4, 1),
             "no error": forward_gradient(PROBLEM, inner, SIZE, SIZE, ORTHOGONAL),
-            "online": online_forward_gradient(PROBLEM, inner, 2, 4, 2),
         }
         found = {k: estimate(hyper, key, batch=batch) for k, hyper in hypers.items()}
         return w, y, value, halves.combine(key, X, w), found
@@ -262,73 +258,10 @@ def test_a_loop_of_unknown_length_is_passed(key):
 
 
 @pytest.mark.slow
-def test_online_estimates_go_through_the_whole_episode(key):
-    """Passing y on to an estimator without that memory truncates."""
-    optimizer = optax.adam(0.1, eps_root=1e-8)  # counts its steps
-    inner = descent(PROBLEM, optimizer, 2, start=lambda key, x, y: Y)
-    online = online_forward_gradient(PROBLEM, inner, 3, SIZE, SIZE, ORTHOGONAL)
-    plain = descent(PROBLEM, optax.sgd(0.2), 3)
-    memoryless = forward_gradient(PROBLEM, plain, SIZE, SIZE, ORTHOGONAL)
-    twice = descent(PROBLEM, optax.sgd(0.2), 6)
-
-    @jax.jit
-    def run(key):
-        def step(carry, key):
-            hypergrad, y, state, info = estimate(online, key, X, *carry)
-            return (y, state), (hypergrad, y, info)
-
-        keys = jax.random.split(key, 4)
-        episodes = jax.lax.scan(step, (Y, online.init(X, Y)), keys)[1]
-        whole = estimate(reverse(PROBLEM, descent(PROBLEM, optimizer, 6)), key)
-        half = estimate(memoryless, key)[1]
-        passed_on = estimate(memoryless, key, y=half)
-        cut = estimate(truncated(PROBLEM, twice, 3), key)
-        return episodes, whole, passed_on, cut, estimate(reverse(PROBLEM, twice), key)
-
-    (hypergrads, ys, info), whole, passed_on, cut, exact = run(key)
-    at = [jax.tree.map(lambda a, t=t: a[t], (hypergrads, ys)) for t in range(4)]
-    close(at[2], whole[:2], rtol=1e-8)
-    close(info.value[2], whole[3].value)
-    close(at[3], at[0])  # starts anew
-    assert bool(info.ok.all())
-    close(passed_on[:2], cut[:2])
-    assert abs(exact[0]["s"] - cut[0]["s"]) > 1e-3
-
-
-def test_online_directions_stay_for_an_episode(key):
-    problem = dbo.Problem(lambda x, y, b: jnp.sum(x * b) + jnp.sum(y), None)
-    inner = Inner(
-        lambda key, x, y: (y, jnp.zeros((), jnp.int32)),
-        lambda key, state, x, t, batch: (0.5 * state[0], state[1] + t.astype("int32")),
-        lambda state: state[0],
-        2,
-    )
-    hyper = online_forward_gradient(problem, inner, 2, 4, chunk=2)
-    x, g = jnp.zeros(5), jnp.arange(1.0, 6.0)
-
-    @jax.jit
-    @jax.vmap
-    def run(key):
-        def step(carry, key):
-            found, y, state, _ = hyper.estimate(key, x, *carry, g)
-            return (y, state), (found, state.inner[1])
-
-        start = jnp.ones(3), hyper.init(x, jnp.ones(3))
-        return jax.lax.scan(step, start, jax.random.split(key, 4))[1]
-
-    found, steps = run(jax.random.split(key, 1500))
-    np.testing.assert_array_equal(found[:, ::2], found[:, 1::2])
-    assert (found[:, 0] != found[:, 2]).any(axis=1).mean() > 0.9
-    # The solver's own count goes on too: 0 + 1, then 2 + 3, and again.
-    np.testing.assert_array_equal(steps[0], [1, 6, 1, 6])
-    assert within(found[:, 1], g)
-
-
-@pytest.mark.slow
 def test_two_phases_take_turns(key):
     inner = descent(PROBLEM, optax.sgd(0.2), T)
     first = fixed_guide(jax.tree.map(jnp.ones_like, X))
-    second = online_forward_gradient(PROBLEM, inner, 3, 4, chunk=4)
+    second = forward_gradient(PROBLEM, inner, 4, chunk=4)
     hyper = two_phase(first, 2, second)
     keys = jax.random.split(key, 4)
 
@@ -344,7 +277,6 @@ def test_two_phases_take_turns(key):
 
     (state, (found, info)), late = jax.tree.map(lambda a: a[0], run(keys[None]))
     assert int(state.done) == int(state.first) == 2
-    assert int(state.second.age) == 2
     np.testing.assert_array_equal(np.isinf(info.variance), [True, True, False, False])
     assert info.residual is None
     close(jax.tree.map(lambda a: a[1], found), jax.tree.map(jnp.ones_like, X))

@@ -5,7 +5,6 @@ import functools
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 import scipy.optimize
 
@@ -119,13 +118,3 @@ def test_the_rate_of_sign_descent_has_its_derivative(key):
     with pytest.warns(dbo.BiasWarning, match="compresses"):
         found = H.forward(PROBLEM, solver).estimate(key, 0.05, 0 * goal, (), goal)[0]
     assert float(found) == pytest.approx(float(loss(0.051) - loss(0.049)) / 0.002, 1e-3)
-
-
-def test_online_warns_of_a_stored_x_and_is_right_while_x_stays(key):
-    problem, x = dbo.Problem(*[lambda x, y, b: (y - b) ** 2 / 2] * 2), jnp.array(0.1)
-    inner = H.descent(problem, lambda x: optax.inject_hyperparams(optax.sgd)(x), 1)
-    hyper = H.online_forward_gradient(problem, inner, episode=10, directions=1)
-    estimate = jax.jit(lambda state: hyper.estimate(key, x, 0 * x, state, 1.0))
-    with pytest.warns(dbo.BiasWarning, match="inject_hyperparams"):
-        found = estimate(estimate(hyper.init(x, 0 * x))[2])[0]
-    assert found == pytest.approx(-2 * 0.9**3)  # of (1 - x)^4 / 2

@@ -10,11 +10,11 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax.algorithms.compose import local_update
+from dbojax._compose.compose import local_update
 from dbojax.base import by_level
 from dbojax.data import samplers
-from dbojax.data._broken import Examiner
-from dbojax.data.datasets import for_personal
+from dbojax.hypergradients._broken import Examiner
+from dbojax.nodes._padded import for_personal
 
 A, H, SERVER, N = dbo.algorithms, dbo.hypergradients, dbo.channels.server(), 8
 RATES, slow = {"upper_step": 0.05, "lower_step": 0.05}, pytest.mark.slow

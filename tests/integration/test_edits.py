@@ -8,8 +8,8 @@ import pytest
 
 import dbojax as dbo
 from dbojax import algorithms, channels, federated
+from dbojax._compose.step_sizes import as_optimizer
 from dbojax._tracing import cache, constants
-from dbojax.algorithms.compose import as_optimizer
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore::dbojax.BiasWarning", "ignore:The optimizer sees no mesh"

@@ -10,13 +10,11 @@ import dbojax
 PACKAGE = Path(dbojax.__file__).parent
 EQUATIONS = [
     "channels/_codec.py",
-    "optim/_plus.py",
+    *(f"_systems/{name}.py" for name in ("cd_adam/plus", "c2dfb/step")),
+    *(f"_systems/soba/{name}.py" for name in ("update", "optimistic", "local")),
     *(
-        f"algorithms/_plus/{name}.py"
-        for name in (
-            *("update", "gossip", "upper", "measurements", "rule"),
-            *("automatic", "optimistic", "penalized", "local"),
-        )
+        f"_systems/step_sizes/{name}.py"
+        for name in ("upper", "measurements", "rule", "automatic", "penalized")
     ),
 ]
 # `_joined.marked` may stay: it wraps a finished function, and changes no equation.

@@ -6,8 +6,8 @@ import random
 import chex
 import pytest
 
+from tests._runner.test_interrupts import default_handler  # noqa: F401
 from tests.integration.equivalent import METHODS, WAYS, Program
-from tests.runner.test_interrupts import default_handler  # noqa: F401
 
 pytestmark = pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 program = functools.lru_cache(1)(Program)  # the ways of a seed share its plain run

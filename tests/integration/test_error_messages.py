@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax.algorithms.compose import as_optimizer
+from dbojax._compose.step_sizes import as_optimizer
 from dbojax.tasks.classification import masked_mean
 
 A, C, D, H = dbo.algorithms, dbo.channels, dbo.data, dbo.hypergradients

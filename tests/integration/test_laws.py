@@ -99,7 +99,6 @@ def noisy(options, personal=False):
 
 INNER = {"upper_step": 0.3, "lower_step": 0.4, "inner_steps": 40}
 ROWS = {
-    "adaptive": Row(lambda: {"channel": SERVER, "upper_step": 0.03, "steps": STEPS}),
     "c2dfb": Row(
         lambda: {"graph": RING, "upper_step": 0.2, "lower_step": 0.05, "penalty": 1e3}
     ),

@@ -116,10 +116,7 @@ def test_an_inner_solver_may_keep_its_key(name):
     mix = dbo.channels.exact(dbo.mixing.mixer(np.full((2, 2), 0.5)))
     x = jnp.zeros(2)
     with jax.default_prng_impl(name):
-        for hyper in (
-            h.online_forward_gradient(problem, inner, 3, 1),
-            h.windowed(problem, inner),
-        ):
+        for hyper in (h.windowed(problem, inner),):
             settings = {"channel": mix, "upper_step": 0.2, "hyper": hyper}
             method = dbo.algorithms.personal(problem, **settings)
             key, state = jax.random.key(0), method.init(x, x)

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from examples.recipes import graph, one_level, server
 from tests.helpers import rows
 from tests.helpers.rows import BATCH, GAMMA, STEP_X, STEP_Y, X0, Y0, N, W, gradients
 
@@ -165,19 +164,19 @@ def ef21_p():
 
 
 LOOPS = {
-    "amigo": (server, amigo, {}),
-    "stocbio": (server, stocbio, {}),
-    "f2sa": (server, f2sa, {}),
-    "srba": (server, srba, {"period": 3}),
-    "sldbo": (graph, sldbo, {"radius": 0.1}),
-    "choco_sgd": (one_level, choco_sgd, {}),
-    "beer": (one_level, lambda: motef(1.0), {}),
-    "motef": (one_level, motef, {}),
-    "lead": (one_level, lead, {}),
-    "deepsqueeze": (one_level, deepsqueeze, {}),
-    "dasha": (one_level, dasha, {}),
-    "econtrol": (one_level, econtrol, {}),
-    "ef21_p": (one_level, ef21_p, {}),
+    "amigo": (amigo, {}),
+    "stocbio": (stocbio, {}),
+    "f2sa": (f2sa, {}),
+    "srba": (srba, {"period": 3}),
+    "sldbo": (sldbo, {"radius": 0.1}),
+    "choco_sgd": (choco_sgd, {}),
+    "beer": (lambda: motef(1.0), {}),
+    "motef": (motef, {}),
+    "lead": (lead, {}),
+    "deepsqueeze": (deepsqueeze, {}),
+    "dasha": (dasha, {}),
+    "econtrol": (econtrol, {}),
+    "ef21_p": (ef21_p, {}),
 }
 IN_GATE = "stocbio", "f2sa", "srba", "motef", "dasha"
 
@@ -191,9 +190,9 @@ def test_a_recipe_equals_its_loop(name, monkeypatch):
         return jax.tree.map(lambda a: a[:2], data)
 
     monkeypatch.setattr(dbo.data.samplers, "local", lambda _: first_rows)
-    module, loop, keywords = LOOPS[name]
-    compressor = dbo.compressors.top_k(2) if module is one_level else None
-    method = rows.build(getattr(module, name), keywords, compressor=compressor)
+    (loop, keywords), entry = LOOPS[name], dbo.bench.METHODS[name]
+    compressor = None if entry.bilevel else dbo.compressors.top_k(2)
+    method = rows.build(entry, keywords, compressor=compressor)
     *_, expected = itertools.islice(loop(), STEPS)
     for ours, theirs in zip(rows.run(method, STEPS)[:2], expected, strict=True):
         np.testing.assert_allclose(rows.flat(ours) - theirs, 0, atol=1e-13)
@@ -201,6 +200,6 @@ def test_a_recipe_equals_its_loop(name, monkeypatch):
 
 @pytest.mark.slow
 def test_srba_converges_on_random_minibatches():
-    state = rows.run(rows.build(server.srba, {"rows": 1}), 3000)
+    state = rows.run(rows.build(dbo.bench.METHODS["srba"], {"rows": 1}), 3000)
     point = [rows.flat(v)[0] for v in state[:3]]
     np.testing.assert_allclose(np.concatenate(means(soba(*point))), 0, atol=1e-10)

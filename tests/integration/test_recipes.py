@@ -13,20 +13,12 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax.runner.sweeps import batches_of
 from dbojax.testing import check_method
-from examples.recipes import graph, one_level, personal, server
-from examples.recipes.setting import setting
 from tests.helpers import rows
+from tests.helpers.setting import setting
 
 ROOT, C, KEY = Path(__file__).parents[2], dbo.compressors, jax.random.key(0)
-MODULES = graph, server, personal, one_level
-RECIPES = {
-    name: recipe
-    for module in MODULES
-    for name, recipe in vars(module).items()
-    if isinstance(recipe, dbo.bench.Method)
-}
+RECIPES = {name: dbo.bench.METHODS[name] for name in dbo.recipes.__all__}
 
 
 def cases(names, gate=()):
@@ -111,7 +103,7 @@ def test_dm_hsgd_finds_a_saddle_point():
 
     a, u, v = data = np.random.default_rng(0).uniform(0.5, 2, (3, 6, 2))
     game, zero = dbo.Problem(f, lambda *args: -f(*args)), jnp.zeros(2)
-    method = one_level.dm_hsgd.build(setting(game, 6, 0.05, 0.05))
+    method = RECIPES["dm_hsgd"].build(setting(game, 6, 0.05, 0.05))
     start = method.init(*dbo.replicate((zero, zero), 6))
     state, history = dbo.run(method, KEY, start, tuple(data), 600)
     x = ((a * u).mean(0) - v.mean(0)) / (a.mean(0) + 1)
@@ -234,7 +226,7 @@ def test_a_schedule_counts_steps_and_not_inner_rounds(name):
 
 
 def test_a_setting_without_an_upper_step_freezes_x():
-    state = rows.run(server.amigo.build(setting(rows.PROBLEM, rows.N, 0, 0.1)), 2)
+    state = rows.run(RECIPES["amigo"].build(setting(rows.PROBLEM, rows.N, 0, 0.1)), 2)
     chex.assert_trees_all_equal(state.x, rows.START[0])
 
 
@@ -252,13 +244,13 @@ def test_an_error_names_the_keyword(case):
 @pytest.mark.parametrize(
     ("task", "names"),
     [
-        ("coefficients", "graph.py:sldbo server.py:memfbo server.py:srba:rows=4"),
-        ("coefficients", "personal.py:duet"),
-        ("classification", "one_level.py:lead one_level.py:dasha"),
+        ("coefficients", "sldbo memfbo srba:rows=4"),
+        ("coefficients", "duet"),
+        ("classification", "lead dasha"),
     ],
 )
-def test_the_benchmark_takes_them_by_path(task, names):
-    methods = [f"{ROOT}/examples/recipes/{name}" for name in names.split()]
+def test_the_benchmark_takes_them_by_name(task, names):
+    methods = names.split()
     sizes = dict.fromkeys(methods, (0.1, 0.05))
     options = {"steps": 40, "seeds": 1, "nodes": 4, "controls": "none", "jobs": 1}
     experiment = dbo.bench.Experiment(
@@ -266,63 +258,3 @@ def test_the_benchmark_takes_them_by_path(task, names):
     )
     for outcome in dbo.bench.run(experiment).comparisons[0].outcomes:
         assert outcome.mean("test_loss") < outcome.untrained[0]["test_loss"] - 0.01
-
-
-# The positional arguments that the files of `examples/recipes/` took in 5698c506.
-POSITIONAL = {
-    "lead_penalty": "penalty",
-    "sldbo": "radius",
-    "dsgda_gt": "penalty inner_steps",
-    "sun_dsbo": "penalty smoothing growth",
-    "vrdbo": "terms rate",
-    "motef": "average",
-    "lead": "rate",
-    "dasha": "momentum",
-    "econtrol": "feedback",
-    "dm_hsgd": "rate",
-    "lopa": "average",
-    "interact": "terms",
-    "diamond": "terms delay",
-    "duet": "ridge power",
-    "amigo": "inner_steps",
-    "stocbio": "inner_steps terms",
-    "f2sa": "penalty increase inner_steps",
-    "srba": "period rows",
-    "memfbo": "penalty local_steps",
-}
-
-
-def test_builders_take_their_options_by_position():
-    s = setting(dbo.tasks.quadratic(n=4, dx=2, dy=3).problem, 4, 0.1, 0.2)
-    for name, recipe in RECIPES.items():
-        usual = inspect.signature(recipe.factory).parameters
-        options = {k: 2 * usual[k].default for k in POSITIONAL.get(name, "").split()}
-        method = recipe.build(s, *options.values())
-        assert all(f"{k}={v}" in repr(method) for k, v in options.items()), method
-        assert not batches_of(method).is_wrapped
-        with pytest.raises(TypeError, match="has the options"):
-            recipe.build(s, *options.values(), 1)
-
-
-def test_the_helpers_of_the_example_files_build_their_parts():
-    task, v = dbo.tasks.quadratic(n=4, dx=2, dy=3), jnp.ones((4, 3))
-    s = setting(task.problem, 4, 0.1, 0.2)
-    for moves, sizes in (
-        (graph.moves(s, graph.step_then_mix), (0.1, 0.2)),
-        (server.moves(s), (0.1, 0.2)),
-        (personal.moves(s, lambda t: 0.5), (0.05, 0.1)),
-    ):
-        for move, size in zip(moves, sizes, strict=True):
-            np.testing.assert_allclose(
-                move.update(KEY, v, v, move.init(v))[0], 1 - size
-            )
-    sent, traffic = one_level.published(s, KEY, v)
-    assert (sent.own.tolist(), traffic.message) == (v.tolist(), v[0].nbytes)
-
-    def build(s):
-        y = dbo.strategies.allreduce(dbo.channels.server(), one_level.sgd(s))
-        return one_level.minimizing(s, y)
-
-    entry = one_level.OnServer("SGD", build)
-    assert (entry.network, entry.bilevel) == ("server", False)
-    check_method(lambda p: entry.build(setting(p, 6, 0.0, 0.05)), kind="single_level")

@@ -46,7 +46,6 @@ ESTIMATORS = {
     "windowed": H.windowed(PROBLEM, INNER),
     "forward": H.forward(PROBLEM, INNER),
     "forward_gradient": H.forward_gradient(PROBLEM, INNER, 8),
-    "online_forward_gradient": H.online_forward_gradient(PROBLEM, INNER, 2, 8),
     "cg": H.cg(PROBLEM),
     "dense": H.dense(PROBLEM),
     "neumann": H.neumann(PROBLEM, 100, 0.5),

@@ -9,7 +9,7 @@ import yaml
 from flax import nnx, serialization
 
 import dbojax as dbo
-from dbojax.federated import submodels
+from dbojax._systems.rabo import submodels
 from tests.models import zoo
 
 KINDS = pytest.mark.parametrize("kind", ["linen", "nnx"])

@@ -106,34 +106,6 @@ def averaged(rule, weight):
     return lambda v: (0 * v, start(v)), move
 
 
-def momentum(rule, weight):
-    """Another rule along ``m = weight m + d``."""
-    start, move = rule
-
-    def along(v, d, memory):
-        m = weight * memory[0] + d
-        v, inner = move(v, m, memory[1])
-        return v, (m, inner)
-
-    return lambda v: (0 * v, start(v)), along
-
-
-def tracked_adam(w, step, steps):
-    """Gradient tracking, then Adam with a floor and a step that falls to zero."""
-
-    def move(v, d, memory):
-        t, last, m, s, top, k = memory
-        t = mixed(w, t) + d - last
-        m, s = 0.9 * m + 0.1 * t, 0.99 * s + 0.01 * t**2
-        top = np.maximum(top, np.sqrt((m**2).mean(1, keepdims=True)))
-        rate = step * min(1, 2 * (steps - k) / steps)
-        below = np.sqrt(s / (1 - 0.99 ** (k + 1))) + 0.01 * top + 1e-30
-        v = mixed(w, v) - rate * m / (1 - 0.9 ** (k + 1)) / below
-        return v, (t, d, m, s, top, k + 1)
-
-    return lambda v: (*(0 * v,) * 4, 0.0, 0), move
-
-
 def _start(nodes):
     n, (d_y, d_x) = len(nodes), nodes[0].b.shape
     return {"x": np.zeros((n, d_x)), "y": np.zeros((n, d_y)), "z": np.zeros((n, d_y))}

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from dbojax.algorithms._plus import measurements
+from dbojax._systems.step_sizes import measurements
 from tests.reference import pages, plus
 from tests.reference.test_plus import Worker, lossy
 

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax.algorithms._plus import measurements
+from dbojax._systems.step_sizes import measurements
 from tests.reference import local_steps
 from tests.reference.test_plus import PROBLEM, N, Reading, lossy
 

@@ -12,7 +12,7 @@ import pytest
 
 import dbojax as dbo
 from benchmarks.common import tasks
-from dbojax.algorithms._plus import measurements
+from dbojax._systems.step_sizes import measurements
 from dbojax.compressors._balanced import balanced
 from dbojax.hypergradients import directions
 from tests.reference import federated, pages, plus

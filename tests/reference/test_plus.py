@@ -9,7 +9,7 @@ from jax.flatten_util import ravel_pytree
 from scipy.linalg import expm
 
 import dbojax as dbo
-from dbojax.algorithms._plus import measurements
+from dbojax._systems.step_sizes import measurements
 from tests.reference import plus
 
 N, STEPS, RING = 4, 60, dbo.topology.ring(4)

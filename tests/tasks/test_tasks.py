@@ -9,7 +9,8 @@ import pytest
 import scipy.sparse
 
 import dbojax as dbo
-from dbojax.tasks import classification, data, representation
+from dbojax import data
+from dbojax.tasks import classification, representation
 
 D, C = 4, 3
 

@@ -12,7 +12,7 @@ import numpy as np
 import dbojax as dbo
 from benchmarks.performance.network.racers import Racer, Settings, exchanges
 from benchmarks.performance.network.tasks import Task
-from dbojax.runner.callbacks import Watcher
+from dbojax._runner.callbacks import Watcher
 from examples.slow_link.train import SITES
 
 Run = dict[str, Any]  # lists with an entry for each evaluation

@@ -22,27 +22,6 @@ from dbojax.data import formats
 from dbojax.plots import _COLOURS as COLORS
 from dbojax.plots import _subplots
 
-__all__ = [
-    "CLOTHES",
-    "FASHION",
-    "Images",
-    "Result",
-    "accuracy",
-    "clothes",
-    "corrupt",
-    "digits",
-    "explain",
-    "logits",
-    "losses",
-    "main",
-    "repair",
-    "show_check",
-    "show_images",
-    "show_repair",
-    "start",
-    "trainer",
-]
-
 FASHION = Path("/usr/share/datasets/fashion-mnist")  # Debian: dataset-fashion-mnist
 CLOTHES = (
     *("T-shirt", "trousers", "pullover", "dress", "coat"),

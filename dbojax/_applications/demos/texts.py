@@ -20,30 +20,15 @@ import numpy as np
 import optax
 
 import dbojax as dbo
-from dbojax._applications.language import causal_lm as language_model
-from dbojax._applications.language import text_files
-from dbojax._applications.language.texts import Text, pair, split_answer
 from dbojax._applications.metagradients import Check
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_figure, for_terminal, write_csv
 from dbojax._tracing.fingerprint import digest
+from dbojax.data import text_files
+from dbojax.data.texts import Text, pair, split_answer
+from dbojax.models import causal_lm as language_model
 from dbojax.plots import _COLOURS as COLORS
 from dbojax.plots import _subplots
-
-__all__ = [
-    "ASK",
-    "BATCH",
-    "EPOCHS",
-    "RATE",
-    "SHOWN",
-    "TOWNS",
-    "Notes",
-    "Question",
-    "main",
-    "show",
-    "table",
-    "trainer",
-]
 
 TOWNS = Path(__file__).with_name("towns.csv")  # short texts about invented towns
 ASK = "Most families in Kestrin earn their living with | glass"

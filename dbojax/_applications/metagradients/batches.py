@@ -15,8 +15,6 @@ from dbojax._helpers import _check
 from dbojax.base import Tree
 from dbojax.data import tables
 
-__all__ = ["Sampled", "Shuffled", "Weighted", "epochs", "weighted"]
-
 
 class Sampled(NamedTuple):
     """A batch with the indices of its samples, which :func:`weighted` needs."""

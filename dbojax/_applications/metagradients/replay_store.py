@@ -14,11 +14,11 @@ from etils import epath
 from jax.core import Tracer
 
 from dbojax._applications.metagradients import training_states
+from dbojax._checkpoint import listing, store, trees
+from dbojax._checkpoint._earlier import formats
 from dbojax._helpers import _trees, _warnings
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import State, Tree
-from dbojax.checkpoint import listing, store, trees
-from dbojax.checkpoint._earlier import formats
 
 _USED: collections.Counter[epath.Path] = collections.Counter()  # live runs of each part
 

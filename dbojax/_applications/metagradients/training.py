@@ -16,10 +16,10 @@ import optax
 from dbojax._applications.metagradients import replay
 from dbojax._applications.metagradients.cost import Cost, measure
 from dbojax._applications.metagradients.validation import Data
+from dbojax._checkpoint import paths
 from dbojax._helpers import _check, _trees
+from dbojax._runner import batches as batching
 from dbojax.base import Tree
-from dbojax.checkpoint import paths
-from dbojax.runner import batches as batching
 
 # Bytes of the parameters of a segment, about a third of the states that the device
 # holds. Above, it holds a single state.

@@ -14,9 +14,9 @@ import jax
 import numpy as np
 from etils import epath
 
+from dbojax._checkpoint import store
 from dbojax._tracing.fingerprint import digest, named
 from dbojax.base import Problem, State, Tree
-from dbojax.checkpoint import store
 from dbojax.hypergradients.inner import descent
 from dbojax.hypergradients.unrolled import for_reverse
 

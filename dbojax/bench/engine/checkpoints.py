@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from dbojax import checkpoint
+from dbojax import _checkpoint as checkpoint
 from dbojax.base import State
 
 SLICE = 2.0  # seconds between two reports of progress

@@ -12,12 +12,12 @@ import optax
 
 from dbojax import nodes
 from dbojax._helpers import _check, _trees
+from dbojax._solver import _truth
 from dbojax._tracing import cache
 from dbojax.base import Tree
 from dbojax.bench._outcomes import SCORES, usual_score
 from dbojax.bench.engine.programs import Traced
 from dbojax.bench.engine.stacking import Stack, on_one_device
-from dbojax.solver import _truth
 from dbojax.tasks import Task
 from dbojax.tasks.task import upper_losses
 

@@ -14,12 +14,11 @@ from typing import Any, NamedTuple
 from dbojax import algorithms, channels
 from dbojax.base import Algorithm
 from dbojax.bench import statistics
-from dbojax.bench._outcomes import in_cpu_time
+from dbojax.bench._outcomes import Comparison, Outcome, in_cpu_time
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import _ratios
 from dbojax.bench.papers.paper import Difference, Reported, Table, variant
 from dbojax.bench.registry.methods import METHODS, Method, Setting
-from dbojax.bench.results import Comparison, Outcome
 
 SCORE, TARGET = "test_accuracy", 0.7
 GRAPHS = "ring", "ring:2", "erdos_renyi:0.4"

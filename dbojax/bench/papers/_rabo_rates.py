@@ -14,12 +14,12 @@ import numpy as np
 from dbojax import federated, oracles
 from dbojax.base import Algorithm
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import Comparison, Outcome
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import _ratios
 from dbojax.bench.papers.csoba_quadratics import SCORE, noisy
 from dbojax.bench.papers.paper import Claim, Difference, Reported
 from dbojax.bench.registry.methods import Method, Setting
-from dbojax.bench.results import Comparison, Outcome
 
 _CLIENTS, _ENTRIES = 16, 32
 _COVERAGES, _ROUNDS = (1, 4, 16), (500, 2000, 8000)  # the other one stays in the middle

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from dbojax.bench import statistics
-from dbojax.bench.results import Outcome
+from dbojax.bench._outcomes import Outcome
 from dbojax.bench.statistics import Claim, median, number
 
 # The `seed_offset` of criteria that were chosen with knowledge of the first seeds.

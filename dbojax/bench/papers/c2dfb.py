@@ -8,6 +8,7 @@ import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from dbojax.bench._outcomes import Comparison
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import _c2dfb_races as races
 from dbojax.bench.papers import _ratios
@@ -23,10 +24,7 @@ from dbojax.bench.papers.paper import (
     stored_steps,
 )
 from dbojax.bench.report import figures
-from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import higher
-
-__all__ = ["PAPER"]
 
 _METHODS = "c2dfb", "ma_dsbo", "mdbo"
 _LEARNED = 0.2  # accuracy on 20 Newsgroups, four times that of a guess

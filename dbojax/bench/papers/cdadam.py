@@ -12,6 +12,7 @@ import numpy as np
 from dbojax import compressors, optim
 from dbojax.base import Compressor
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import Comparison, Outcome
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import _ratios
 from dbojax.bench.papers.paper import (
@@ -27,10 +28,7 @@ from dbojax.bench.papers.paper import (
 from dbojax.bench.registry.methods import Method, minimizing
 from dbojax.bench.registry.problems import recipe_of
 from dbojax.bench.report import figures
-from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, cheaper, higher, within
-
-__all__ = ["PAPER"]
 
 _METHODS = "cd_adam", "amsgrad", "ef_amsgrad", "amsgrad+sign"
 _BASELINES = {"amsgrad+sign": "naive compression", "ef_amsgrad": "error feedback"}

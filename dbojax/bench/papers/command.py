@@ -14,11 +14,10 @@ from dbojax._helpers import _check, _text
 from dbojax.base import BiasWarning
 from dbojax.bench import command
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.papers import PAPERS, Measurement, Paper, Table, reproducing
+from dbojax.bench.papers import PAPERS, reproducing
+from dbojax.bench.papers.paper import Measurement, Paper, Table
 from dbojax.bench.registry import components
 from dbojax.bench.report import formats
-
-__all__ = ["DESCRIPTION", "add_arguments", "main"]
 
 DESCRIPTION = (
     "Test a paper's claims with our formulation of its method and of its experiments, "

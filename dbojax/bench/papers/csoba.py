@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import Comparison, Outcome
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import _ratios
 from dbojax.bench.papers import csoba_quadratics as quadratics
@@ -25,10 +26,7 @@ from dbojax.bench.papers.paper import (
     stored_steps,
 )
 from dbojax.bench.report import figures
-from dbojax.bench.results import Comparison, Outcome
 from dbojax.bench.statistics import all_of, cheaper, higher, within
-
-__all__ = ["PAPER"]
 
 _SCORE = "test_accuracy"
 _LOSS = 0.02  # of accuracy that still counts as "not severe"

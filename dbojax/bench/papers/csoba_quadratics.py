@@ -10,12 +10,10 @@ import optax
 from dbojax import algorithms, oracles
 from dbojax.base import Algorithm, Oracle
 from dbojax.bench import running, statistics
+from dbojax.bench._outcomes import Comparison, Outcome
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers._ratios import NEW_SEEDS
 from dbojax.bench.registry.methods import Method, Setting
-from dbojax.bench.results import Comparison, Outcome
-
-__all__ = ["floors", "steps_to_target"]
 
 SCORE, TARGET = "hypergradient_norm", 0.2
 CASES = (0.0, 0.0), (1.0, 0.0), (0.0, 0.1), (1.0, 0.1)  # heterogeneity, noise

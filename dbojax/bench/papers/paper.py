@@ -7,13 +7,11 @@ import functools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
+from dbojax.bench._outcomes import Comparison
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.registry.methods import METHODS, Method
 from dbojax.bench.report import tables
-from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import Claim
-
-__all__ = ["Claim", "Difference", "Figure", "Measurement", "Paper", "Size", "Table"]
 
 # For a first look; for two CPU cores; larger models and runs, for an accelerator.
 Size = Literal["short", "default", "full"]
@@ -99,19 +97,20 @@ class Paper(NamedTuple):
     and run only if ``--only`` names them.
 
     Examples:
-        >>> from dbojax.bench import Experiment, papers, statistics
+        >>> from dbojax.bench import Experiment, papers
         >>> def parts(size):
         ...     return {"main": Experiment(
         ...         task="quadratic", methods=["soba", "ef_soba_plus"], steps=1000,
         ...         step_sizes={"soba": (0.1, 0.1)})}
         >>> def report(results):
-        ...     dense, ours = results["main"].outcomes
-        ...     yield statistics.cheaper("EF-SOBA+ halves the bytes", ours, dense,
-        ...                              "hypergradient_norm", target=0.1, factor=2)
+        ...     outcomes = results["main"].outcomes
+        ...     dense, ours = (each.mean("total_megabytes") for each in outcomes)
+        ...     evidence = f"It sends {ours:.2g} MB instead of {dense:.2g}."
+        ...     yield papers.Claim("EF-SOBA+ sends less", ours < dense, evidence)
         ...     yield papers.Table.of(results["main"])
         >>> PAPER = Paper("mine", "A quadratic", "Your reference", parts, report)
         >>> [claim.statement for claim in papers.reproduce(PAPER).claims]
-        ['EF-SOBA+ halves the bytes']
+        ['EF-SOBA+ sends less']
     """
 
     name: str  # of the command's argument and of the page

@@ -13,7 +13,7 @@ import numpy as np
 from dbojax import federated, nodes, oracles
 from dbojax._tracing import jaxprs
 from dbojax.bench import statistics
-from dbojax.bench._outcomes import in_cpu_time
+from dbojax.bench._outcomes import Comparison, in_cpu_time
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import _rabo_rates, _ratios
 from dbojax.bench.papers.paper import (
@@ -31,10 +31,7 @@ from dbojax.bench.papers.paper import (
 )
 from dbojax.bench.registry.problems import Problems
 from dbojax.bench.report import figures
-from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import higher
-
-__all__ = ["PAPER"]
 
 # The paper leaves open the step of z and the rule of the masks, so both are tuned.
 _TUNED: dict[str, Any] = {

@@ -30,8 +30,6 @@ from dbojax.bench.papers.reproduction import Reproduction
 from dbojax.bench.registry import problems
 from dbojax.data import catalog
 
-__all__ = ["compile_part", "reproduce", "run_part"]
-
 
 def reproduce(
     paper: Paper,

@@ -10,8 +10,6 @@ from dbojax.bench import directory, report
 from dbojax.bench.papers.paper import Claim, Figure, Paper, Size, Table
 from dbojax.bench.report import figures, formats, tables
 
-__all__ = ["Reproduction"]
-
 # The papers of other authors. We run neither their code nor their exact protocols.
 _OF_OTHERS = "c2dfb", "csoba", "rabo", "fg2u", "cdadam"
 _VERDICTS = "Claims"

@@ -6,7 +6,7 @@ from typing import Any
 
 import jax.numpy as jnp
 
-from dbojax import solver
+from dbojax._solver._minimize import minimize
 from dbojax._tracing import cache
 from dbojax.base import Problem
 from dbojax.tasks import Task
@@ -31,7 +31,7 @@ def single_strength(task: Task, score: str) -> tuple[float, bool]:
         lambda x, y, batch: lower(spread(x), y, batch),
     )
     options = {"bounds": _BOUNDS, "rtol": 0.2, "max_rounds": _ROUNDS, "check_rounds": 0}
-    best = solver.minimize(problem, 0.0, task.y0, task.batch, **options)
+    best = minimize(problem, 0.0, task.y0, task.batch, **options)
     scores: Any = task.score
     measure = cache.jit(lambda x, *others: scores(spread(x), *others)[score])
     value = measure(best.x, best.y, task.batch, task.test)

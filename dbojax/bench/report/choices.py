@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from dbojax._solver import _truth
 from dbojax.bench import _effects, statistics
 from dbojax.bench._outcomes import Comparison, Outcome, swept_for
 from dbojax.bench.registry.entries import is_gamma
 from dbojax.bench.report import tables
-from dbojax.solver import _truth
 
 
 def tuned(group: Sequence[Comparison]) -> Iterator[tuple[Outcome, list[str]]]:

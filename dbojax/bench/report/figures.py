@@ -14,11 +14,11 @@ import numpy as np
 from dbojax import plots
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._text import for_figure
+from dbojax._solver import _truth
 from dbojax.bench import _names, _outcomes, statistics
 from dbojax.bench._method import STEPS
 from dbojax.bench._outcomes import ESTIMATE, Comparison, Outcome, Tables, costs_of
 from dbojax.bench.report import choices, colors, tables
-from dbojax.solver import _truth
 
 Panel = Callable[[Any], object]  # draws on matplotlib axes
 

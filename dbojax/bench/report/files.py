@@ -8,6 +8,7 @@ from typing import Any
 
 from dbojax import algorithms, federated
 from dbojax._helpers import _check, _text
+from dbojax._solver import _truth
 from dbojax.bench import _predictor, experiment_files
 from dbojax.bench._outcomes import LAST, Comparison, Tables
 from dbojax.bench.directory import Directory
@@ -22,7 +23,6 @@ from dbojax.bench.report import (
     stored,
     tables,
 )
-from dbojax.solver import _truth
 
 # The systems that we implemented without their papers' pseudocode or code.
 _UNCHECKED = {

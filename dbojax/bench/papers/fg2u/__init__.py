@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dbojax.bench import statistics
-from dbojax.bench._outcomes import in_cpu_time
+from dbojax.bench._outcomes import Comparison, in_cpu_time
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.fg2u import _estimators, _measurements
 from dbojax.bench.papers.paper import (
@@ -25,7 +25,6 @@ from dbojax.bench.papers.paper import (
     over_seeds,
 )
 from dbojax.bench.report import figures
-from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import all_of, higher, reaches
 
 __all__ = ["PAPER"]

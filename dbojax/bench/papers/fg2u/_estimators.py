@@ -16,12 +16,12 @@ from dbojax import hypergradients
 from dbojax._helpers import _trees
 from dbojax.base import Algorithm, Hypergradient, Problem
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import Comparison
 from dbojax.bench.experiment import Experiment, seeds_of
 from dbojax.bench.papers import _ratios
 from dbojax.bench.papers.paper import Claim, Measurement, Reported, Table
 from dbojax.bench.registry.methods import Setting, _unrolled
 from dbojax.bench.registry.problems import Problems
-from dbojax.bench.results import Comparison
 from dbojax.hypergradients.inner import Inner
 
 _INNER_STEPS, _INNER_RATE, _CHUNK = 30, 0.5, 32

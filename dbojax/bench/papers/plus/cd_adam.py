@@ -10,15 +10,13 @@ import optax
 
 from dbojax import channels, optim
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import Comparison
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
 from dbojax.bench.registry.methods import minimizing
-from dbojax.bench.results import Comparison
 from dbojax.bench.statistics import all_of, reaches, within
 from dbojax.tasks._characters import characters
-
-__all__ = ["parts", "report"]
 
 _FORMS = "cd_adam", "cd_adam_plus", "cd_adam_plus+none"
 

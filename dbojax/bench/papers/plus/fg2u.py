@@ -11,13 +11,11 @@ import optax
 from dbojax import hypergradients
 from dbojax._helpers import _trees
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import Comparison
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
 from dbojax.bench.registry.problems import Problems
-from dbojax.bench.results import Comparison
-
-__all__ = ["parts", "report"]
 
 _METHODS = "fg2u_plus", "truncated", "hessian_free", "binomial"
 _OURS, _EXACT, _REVERSE = "(FG)²U+", "binomial checkpoints", "reverse mode"

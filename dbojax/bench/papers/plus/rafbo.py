@@ -11,8 +11,6 @@ from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
 from dbojax.bench.papers.rabo import LOSS_TUNING, fleet_in_words
 
-__all__ = ["parts", "report"]
-
 _PART = "rafbo-loss_tuning"
 _STEP_SIZES = {
     "rafbo_plus": (0.316, 1.0),

@@ -15,8 +15,6 @@ from dbojax.base import Batch, Problem, Tree
 from dbojax.bench.experiment import Experiment
 from dbojax.tasks import Task
 
-__all__ = ["SET_ASIDE", "TASKS", "conditioned", "ridge"]
-
 
 def _mse(x: jax.Array, y: jax.Array, rows: Tree) -> jax.Array:
     inputs, targets = rows

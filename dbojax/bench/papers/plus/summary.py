@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import Comparison, Outcome
 from dbojax.bench.papers.paper import Claim, over_seeds
 from dbojax.bench.report import tables
-from dbojax.bench.results import Comparison, Outcome
-
-__all__ = ["cells", "saves", "tally"]
 
 _FEWER = 15
 

@@ -9,15 +9,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dbojax.bench import statistics
+from dbojax.bench._outcomes import Comparison, Outcome, StepSizes
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
 from dbojax.bench.papers.plus import summary
 from dbojax.bench.papers.plus.settings import SET_ASIDE, TASKS
-from dbojax.bench.results import Comparison, Outcome, StepSizes
 from dbojax.bench.statistics import all_of, within
 from dbojax.data._holdout import LOSS
-
-__all__ = ["parts", "report"]
 
 
 class _Form(NamedTuple):

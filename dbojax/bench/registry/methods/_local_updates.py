@@ -8,10 +8,10 @@ import jax
 import optax
 
 from dbojax import channels, nodes, optim
+from dbojax._compose.phases import check_batch
+from dbojax._compose.single_level import SingleLevelState
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._traits import declare
-from dbojax.algorithms._phases import check_batch
-from dbojax.algorithms.single_level import SingleLevelState
 from dbojax.base import Algorithm, Calls, InnerBatches, Tree, by_level
 from dbojax.bench._method import SCHEDULES, Method, Setting, contraction
 

@@ -17,7 +17,7 @@ def _method(label: str, recipe: Callable[..., Algorithm], **fields: Any) -> Meth
     """Return a recipe's entry, which passes it the arguments that it has."""
     takes = list(inspect.signature(recipe).parameters)
 
-    def build(s: Setting, *values: Any, **keywords: Any) -> Algorithm:
+    def build(s: Setting, **keywords: Any) -> Algorithm:
         common = {
             "graph": s.mix,
             "gamma": s.gamma,
@@ -36,11 +36,7 @@ def _method(label: str, recipe: Callable[..., Algorithm], **fields: Any) -> Meth
             is_number = isinstance(size, int | float) and recipe is not recipes.memfbo
             common[name] = optax.sgd(size) if is_number else size
         given = {name: value for name, value in common.items() if name in takes}
-        options = [name for name in takes[1:] if name not in common]
-        if len(values) > len(options):
-            raise TypeError(f"{label} has the options {options}, got {values}.")
-        positional = dict(zip(options, values, strict=False))
-        return recipe(s.problem, **positional, **given | keywords)
+        return recipe(s.problem, **given | keywords)
 
     fields.setdefault("network", "graph" if "graph" in takes else "server")
     return Method(label, build, bilevel="upper_step" in takes, factory=recipe, **fields)

@@ -1,1 +1,0 @@
-"""Pretrained language models, and the texts that they read."""

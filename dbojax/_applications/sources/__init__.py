@@ -1,1 +1,0 @@
-"""Source weighting: its method, its task and its benchmark."""

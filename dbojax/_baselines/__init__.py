@@ -1,0 +1,1 @@
+"""Published methods that the five systems are compared with."""

@@ -1,0 +1,1 @@
+"""`compose`, which builds a method from an oracle and strategies."""

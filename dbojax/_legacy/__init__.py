@@ -1,1 +1,0 @@
-"""Module paths and file formats of earlier releases."""

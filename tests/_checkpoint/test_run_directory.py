@@ -1,0 +1,265 @@
+"""`run(checkpoint=)`: resuming, damage, and runs that do not belong to a directory."""
+
+import os
+import shutil
+import subprocess
+import sys
+import types
+
+import jax
+import jax.numpy as jnp
+import pytest
+
+import dbojax as dbo
+from dbojax._checkpoint import lock, run_identity
+from dbojax._runner import _resuming
+from tests.helpers.runs import noisy, quiet, same, same_history, sampler, start
+
+DATA = jnp.cos(jnp.arange(168.0)).reshape(8, 7, 3)
+METHOD = noisy()
+
+
+def test_a_run_goes_on_from_its_folder_with_the_same_bits(key, tmp_path):
+    looks = {"every": 5, "evaluate": lambda state: {"pair": state.x[0, :2]}}
+    folder, data = tmp_path / "run", sampler(DATA)
+    whole, rows = dbo.run(METHOD, key, start(), data, 30, **looks)
+    dbo.run(METHOD, key, start(), data, 15, checkpoint=folder, **looks)
+    written = (folder / "history.csv").read_bytes()
+    with open(folder / "history.csv", "a") as file:
+        file.write("16,half a row that a killed run has left")
+    end, found = dbo.run(METHOD, key, start(), data, 30, checkpoint=folder, **looks)
+    same(end, whole)
+    same_history(found, rows)
+    assert (folder / "history.csv").read_bytes().startswith(written)
+    # A finished run takes no step, and a stopped one asks its callbacks again.
+    end, found = dbo.run(METHOD, key, start(), data, 30, checkpoint=folder, **looks)
+    same(end, whole)
+    same_history(found, rows)
+    assert found.compile_seconds == 0
+    rate = [1.0]
+
+    def fall(state, history):
+        rate[0] = 0.5 if len(history) >= 5 else 1.0
+
+    looks, folder = {"every": 5, "callbacks": fall}, tmp_path / "rate"
+    for steps in (10, 15):
+        rate[0] = 1.0  # as in a new process
+        end, _ = dbo.run(
+            lambda key, state, batch: (state + rate[0], {}),
+            key,
+            0.0,
+            None,
+            steps,
+            checkpoint=folder,
+            **looks,
+        )
+    assert end == 5 + 10 * 0.5
+
+
+# orbax leaves a coroutine behind when it fails to read.
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
+def test_a_damaged_checkpoint_is_told_and_the_older_one_used(key, tmp_path):
+    def go(steps, folder=tmp_path / "damaged", **more):
+        given = {"every": 5, "checkpoint": folder, **more}
+        return dbo.run(quiet, key, first, 1.0, steps, **given)
+
+    first = jnp.cos(jnp.arange(3000.0))
+    go(15, tmp_path / "good")
+    whole, rows = dbo.run(quiet, key, first, 1.0, 20)
+
+    def flip(path, place=None, bit=16):
+        content = bytearray(path.read_bytes())
+        content[len(content) // 2 if place is None else place] ^= bit
+        path.write_bytes(content)
+
+    for damage in (
+        lambda step: flip(step / "arrays.npz"),
+        lambda step: (step / "arrays.npz").unlink(),
+        lambda step: (step / "manifest.json").write_text("{}"),
+        lambda step: flip(step.parent / "history.csv", -3, 1),  # the last digit
+    ):
+        shutil.rmtree(tmp_path / "damaged", ignore_errors=True)
+        shutil.copytree(tmp_path / "good", tmp_path / "damaged")
+        damage(tmp_path / "damaged" / "dbojax-run-15-0-of-1")
+        with pytest.warns(UserWarning, match="checkpoint at step 15 is damaged"):
+            end, found = go(20)
+        same(end, whole)
+        same_history(found, rows)
+        same(go(20)[0], whole)  # and the new checkpoints are good
+    # Scores of a finished run that were not asked for before.
+    assert go(20, evaluate=lambda state: {"new": state[0]})[1]["new"][-1] == whole[0]
+    (tmp_path / "damaged" / "history.csv").write_text("step\n1\n")
+    with pytest.raises(ValueError, match=r"No checkpoint .*csv has .*`resume=False`"):
+        go(20)
+
+
+def test_a_stopped_run_stays_stopped_unless_its_callbacks_have_changed(key, tmp_path):
+    def go(patience):
+        callbacks = [dbo.early_stopping("loss", patience)]
+        _, history = dbo.run(
+            quiet,
+            key,
+            0.0,
+            1.0,
+            200,
+            every=10,
+            callbacks=callbacks,
+            checkpoint=tmp_path,
+        )
+        return len(history)
+
+    assert [go(20), go(20), go(40)] == [80, 80, 100]
+
+
+def test_what_differs_from_the_folder_is_told(key, tmp_path, monkeypatch):
+    def method(rate):
+        return lambda key, state, batch: (state - rate * (state - batch), {})
+
+    def go(steps, rate=0.5, batch=1.0, key=key, state=0.0, **more):
+        given = {"every": 5, "checkpoint": tmp_path, **more}
+        return dbo.run(method(rate), key, state, batch, steps, **given)
+
+    go(5, jnp.asarray(0.5))
+    for steps, change, message in (
+        (
+            10,
+            dict(rate=jnp.asarray(0.4)),
+            "checkpoint: method\\. .*new data and method",
+        ),
+        (15, dict(rate=0.4), "checkpoint: method\\."),
+        (20, dict(rate=0.4, batch=2.0), "checkpoint: data\\."),
+        (25, dict(rate=0.4, batch=2.0, state=1.0), "checkpoint: start\\."),
+    ):
+        with pytest.warns(UserWarning, match=message) as told:
+            go(steps, **change)
+        assert len(told) == 1
+    last = dict(rate=0.4, batch=2.0, state=1.0)
+    assert len(go(25, **last)[1]) == 25
+    for steps, change, message in (
+        (25, dict(rate=0.3), "finished run of another method or other data"),
+        (20, {}, "at step 25, beyond num_steps=20"),
+        (30, dict(key=jax.random.key(0)), "another `key`"),
+        (
+            30,
+            dict(state=jnp.zeros(2)),
+            r"`state` as float64 \(\), but this run has float64 \(2",
+        ),
+        (
+            30,
+            dict(evaluate=lambda state: {"new": 1.0}),
+            "the same scores after each chunk",
+        ),
+    ):
+        with pytest.raises(ValueError, match=message):
+            go(steps, **last | change)
+    with monkeypatch.context() as patch:
+        patch.setattr(jax, "__version__", "another")
+        with pytest.warns(
+            UserWarning, match="method. This may be due to other devices"
+        ):
+            go(25, **last | {"rate": 0.3})
+    mesh = jax.make_mesh((1,), ("nodes",), (jax.sharding.AxisType.Auto,))
+    placed = jax.device_put(jnp.zeros(2), jax.NamedSharding(mesh, jax.P()))
+    with pytest.raises(ValueError, match="written without a mesh"):
+        go(30, **last | {"state": placed})
+    with pytest.raises(ValueError, match="Another run is writing to"):
+        go(30, **last, evaluate=lambda state: go(30, **last))
+    assert len(go(5, resume=False)[1]) == 5
+    assert len((tmp_path / "history.csv").read_text().splitlines()) == 6
+
+
+def halving(key, state, batch):
+    return state / 2, {"size": jnp.abs(state).max()}
+
+
+def test_a_folder_opens_on_a_processor_that_rounds_differently(
+    key, tmp_path, monkeypatch
+):
+    """The start is then computed with other last digits, but another start is told."""
+    start, given = jnp.linspace(-1, 1, 9), {"every": 5, "checkpoint": tmp_path}
+    dbo.run(halving, key, start, None, 10, **given)
+
+    def elsewhere(*args):
+        return run_identity.identity(*args) | {"rounding": "other"}
+
+    monkeypatch.setattr(_resuming, "identity", elsewhere)
+    rounded = start * (1 + 1e-15)
+    assert len(dbo.run(halving, key, rounded, None, 10, **given)[1]) == 10
+    with pytest.raises(ValueError, match="another method or other data"):
+        dbo.run(halving, key, 2 * start, None, 10, **given)
+
+
+def test_windows_locks_in_silence_and_refuses_a_second_run(key, tmp_path, monkeypatch):
+    fcntl = pytest.importorskip("fcntl")
+
+    def locking(descriptor, mode, size):
+        assert os.lseek(descriptor, 0, os.SEEK_CUR) > 10**6  # the token stays readable
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise PermissionError from None
+
+    def run(steps, **options):
+        given = halving, key, jnp.ones(2), None, steps
+        return dbo.run(*given, every=5, checkpoint=tmp_path, **options)[1]
+
+    def second(state):
+        assert 0 < len((tmp_path / lock.NAME).read_text()) < 300
+        with pytest.raises(ValueError, match="Another run is writing"):
+            run(5)
+        return {"refused": 1}
+
+    dbo.save(tmp_path / "other", 0, 0.0)  # Orbax needs `fcntl` during its import
+    monkeypatch.setattr(lock, "sys", types.SimpleNamespace(platform="win32"))
+    monkeypatch.setitem(sys.modules, "fcntl", None)
+    msvcrt = types.SimpleNamespace(locking=locking, LK_NBLCK=2)
+    monkeypatch.setitem(sys.modules, "msvcrt", msvcrt)
+    assert run(5, evaluate=second)["refused"][-1] == 1
+    assert len(run(10, evaluate=second)) == 10
+
+
+def test_a_folder_is_written_under_windows_and_on_network_disks(
+    key, tmp_path, monkeypatch
+):
+    flush = os.fsync
+
+    def windows(descriptor):
+        os.write(descriptor, b"")  # fails if the file was opened for reading
+        flush(descriptor)
+
+    monkeypatch.setattr(os, "fsync", windows)
+    given = {"every": 5, "checkpoint": tmp_path}
+    dbo.run(halving, key, jnp.ones(2), None, 10, **given)
+    assert not (tmp_path / lock.NAME).read_text()
+    (tmp_path / lock.NAME).write_text("another-host 1f")  # where a run was killed
+    with pytest.warns(UserWarning, match="on the host another-host .* did not end"):
+        dbo.run(halving, key, jnp.ones(2), None, 20, **given)
+
+
+SCRIPT = """
+import sys, jax, dbojax as dbo
+jax.config.update("jax_num_cpu_devices", 4)
+task = dbo.tasks.quadratic(n=4)
+mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
+channel = dbo.channels.choco(mix, dbo.compressors.top_k(0.5), 0.3)
+sizes = {"upper_step": 0.01, "lower_step": 0.01}
+method = dbo.algorithms.c2dfb(task.problem, channel=channel, **sizes)
+state = dbo.start(method, task.x0, task.y0, dbo.mesh(4), n=4)
+batch = dbo.place(task.batch, dbo.mesh(4))
+_, history = dbo.run(method, jax.random.key(0), state, batch, 1, checkpoint=sys.argv[1])
+print(history.compile_seconds)
+"""
+
+
+@pytest.mark.slow
+def test_a_method_has_the_same_digest_in_another_python_process(tmp_path):
+    """A finished run of another method would be refused."""
+    command = [sys.executable, "-W", "error", "-c", SCRIPT, tmp_path]
+    compiled = [
+        float(
+            subprocess.check_output(command, env=os.environ | {"PYTHONHASHSEED": seed})
+        )
+        for seed in "12"
+    ]
+    assert compiled[0] > compiled[1] == 0

@@ -1,0 +1,208 @@
+"""`personal` with its own solver, against closed forms in NumPy."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import dbojax as dbo
+from dbojax.algorithms import personal
+
+RNG, KEY, SERVER = np.random.default_rng(0), jax.random.key(0), dbo.channels.server()
+SIZES = np.array([3, 9, 4, 0, 12, 5, 7, 6])
+UPPER, LOWER = (
+    [RNG.normal(size=(m, 3)) + i / 8 for i, m in enumerate(SIZES)] for _ in range(2)
+)
+DATA, ZEROS = dbo.shards(UPPER, LOWER, by_size=True), np.zeros((8, 2))
+
+
+def upper(x, y, batch):
+    return batch.mean((batch.data[:, :2] @ y - batch.data[:, 2]) ** 2 / 2)
+
+
+PROBLEM = dbo.Problem(upper, lambda x, y, b: upper(x, y, b) + jnp.sum((y - x) ** 2) / 2)
+
+
+def exact(x, i):
+    """Return a site's y and hypergradient; its weight enters only the upper level."""
+    f, g = (t[i].T @ t[i] / max(SIZES[i], 1) for t in (UPPER, LOWER))
+    inverse = np.linalg.inv(g[:2, :2] + np.eye(2))
+    y = inverse @ (g[:2, 2] + x)
+    return y, SIZES[i] / SIZES.mean() * inverse @ (f[:2, :2] @ y - f[:2, 2])
+
+
+def slope(x):
+    return np.mean([exact(np.asarray(x), i)[1] for i in range(8)], 0)
+
+
+@pytest.mark.parametrize("devices", [1, 8])
+def test_it_equals_a_loop_on_one_device_and_on_eight(devices):
+    method = personal(
+        PROBLEM, channel=SERVER, upper_step=1.0, participants=3, bounds=(0.4, None)
+    )
+    given = ZEROS, DATA
+    start, data = dbo.place(given, dbo.mesh(8)) if devices > 1 else given
+    state, step = method.init(start, start), jax.jit(method.step)
+    x, y, lowest = np.full(2, 0.4), ZEROS.copy(), []
+    for key in jax.random.split(KEY, 6):
+        state, metrics = step(
+            key, jax.device_get(state) if devices == 1 else state, data
+        )
+        present = np.flatnonzero(
+            dbo.participation(jax.random.fold_in(key, 1), 8, 3).mask
+        )
+        y[present], slopes = zip(*(exact(x, i) for i in present), strict=True)
+        x = np.maximum(x - np.mean(slopes, 0), 0.4)
+        lowest.append(x.min())
+        squares = sum(np.sum((UPPER[i] @ [*y[i], -1]) ** 2) for i in present)
+        found = state.x, state.y, metrics.hypergrad_norm, metrics.upper
+        wanted = (
+            x + ZEROS,
+            y,
+            np.linalg.norm(np.mean(slopes, 0)),
+            squares / 6 / SIZES.mean(),
+        )
+        for a, b in zip(
+            found, wanted, strict=True
+        ):  # the solver stops at 1 % of a change
+            np.testing.assert_allclose(a, b, atol=2e-3)
+        assert metrics.ok == 1
+        assert metrics.traffic.total == 2 * 3 * x.nbytes
+    assert min(lowest) == 0.4 < max(lowest)
+
+
+@pytest.mark.slow
+def test_it_is_exact_on_a_graph_and_in_minimize():
+    mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(8)))
+    channel = dbo.channels.choco(mix, dbo.compressors.top_k(1), 0.4)
+    method = functools.partial(personal, channel=channel, upper_step=0.05)
+    result = dbo.minimize(
+        PROBLEM, *ZEROS[:2], DATA, method=method, steps=1500, personal=True
+    )
+    assert result.status == "success"
+    np.testing.assert_allclose(slope(result.x), 0, atol=1e-6)
+    np.testing.assert_allclose(result.y[4], exact(result.x, 4)[0], atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("float32")
+def test_an_ill_conditioned_y_leaves_no_bias_and_a_concave_one_is_reported():
+    rng = np.random.default_rng(1)
+    bases = np.linalg.qr(rng.normal(size=(2, 30, 30)))[0]
+    hessians, targets = (
+        bases * np.logspace(0, 3, 30) @ bases.mT,
+        rng.normal(size=(2, 30)),
+    )
+    problem = dbo.Problem(
+        lambda x, y, b: jnp.sum((y - b[1]) ** 2) / 2,
+        lambda x, y, b: (y - x) @ b[0] @ (y - x) / 2,
+    )
+    method = personal(problem, channel=SERVER, upper_step=0.3)
+    start = method.init(*jnp.ones((2, 2, 30)))
+    state, history = dbo.run(method, KEY, start, (hessians, targets), 60)
+    np.testing.assert_allclose(state.x[0], targets.mean(0), atol=1e-4)
+    assert not history.problems()
+    _, history = dbo.run(
+        method, KEY, start, (-hessians, targets), 3, stop_on_nonfinite=False
+    )
+    assert history.problems()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("bench_on_one_device")
+def test_it_runs_in_the_benchmark():
+    experiment = dbo.bench.Experiment(
+        task="coefficients",
+        partition="iid",
+        methods=("personal+blockwise",),
+        nodes=4,
+        steps=20,
+        seeds=1,
+        tune=2,
+        controls="none",
+        jobs=1,
+    )
+    [outcome] = dbo.bench.run(experiment).comparisons[0].outcomes
+    losses = outcome.curves[0]["validation_loss"]
+    assert losses[-1] < losses[1] < losses[0]
+
+
+def test_refusals_name_a_way_on():
+    gossip = functools.partial(dbo.algorithms.c2dfb_plus, graph=dbo.topology.ring(8))
+    for method in dbo.algorithms.ef_soba_plus, gossip:
+        with pytest.raises(ValueError, match=r"algorithms\.personal"):
+            dbo.minimize(
+                PROBLEM, *ZEROS[:2], DATA, method=method, steps=5, personal=True
+            )
+    with pytest.raises(ValueError, match="with a server"):
+        personal(PROBLEM, channel=dbo.channels.local(), upper_step=1, participants=2)
+    with pytest.raises(ValueError, match=r"`problem\.lower` or `hyper`"):
+        personal(dbo.Problem(upper), channel=SERVER, upper_step=optax.adam(1))
+
+
+@pytest.mark.slow
+def test_two_processes_end_where_one_does(tmp_path):
+    script = """
+import jax, numpy as np, dbojax as dbo
+jax.config.update("jax_enable_x64", True)
+dbo.processes.start()
+from tests._systems.fg2u.test_personal import DATA, KEY, PROBLEM, SERVER, ZEROS
+method = dbo.algorithms.personal(PROBLEM, channel=SERVER, upper_step=1, participants=3)
+mesh = dbo.mesh(8)
+start = dbo.start(method, *ZEROS[:2], mesh, 8)
+both = dbo.run(method, KEY, start, dbo.place(jax.device_get(DATA), mesh), 5)[0].x
+one = dbo.run(method, KEY, method.init(ZEROS, ZEROS), DATA, 5)[0].x
+np.testing.assert_allclose(both.addressable_data(0)[0], one[0])
+assert one.all() and not both.is_fully_addressable
+"""
+    (tmp_path / "train.py").write_text(script, "utf-8")
+    assert dbo.processes.launch([str(tmp_path / "train.py")], n=2, devices=1) == 0
+
+
+def with_own_solver(problem, channel, **options):
+    inner = dbo.hypergradients.descent(problem, optax.sgd(0.4), 5)
+    hyper = dbo.hypergradients.reverse(problem, inner)
+    adam = optax.adam(optax.linear_schedule(0.1, 0, 300))
+    return personal(problem, channel=channel, upper_step=adam, hyper=hyper, **options)
+
+
+def test_an_own_solver_finds_the_solution_over_a_server_that_compresses():
+    targets = np.random.default_rng(1).normal(1, size=(4, 64))
+    problem = dbo.Problem(
+        lambda x, y, b: jnp.sum((y - b) ** 2), lambda x, y, b: jnp.sum((y - x) ** 2)
+    )
+    blocks = dbo.compressors.blockwise(unbiased=True)
+    method = with_own_solver(problem, dbo.channels.ef14(blocks, blocks))
+    state, _ = dbo.run(method, KEY, method.init(0 * targets, 0 * targets), targets, 300)
+    assert abs(state.x - targets.mean(0, keepdims=True)).max() < 0.1
+
+
+def test_an_own_solver_keeps_gradient_tracking_unless_it_is_biased():
+    def averages(channel):
+        return dbo.Traits.of(with_own_solver(PROBLEM, channel)).replicas == ("x",)
+
+    C, Q, ring = dbo.channels, dbo.compressors, dbo.topology.ring(4)
+    top, half = Q.top_k(0.5), Q.cast(jnp.bfloat16)
+    feedback = C.ef14(top)
+    for channel in (
+        feedback,
+        feedback._replace(exchange=lambda *given: feedback.exchange(*given)),
+        C.ef14(Q.top_k(10_000)),
+        C.smoothed(C.ef21(Q.per_leaf(top)), 0.5),
+        C.diana(Q.random_k(0.5)),
+        C.server(downlink=Q.int8()),
+        C.server(half),
+        C.relay(ring, top),
+    ):
+        assert averages(channel), channel
+    for channel in (
+        SERVER,
+        C.server(Q.random_k(1.0), Q.per_leaf(Q.cast(jnp.float16))),
+        C.ef14(half),
+        C.relay(ring),
+        C.choco(dbo.mixing.mixer(dbo.topology.metropolis(ring)), top, 0.3),
+    ):
+        assert not averages(channel), channel

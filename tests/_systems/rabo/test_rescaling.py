@@ -1,0 +1,351 @@
+"""Rescaled sub-models add up to a right whole model."""
+
+import functools
+
+import chex
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from sklearn.datasets import load_diabetes, load_digits
+
+import dbojax as dbo
+from dbojax._systems.rabo import rescaling as _rescaling
+from dbojax._systems.rabo import rules
+from dbojax._systems.rabo.submodels import take
+
+F, KEY = dbo.federated, jax.random.key(0)
+STEPS = {"upper_step": 0.1, "lower_step": 0.05}
+CAPACITIES, WIDTH = [1, 0.4, 0.4, 0.25, 0.125], 8
+
+
+def gradients(layers, rows, share, ridge):
+    """Differentiate the loss of a rescaled sub-model by hand."""
+    first, second, head = layers[0], layers[1] / share**0.5, layers[2] / share
+    a = np.tanh(rows[:, 1:] @ first)
+    b = np.tanh(a @ second)
+    error = 2 * (b @ head - rows[:, :1]) / len(rows)
+    at_b = error @ head.T * (1 - b**2)
+    at_a = at_b @ second.T * (1 - a**2)
+    of_head = b.T @ error + 2 * ridge * head
+    return [rows[:, 1:].T @ at_a, a.T @ at_b / share**0.5, of_head / share]
+
+
+def local_step(values, rows, share, damping):
+    """Move the two kernels of x, the head y, and z, as the method's page says."""
+    *x, y, z = values
+    delta = 0.01 / (np.linalg.norm(z) or 1)
+    f = gradients([*x, y], rows, share, 0)
+    g, plus, minus = (
+        gradients([*x, y + s * delta * z], rows, share, 1) for s in (0, 1, -1)
+    )
+    d = [own - (p - m) / (2 * delta) for own, p, m in zip(f, plus, minus, strict=True)]
+    moves = 0.1 * d[0], 0.1 * d[1], 0.05 * g[2], -0.015 * d[2]
+    return [v - damping * share * move for v, move in zip(values, moves, strict=True)]
+
+
+def loop(layers, data, present):
+    values = [*layers, 0 * layers[2]]
+    for q, clients in enumerate(present):
+        moves, holders = ([0 * v for v in values] for _ in range(2))
+        for i in np.flatnonzero(clients):
+            k, place = int(np.ceil(CAPACITIES[i] * WIDTH)), int(i == 2)
+            count = int(np.ceil(1 / CAPACITIES[i]))
+            a = ((q + place) % count * WIDTH // count + np.arange(k)) % WIDTH
+            held = np.s_[:, a], np.ix_(a, a), a, a
+            own = [v[index] for v, index in zip(values, held, strict=True)]
+            for _ in range(2):
+                own = local_step(
+                    own, data[i], k / WIDTH, min(1, 4 * CAPACITIES[i]) ** 2
+                )
+            for j, index in enumerate(held):
+                moves[j][index] += own[j] - values[j][index]
+                holders[j][index] += 1
+        for j in range(4):
+            values[j] = values[j] + moves[j] / np.maximum(holders[j], 1)
+    return values
+
+
+@pytest.mark.parametrize(("order", "extracted"), [("io", True), ("oi", False)])
+def test_rafbo_plus_equals_its_loop(order, extracted):
+    def stored(tree):
+        return jax.tree.map(lambda a: a if order == "io" else a.T, tree)
+
+    def upper(x, y, rows):
+        (first, second), head = stored((x, y))
+        hidden = jnp.tanh(jnp.tanh(rows[:, 1:] @ first) @ second)
+        return jnp.mean((hidden @ head - rows[:, :1]) ** 2)
+
+    rng = np.random.default_rng(0)
+    layers = [rng.normal(size=s) / 3 for s in ((3, WIDTH), (WIDTH, WIDTH), (WIDTH, 1))]
+    data, present = rng.normal(size=(5, 6, 4)), rng.random((10, 5)) < 0.8
+    method = F.rafbo_plus(
+        dbo.Problem(upper, lambda x, y, b: upper(x, y, b) + jnp.sum(y**2)),
+        capacities=CAPACITIES,
+        labels=(["_ a", "a b"], "b _") if order == "io" else (["a _", "b a"], "_ b"),
+        rescale=order,
+        extracted=extracted,
+        local_steps=2,
+        **STEPS,
+    )
+
+    def step(state, mask):
+        return method.step(KEY, state, data, mask=dbo.Participation(mask, 5))[0], ()
+
+    start = method.init(*dbo.replicate(stored((layers[:2], layers[2])), 1))
+    end = stored(dbo.node_mean(jax.lax.scan(step, start, present)[0][:3]))
+    chex.assert_trees_all_close(jax.tree.leaves(end), loop(layers, data, present))
+
+
+@pytest.mark.parametrize(
+    "options", [{}, pytest.param({"participants": 5}, marks=pytest.mark.slow)]
+)
+def test_the_whole_model_predicts_on_the_right_scale(options):
+    table = np.column_stack(load_diabetes(return_X_y=True))
+    table = np.random.default_rng(0).permutation((table - table.mean(0)) / table.std(0))
+    sites, held = table[:300].reshape(10, 30, 11), table[300:]
+    model = dbo.models.from_flax(dbo.models.MLP((32,), 1), held[:1, :-1])
+
+    def upper(x, y, rows):
+        return jnp.mean((model.apply(y, rows[:, :-1])[:, 0] - rows[:, -1]) ** 2)
+
+    def lower(x, y, rows):
+        return upper(x, y, rows) + jnp.exp(x) * optax.tree.vdot(y, y)
+
+    def explained(**rule):
+        method = F.rafbo_plus(
+            dbo.Problem(upper, lower),
+            capacities=[1] + [0.25] * 9,
+            labels=(None, model.labels()),
+            upper_step=0.1,
+            lower_step=0.01,
+            **options | rule,
+        )
+        state = method.init(*dbo.replicate((jnp.array(-5.0), model.params), 1))
+        state, _ = dbo.run(
+            method, KEY, state, dbo.Batch(*np.split(sites, [10], 1)), 1000
+        )
+        return 1 - upper(*dbo.node_mean(state[:2]), held) / held[:, -1].var()
+
+    assert explained() > 0.38
+    assert explained(rescale=False) < 0.2
+
+
+def test_the_default_trains_four_hidden_layers():
+    images, digits = load_digits(return_X_y=True)
+    rng = np.random.default_rng(0)
+    order = rng.permutation(len(digits))
+    images, digits = (images[order] - 5) / 6, digits[order]
+    sites = images[:400].reshape(5, 80, 64), digits[:400].reshape(5, 80)
+    model = dbo.models.from_flax(dbo.models.MLP((32,) * 4, 10), images[:2])
+
+    def he(a):
+        return (a.ndim > 1) * (2 / len(a)) ** 0.5 * rng.normal(size=a.shape)
+
+    def upper(x, y, batch):
+        logits = model.apply(y, batch[0])
+        return optax.softmax_cross_entropy_with_integer_labels(logits, batch[1]).mean()
+
+    def lower(x, y, batch):
+        return upper(x, y, batch) + jnp.exp(x) * optax.tree.vdot(y, y)
+
+    method = F.rafbo_plus(
+        dbo.Problem(upper, lower),
+        capacities=[1] + [0.25] * 4,
+        labels=(None, model.labels()),
+        upper_step=0.1,
+        lower_step=0.1,
+        clip=1.0,
+    )
+    state = method.init(*dbo.replicate((-9.0, jax.tree.map(he, model.params)), 1))
+    state, _ = dbo.run(method, KEY, state, sites, 200)
+    logits = model.apply(dbo.node_mean(state.y), images[400:])
+    assert np.mean(logits.argmax(1) == digits[400:]) > 0.65
+
+
+@pytest.mark.slow
+def test_many_small_clients_train_two_hidden_layers_with_independent_windows():
+    def draw(seed, *shape):
+        u = np.random.default_rng(seed).uniform(size=(*shape, 8)).astype("f4")
+        t = 10 * np.sin(np.pi * u[..., 0] * u[..., 1]) + 20 * (u[..., 2] - 0.5) ** 2
+        return 3.46 * (u - 0.5), (t + 10 * u[..., 3] + 5 * u[..., 4] - 14.4) / 4.9
+
+    def upper(x, y, rows):
+        return jnp.mean((model.apply(y, rows[0])[:, 0] - rows[1]) ** 2)
+
+    def lower(x, y, rows):
+        return upper(x, y, rows) + 1e-5 * jnp.exp(x) * optax.tree.vdot(y, y)
+
+    def error(aligned):
+        method = F.rafbo_plus(
+            dbo.Problem(upper, lower),
+            capacities=[1.0] + [0.25] * 39,
+            participants=4,
+            labels=(None, model.labels()),
+            upper_step=1e-4,
+            lower_step=0.1,
+            aligned=aligned,
+        )
+        state = method.init(*dbo.replicate((jnp.array(0.0), model.params), 1))
+        state, _ = dbo.run(method, jax.random.key(1), state, draw(2, 40, 32), 3000)
+        return upper(None, dbo.node_mean(state.y), draw(0, 1000))
+
+    with jax.enable_x64(False):
+        model = dbo.models.from_flax(dbo.models.MLP((32, 32), 1), jnp.ones((1, 8)))
+        assert error(aligned=False) < 0.1 < error(aligned=True)
+
+
+def test_without_alignment_all_kernels_get_the_full_factor_and_all_tiles_meet():
+    y = [jnp.ones(shape) for shape in ((2, 8), (8, 8), (8, 1))]
+    labels, capacities = (None, ["_ a", "a b", "b _"]), [1, 0.25]
+    rule = _rescaling.default_rule(labels, True, capacities, aligned=False)
+    fleet = F.fleet(F.layout((), y, labels), capacities, rule)
+    values, steps = _rescaling.factors(fleet, fleet.levels[1], True, aligned=False)
+    assert (values.y, steps.y) == ([1, 4, 4], [1 / 4, 1 / 16, 1 / 4])
+    _, masks = jax.vmap(lambda q: F.mask(fleet, q, 1, (), y))(jnp.arange(96))
+    assert masks[1].any(0).all()
+
+
+def test_a_deep_sub_model_starts_with_the_variance_of_the_whole():
+    rng, labels = np.random.default_rng(0), ["_ a", "a b", "b c", "c d", "d e", "e _"]
+    kernels = list(rng.normal(size=(6, 400, 400)) / 20)
+    fleet = F.fleet(F.layout((), kernels, (None, labels)), [1, 0.25])
+    values, _ = _rescaling.factors(fleet, fleet.levels[1], True)
+    h = rng.normal(size=(50, 400))
+    for kernel, factor in zip(kernels[:5], values.y[:5], strict=True):
+        h = factor * h @ kernel[: h.shape[1], :100]
+    assert h.var() == pytest.approx(1, rel=0.3)
+
+
+def assert_half_equals_whole(apply, params, labels, rescale=True, inner=()):
+    """A network whose units are two copies of one half equals that half, rescaled.
+
+    The kernels of the ``inner`` layers get only the square root of that factor.
+    """
+
+    def completed(path, a):
+        name = jax.tree_util.keystr(path)
+        return a * 2**0.5 if any(f"'{n}']['kernel" in name for n in inner) else a
+
+    rng = np.random.default_rng(0)
+    params = jax.tree.map(lambda a: 0.4 * rng.normal(size=a.shape), params)
+    fleet = F.fleet(F.layout((), params, (None, labels)), [1, 0.5])
+    units, (values, _) = (
+        fleet.layout.units,
+        _rescaling.factors(fleet, fleet.levels[1], rescale),
+    )
+
+    @jax.jit
+    def outputs(params):
+        kept = (
+            {g: np.arange(n // d) % (n // 2) for g, n in units.items()} for d in (1, 2)
+        )
+        whole, half = (take(labels, units, own, params) for own in kept)
+        half = jax.tree.map_with_path(completed, half)
+        return apply(whole), apply(_rescaling.multiplied(values, "y", half))
+
+    np.testing.assert_allclose(*outputs(params), atol=1e-6)
+
+
+class Attending(nn.Module):
+    @nn.compact
+    def __call__(self, tokens):
+        h = nn.Dense(16)(tokens)
+        h += nn.MultiHeadDotProductAttention(4, qkv_features=16)(nn.LayerNorm()(h))
+        return nn.Dense(1)(nn.relu(nn.Dense(16)(h)).mean(1))
+
+
+def test_each_sum_over_hidden_units_is_rescaled():
+    a = np.random.default_rng(1).normal(size=(2, 4, 4))
+    convolving = nn.Sequential([nn.Conv(4, (2,)), nn.relu, nn.Conv(3, (2,))])
+    for module, inner in (
+        (Attending(), ("query", "key", "value", "out", "Dense_2")),
+        (convolving, ()),
+        (dbo.models.MLP((4, 6), 2), ()),
+        (nn.MultiHeadDotProductAttention(2), ()),
+    ):
+        model = dbo.models.from_flax(module, a)
+        apply = functools.partial(lambda y, model: model.apply(y, a), model=model)
+        assert_half_equals_whole(apply, model.params, model.labels(), inner=inner)
+    for order, kernel in ("io", "_ h"), ("oi", "h _"):  # a vector as the output layer
+
+        def apply(y, order=order):
+            return (
+                jnp.tanh(jnp.einsum(f"...i,{order}", a, y[0]) + y[1][None, None]) @ y[2]
+            )
+
+        params, rescale = [a[0], a[0, 0], a[0, 0]], (None, [order, order, "i"])
+        assert_half_equals_whole(apply, params, [kernel, "h", "h"], rescale)
+
+
+@pytest.mark.slow
+def test_attention_trains_with_participants_and_adam_at_the_server():
+    tokens = np.random.default_rng(0).normal(size=(7, 64, 4, 3))
+    model = dbo.models.from_flax(Attending(), tokens[0])
+
+    def upper(x, y, a):  # the target has a variance of 1
+        return jnp.mean((model.apply((x, y), a)[:, 0] - 2 * a[..., 0].mean(1)) ** 2)
+
+    method = F.rafbo_plus(
+        dbo.Problem(upper, lambda *a: upper(*a) + 1e-3 * optax.tree.vdot(a[1], a[1])),
+        capacities=[1] + [0.5] * 5,
+        labels=dbo.models.split(model.labels(), "Dense_1"),
+        participants=4,
+        upper_step=optax.adam(0.01),
+        lower_step=0.03,
+        clip=1.0,
+    )
+    state = method.init(*dbo.replicate(dbo.models.split(model.params, "Dense_1"), 1))
+    state, _ = dbo.run(method, KEY, state, tokens[:6], 300)
+    assert upper(*dbo.node_mean(state[:2]), tokens[6]) < 0.1
+
+
+@pytest.mark.parametrize("capacity", [0.25, 0.3, 0.75])
+def test_tiles_hold_all_units_equally_often_and_meet(capacity):
+    x, y = jnp.ones((12, 12)), jnp.ones(12)
+    fleet = F.fleet(F.layout(x, y, ("a b", "a")), [1, capacity], rules.tiles)
+    pairs, units = jax.vmap(lambda q: F.mask(fleet, q, 1, x, y))(jnp.arange(96))
+    assert pairs.any(0).all()
+    assert len(set(units.sum(0).tolist())) == 1
+
+
+@pytest.mark.parametrize(("capacity", "count"), [(1 / 3, 3), (0.3, 4), (0.75, 2)])
+def test_layers_of_unequal_widths_have_a_few_sub_networks_that_hold_all_units(
+    capacity, count
+):
+    y = [jnp.ones(shape) for shape in ((2, 13), (13, 20), (20, 1))]
+    labels, capacities = (None, ["_ a", "a b", "b _"]), [1, capacity, 0.1]
+    rule = _rescaling.default_rule(labels, True, capacities)
+    fleet = F.fleet(F.layout((), y, labels), capacities, rule)
+    _, masks = jax.vmap(lambda q: F.mask(fleet, q, 1, (), y))(jnp.arange(96))
+    first, between, last = map(np.asarray, masks)
+    assert len(np.unique(between, axis=0)) == count
+    assert first[:count].any(0).all()
+    assert last[:count].any(0).all()
+
+
+def test_what_the_labels_leave_open_is_said():
+    problem = dbo.Problem(*[lambda x, y, b: optax.tree.norm((x, y))] * 2)
+    build = functools.partial(F.rafbo_plus, problem, capacities=[1, 0.5], **STEPS)
+    own, start = ["h _", "_ h"], (jnp.ones(1), [jnp.ones((1, 4, 4))] * 2)
+    with pytest.warns(UserWarning, match='`rescale="oi"` for'):
+        build(labels=(None, own))
+    with pytest.warns(UserWarning, match="same labels, so the sub-models are not"):
+        build(labels=(own, own))
+    with pytest.warns(UserWarning, match="No kernel sums over the units"):
+        build(labels=("_ h", "h"))
+    build(labels=("feature", "feature _"))
+    for silent in {"rescale": False}, {"rule": F.static()}, {"capacities": [1, 1]}:
+        build(labels=(None, own), **silent).init(*start)
+    for wrong in "y", (True,), (False, {"a": True}), 2:
+        with pytest.raises(ValueError, match="`rescale` must be"):
+            build(labels=(None, own), rescale=wrong).init(*start)
+    with pytest.raises(ValueError, match="Omit `rescale`"):
+        build(labels=(None, own), rescale=True, keep=True).init(*start)
+    with pytest.raises(ValueError, match="round the 40 distinct capacities"):
+        F.fleet(F.coordinates(*jnp.ones((2, 4))), np.linspace(0.1, 1, 40), None, 10)
+    gated = nn.Sequential([nn.Dense(32), nn.glu, nn.Dense(3)])
+    with pytest.warns(UserWarning, match="No units can be pruned"):
+        dbo.models.from_flax(gated, jnp.ones((5, 6))).labels()
