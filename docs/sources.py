@@ -17,6 +17,8 @@ from pygments.lexers import PythonLexer
 ROOT = Path(__file__).parents[1]
 # A page of the manual names a definition, and links to its file.
 LINK = re.compile(r"\[`([\w.]+)`\]\(\.\./(dbojax/[\w/]+\.py)\)")
+# A method's page links to its directory, which the site shows by its `__init__.py`.
+DIRECTORY = re.compile(r"\[(\w+)\]\(\.\./(dbojax/[\w/]+)/\)")
 
 
 @functools.cache
@@ -51,6 +53,7 @@ def of_object(domain: str, info: dict[str, str]) -> str | None:
 
 def linked(markdown: str) -> str:
     """Point a page's links to files of the package at the lines that they name."""
+    markdown = DIRECTORY.sub(r'<a href="source/\2/__init__.py.html">\1</a>', markdown)
     return LINK.sub(
         lambda link: f'<a href="{address(link[2], link[1])}">`{link[1]}`</a>', markdown
     )

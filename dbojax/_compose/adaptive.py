@@ -36,4 +36,4 @@ def under_rule(
     adam = floored_adam(cast(StepSize, upper_step), rule.steps, rule.decay)
     rising = optax.scale_by_schedule(lambda done: warm_up(done, rule.steps))
     server = channel.kind == "server"
-    return optax.chain(adam, rising), partial(normalized, server=server, guarded=True)
+    return optax.chain(adam, rising), partial(normalized, server=server)

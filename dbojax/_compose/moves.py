@@ -1,4 +1,4 @@
-"""The optimizer of x in `adaptive` and `AdaptiveSteps`."""
+"""The optimizer of x under `AdaptiveSteps`."""
 
 from __future__ import annotations
 

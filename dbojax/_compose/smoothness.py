@@ -19,7 +19,7 @@ class Scaled(NamedTuple):
 
     oracle: State  # of the unscaled directions
     curvature: Curvature  # of the node's own lower loss
-    smoothness: jax.Array  # L, equal at all nodes unless `guarded`
+    smoothness: jax.Array  # L
     first: jax.Array  # L in the first step
     along_z: Any = ()  # only in pickled states of 0.4.0
 
@@ -35,7 +35,6 @@ def normalized(
     *phases: Phase,
     participants: int | None = None,
     server: bool,
-    guarded: bool = False,
 ) -> Algorithm:
     """Compose a method whose directions of y and z are divided by the smoothness L.
 
@@ -45,8 +44,6 @@ def normalized(
         phases: as in ``compose``.
         participants: must be None.
         server: whether all nodes learn L at once. On a graph that takes n steps.
-        guarded: a node uses its own current value where that is larger. The shared one
-            is several steps old, and the smoothness can grow tenfold meanwhile.
     """
     _check.minimization(problem, "A step size from the smoothness")
     _check.that(
@@ -54,7 +51,7 @@ def normalized(
         "Adaptive step sizes need all nodes. Omit `participants`.",
     )
     shared = Shared(_largest(problem), jnp.max, 0 if server else None)
-    return compose(problem, _scaled(oracle, guarded), *phases, shared=shared)
+    return compose(problem, _scaled(oracle), *phases, shared=shared)
 
 
 def _largest(problem: Problem) -> Callable:
@@ -73,7 +70,7 @@ def _largest(problem: Problem) -> Callable:
     return local
 
 
-def _scaled(oracle: Oracle, guarded: bool) -> Oracle:
+def _scaled(oracle: Oracle) -> Oracle:
     def init(x, y):
         z, memory = oracle.init(x, y)
         zero = jnp.zeros(())
@@ -82,8 +79,8 @@ def _scaled(oracle: Oracle, guarded: bool) -> Oracle:
     def directions(key, x, y, z, memory, batch, shared):
         raw, state = oracle.directions(key, x, y, z, memory.oracle, batch)
         smoothness = jnp.maximum(shared, 0.98 * memory.smoothness)
-        if guarded:
-            smoothness = jnp.maximum(smoothness, memory.curvature.largest)
+        # The shared value is several steps old, and L can grow tenfold meanwhile.
+        smoothness = jnp.maximum(smoothness, memory.curvature.largest)
         first = jnp.where(memory.first > 0, memory.first, smoothness)
         d_x, *others = raw
         d_y, d_z = jax.tree.map(lambda d: _trees.times(1 / smoothness, d), others)

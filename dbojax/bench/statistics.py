@@ -522,11 +522,6 @@ def all_of(statement: str, claims: Iterable[Claim], cause: str = "") -> Claim:
     return _combined(statement, list(claims), cause, decisive=False)
 
 
-def any_of(statement: str, claims: Iterable[Claim], cause: str = "") -> Claim:
-    """Claim that one of several claims holds; their statements head their evidence."""
-    return _combined(statement, list(claims), cause, decisive=True)
-
-
 def _combined(statement: str, claims: list[Claim], cause: str, decisive: bool) -> Claim:
     verdicts = {claim.held for claim in claims}
     held = None if None in verdicts or not claims else not decisive

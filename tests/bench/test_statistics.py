@@ -115,18 +115,18 @@ def test_broken_seeds_refute_our_claim_and_void_the_rivals():
 
 
 @pytest.mark.parametrize(
-    ("parts", "every", "some"),
+    ("parts", "every"),
     [
-        ([True, True], True, True),
-        ([True, None], None, True),
-        ([False, None], False, None),
-        ([False, True], False, True),
-        ([], None, None),
+        ([True, True], True),
+        ([True, None], None),
+        ([False, None], False),
+        ([False, True], False),
+        ([], None),
     ],
 )
-def test_combined_verdicts(parts, every, some):
+def test_combined_verdicts(parts, every):
     claims = [s.Claim("", held, "A. Required: 0.5 more.") for held in parts]
-    assert (s.all_of("", claims).held, s.any_of("", claims).held) == (every, some)
+    assert s.all_of("", claims).held == every
 
 
 def test_medians_ignore_one_far_seed():

@@ -51,27 +51,26 @@ def packages(module=dbojax):
             yield from packages(value)
 
 
-def test_every_public_name_is_on_a_page(public, tmp_path):
+def test_the_reference_has_each_name_of_an_all_once_and_no_other(public, tmp_path):
     home = public.write(tmp_path)
-    pages = {page.stem: page.read_text() for page in tmp_path.glob("*.rst")}
-    for module in packages():
-        for name, value in vars(module).items():
-            ours = getattr(value, "__module__", "").startswith("dbojax")
-            if ours and not name.startswith("_") and callable(value):
-                path = home[f"{module.__name__}.{name}"]
-                page = pages[path.rpartition(".")[0]]
-                kind = "class" if inspect.isclass(value) else "function"
-                assert f".. auto{kind}:: {path}\n" in page
+    pages = "".join(page.read_text() for page in tmp_path.glob("*.rst"))
+    shown = re.findall(r"^\.\. auto(?:class|function):: (.*)", pages, re.MULTILINE)
+    wanted = {
+        home[f"{module.__name__}.{name}"]
+        for module in map(importlib.import_module, public.modules())
+        for name in module.__all__
+        if inspect.isfunction(value := getattr(module, name)) or inspect.isclass(value)
+        if value.__module__.startswith("dbojax")
+    }
+    assert sorted(shown) == sorted(wanted)
+    assert {module.__name__ for module in packages()} <= public.modules().keys()
 
 
 def test_the_main_names_come_first(public):
     opening = read("api").partition("## Main names")[2].partition("## Modules")[0]
     assert public.main_names(opening) == public.main_names(dbojax.__doc__)
     order = [name.path for name in public.names_of("dbojax")]
-    main, advanced, frozen = (
-        order.index(f"dbojax.{n}") for n in ("run", "load", "epochs")
-    )
-    assert main < advanced < frozen
+    assert order.index("dbojax.run") < order.index("dbojax.load")
 
 
 def test_the_index_leads_to_every_page(public):
@@ -86,7 +85,10 @@ def test_the_pages_name_functions_that_their_files_define():
     sources = importlib.import_module("sources")
     text = "".join(page.read_text("utf-8") for page in MANUAL)
     links = sources.LINK.findall(text)
-    assert len(links) == text.count("](../dbojax/") > 0
+    directories = [directory for _, directory in sources.DIRECTORY.findall(text)]
+    assert len(links) + len(directories) == text.count("](../dbojax/")
+    systems = (DOCS.parent / "dbojax/_systems").glob("*/published.py")
+    assert {Path(d).name for d in directories} == {f.parent.name for f in systems}
     for name, file in links:
         assert name in sources.definitions(file), file
 

@@ -9,7 +9,7 @@ import optax
 
 from dbojax import algorithms, oracles
 from dbojax.base import Algorithm, Oracle
-from dbojax.bench import running, statistics
+from dbojax.bench import statistics
 from dbojax.bench._outcomes import Comparison, Outcome
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers._ratios import NEW_SEEDS
@@ -145,15 +145,3 @@ def caption(e: Experiment) -> str:
 def steps_of(outcome: Outcome) -> float:
     """Return the steps until the median seed reaches the target."""
     return outcome.cost_to(SCORE, TARGET, "step")
-
-
-def floors(method: str, seeds: int) -> list[float]:
-    """Return the norm of the hypergradient at which a method stalls, for each case."""
-    sweep = running.run(floors_of(method, seeds)).comparisons
-    return [floor_of(case(sweep, *each)) for each in CASES]
-
-
-def steps_to_target(workers: int, seeds: int) -> tuple[float, float]:
-    """Return the steps that C-SOBA needs, and the upper step size of them."""
-    [outcome] = running.run(speedup_of(workers, seeds)).comparisons[0].outcomes
-    return steps_of(outcome), outcome.step_sizes[0]
