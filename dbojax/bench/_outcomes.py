@@ -76,10 +76,7 @@ class Search(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Outcome:
-    """The runs of one method.
-
-    :mod:`dbojax.bench.statistics` reduces them without leaving out a seed.
-    """
+    """The runs of one method."""
 
     name: str  # as the experiment has it
     label: str  # in the column `method`

@@ -90,9 +90,8 @@ class Model(NamedTuple):
         """Return tokens (n, t), and a mask (n, t) of those that count in the loss.
 
         Each text stands between one BOS and one EOS. Of ``question | answer``, and of
-        the pairs and conversations that a file was read into, only the answers count;
-        see :func:`dbojax.data.texts.split_answer`. Texts of more than ``length`` tokens
-        are cut, with a warning.
+        the pairs and conversations that a file was read into, only the answers count.
+        Texts of more than ``length`` tokens are cut, with a warning.
         """
         _check.that(
             len(texts) and not isinstance(texts, str),

@@ -174,7 +174,9 @@ def _arranged(devices: list[Any], shape: dict[str, int]) -> jax.sharding.Mesh:
     return jax.sharding.Mesh(by_slice.reshape(lengths), names, kinds)
 
 
-def place(tree: Tree, mesh: jax.sharding.Mesh, n: int | None = None, axis: int = 0):
+def place(
+    tree: Tree, mesh: jax.sharding.Mesh, n: int | None = None, axis: int = 0
+) -> Tree:
     """Place stacked arrays on a mesh, so that computations use all its devices.
 
     With several processes, each one passes arrays of the full shape. Only the rows of

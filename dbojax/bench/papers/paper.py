@@ -86,14 +86,14 @@ class Paper(NamedTuple):
     A part that is an experiment stores its ``step_sizes`` next to the ``tune``,
     ``search`` and ``grid`` that found them; they are searched again only on request.
     ``report`` gets the result of each part by name: a ``Comparison``, a list of them
-    for a sweep, or a measurement's JSON value. It makes claims with
-    :mod:`dbojax.bench.statistics`.
+    for a sweep, or a measurement's JSON value. It yields each :class:`Claim` and
+    :class:`Table` of the page.
 
     A claim is *not reproduced* if a seed of the claimed method diverges or collapses.
     Otherwise it is *inconclusive* if neither method learns, if it holds only against a
     baseline with such a seed, or if a control that should fail does not. The exit
     status of ``dbojax reproduce`` is 0 for any verdict. Finished runs resume, but a
-    :class:`Measurement` is computed each time. The ``optional`` parts have no verdict,
+    measurement is computed each time. The ``optional`` parts have no verdict,
     and run only if ``--only`` names them.
 
     Examples:
