@@ -178,8 +178,10 @@ BENCH = {
 
 
 def register(table: Mapping[str, str]) -> None:
-    """Enter the old paths into ``sys.modules``, where ``pickle`` looks first."""
-    importlib.import_module("dbojax._applications")  # no stand-in may hide it
+    """Enter the old paths into ``sys.modules``, where ``pickle`` looks first.
+
+    Import the packages that still exist beforehand, or a stand-in would hide them.
+    """
     for path, homes in table.items():
         name = "dbojax"
         for part in path.split("."):
