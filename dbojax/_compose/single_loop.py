@@ -1,4 +1,4 @@
-"""Single-loop methods over a graph: x, y and z move together, each by its own strategy.
+"""Single-loop methods: x, y and z move together, each by its own strategy.
 
 D-SOBA and SPARKLE are our formulations. We have not checked the published listings.
 """
@@ -106,7 +106,7 @@ def sparkle(
         linear_step: the same for z; by default ``lower_step``.
         oracle: local directions; by default ``dbo.oracles.soba(problem)``.
         clip: largest norm of z at a node; a longer z is scaled down.
-        participants: must be None, because all nodes take part in each step.
+        participants: must be None on a graph, where all nodes take part in each step.
         upper_rule: function that makes the strategy of x from a channel and an optax
             transform, e.g. ``dbo.strategies.gradient_tracking``.
         lower_rule: the same for the strategies of y and z.

@@ -1,6 +1,6 @@
 """One step of C²DFB+, in the parts and symbols of docs/c2dfb.md.
 
-`links` chooses its channels, and `gossip_nodes` runs it at all nodes.
+`links` chooses its channels, and `at_nodes` runs it at all nodes.
 """
 
 from __future__ import annotations

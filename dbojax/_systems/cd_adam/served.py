@@ -50,7 +50,7 @@ def transform(
 ) -> optax.GradientTransformationExtraArgs:
     """Return :func:`communicate`, with an optimizer between the two links.
 
-    ``step`` is that of `_plus`.
+    ``step`` is that of `plus`.
     """
     name, warn_once = place.get("axis_name", "nodes"), _warnings.once()
     guard, door = guarded(optax.identity()), door_of(links.channel(), place)

@@ -1,6 +1,7 @@
 """RABO, RAFBO and RAFBO+: clients that train sub-models.
 
-- `published` has the paper's oracles, and passes them to `rounds.federated`.
-- `stages` is the update of one round, which all three methods share.
+- `published` chooses the oracles, and passes them to `rounds.federated`.
+- `stages` is the update of one round, and `local_steps` a client's descent in it. All
+  three methods share them.
 - `plus.rafbo_plus` is RAFBO with our defaults, and with the factors of `rescaling`.
 """

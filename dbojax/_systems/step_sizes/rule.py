@@ -47,7 +47,7 @@ class Rule(Protocol):
     accelerated: tuple[str, ...]  # those whose common moves may get momentum
     rotates: bool  # whether y and z tolerate the noise of rotated messages
     brakes: bool  # whether a small |f| slows x
-    tie: Any  # of y to z, or None; see `algorithms._tie`
+    tie: Any  # of y to z, or None; see `_compose.tie`
 
     def calls(self, beside_oracle: bool = True) -> Calls:
         """Return the cost of `measure`, which may share a gradient with the oracle."""
