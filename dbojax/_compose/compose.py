@@ -50,6 +50,7 @@ from dbojax.base import (
 from dbojax.nodes import _participants
 from dbojax.nodes._padded import for_personal, unweighted
 from dbojax.oracles._scheduled import at_step
+from dbojax.oracles.variance_reduction import keeps_all
 from dbojax.strategies import diffusion_cta, projected
 
 
@@ -325,7 +326,7 @@ def _step(
             run, directions, phase, key_phase, state, batch, mask, parts.tie
         )
         traffic += sent if local else sent * phase.times
-        for name in phase.moves:
+        for name in Variables._fields if keeps_all(state.memory) else phase.moves:
             calls += oracle.calls[Variables._fields.index(name)] * phase.times
         direction = direction if along is None else along
     if shared is not None:

@@ -171,6 +171,15 @@ class _StormState(NamedTuple):
     memory: State  # of the wrapped oracle
 
 
+def keeps_all(memory: State) -> bool:
+    """Return whether each call computes all three directions, to store them."""
+
+    def is_ours(part: State) -> bool:
+        return isinstance(part, _SabaState | _StormState)
+
+    return any(map(is_ours, jax.tree.leaves(memory, is_ours)))
+
+
 @_printing.as_call
 def storm(oracle: Oracle, rate: float | jax.Array, together: bool = False) -> Oracle:
     r"""Reduce the variance of any oracle by recursive momentum.
@@ -194,7 +203,8 @@ def storm(oracle: Oracle, rate: float | jax.Array, together: bool = False) -> Or
             are limited by memory bandwidth, and slower for neural networks.
 
     Returns:
-        An oracle that costs twice as much. Update x, y and z in one phase.
+        An oracle that costs twice as much. Update x, y and z in one phase, since every
+        phase computes all three directions.
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, b: x * b + y, lambda x, y, b: (y - x) ** 2)

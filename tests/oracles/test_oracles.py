@@ -536,3 +536,22 @@ def test_differences_pass_a_network_in_x_once_and_give_the_same_directions(
     assert passes[0] == passes[1] - 1
     for got, wanted in zip(shared(*arguments)[0], apart(*arguments)[0], strict=True):
         np.testing.assert_allclose(got, wanted, rtol=1e-9)
+
+
+def test_storm_counts_all_directions_in_each_phase():
+    problem = dbo.Problem(*[lambda x, y, a: jnp.sum((a * x - y) ** 2)] * 2)
+    move = dbo.strategies.allreduce(dbo.channels.server(), optax.sgd(0.01))
+    soba, ones, Phase = (
+        dbo.oracles.soba(problem),
+        jnp.ones((2, 3)),
+        dbo.algorithms.Phase,
+    )
+
+    def calls(oracle, *phases):
+        method = dbo.algorithms.compose(problem, oracle, *phases)
+        return method.step(jax.random.key(0), method.init(ones, ones), ones)[1].calls
+
+    once = calls(soba, Phase(move, move, move))
+    phases = Phase(y=move, z=move), Phase(x=move)
+    assert calls(soba, *phases) == once
+    assert calls(dbo.oracles.storm(soba, 0.5), *phases) == once * 4
