@@ -39,16 +39,46 @@ def test_the_default_search_brackets_the_optimum(start):
     assert len([each for each in choice.tries if each.values == choice.values]) >= 3
 
 
-def test_few_runs_move_the_step_sizes_before_gamma_and_many_keep_their_order():
-    def tries(runs):
-        def loss(seed, gamma, **sizes):
-            return bowl(seed, **sizes) + gamma / 1000
+@pytest.mark.parametrize("runs", [8, 10, 20, 40, None])
+def test_a_row_and_its_control_try_the_same_consensus_steps(runs):
+    def loss(seed, gamma, **sizes):
+        return bowl(seed, **sizes) + 1 / gamma
 
-        return search(loss, START | {"gamma": 0.3}, runs=runs).tries
+    starts = START, {"lower_step": 0.1}
+    row, control = (search(loss, s | {"gamma": 0.3}, runs=runs) for s in starts)
+    assert row.values["gamma"] == control.values["gamma"] > 0.3
+    for name in row.values:
+        assert len({each.values[name] for each in row.tries}) > 1
 
-    assert max(each.values["upper_step"] for each in tries(12)) >= 316
-    assert tries(120)[:20] == tries(None)[:20]
-    assert tries(120)[1].values["gamma"] > 0.3
+
+@pytest.mark.parametrize("runs", [20, 60, None])
+def test_a_flat_loss_gets_the_small_end_of_its_plateau(runs):
+    def loss(seed, upper_step):  # a seed of the table might fail from 1e4 on
+        return 0.5 + seed / 50 + 0.2 / upper_step if upper_step < 2e6 else math.inf
+
+    assert (
+        100 <= search(loss, {"upper_step": 10.0}, runs=runs).values["upper_step"] < 1e3
+    )
+
+
+@pytest.mark.parametrize(("noise", "chosen"), [(0, 1), (0.04, 0.316)])
+def test_smaller_steps_win_within_the_noise_of_the_seeds(noise, chosen):
+    def loss(seed, lower_step):
+        return {0.316: 1.01 + noise * (-1) ** seed, 1: 1.0}.get(lower_step, 5)
+
+    assert search(loss, {"lower_step": 0.1}).values == {"lower_step": chosen}
+
+
+@pytest.mark.parametrize("runs", [5, 6, 8, 10, 20, None])
+def test_a_point_that_works_on_one_seed_only_leaves_runs_to_confirm_another(runs):
+    def loss(seed, lower_step):
+        fails = lower_step > 2 or (lower_step > 0.5 and seed)
+        return math.inf if fails else 1 / lower_step
+
+    choice = search(loss, {"lower_step": 0.316}, runs=runs)
+    assert choice.values["lower_step"] < 0.5
+    seeds = [each.seed for each in choice.tries if each.values == choice.values]
+    assert len(seeds) >= (2 if runs else 8)
 
 
 def test_a_plateau_of_too_small_steps_is_crossed():
