@@ -12,6 +12,14 @@ from dbojax import compressors, data
 
 IN_FILE = re.compile(r"(?P<path>.+?\.py):(?P<name>\w+)(:(?P<arguments>.*))?")
 _WORDS = {"true": True, "false": False, "none": None}
+_NUMBER = r"(\d*\.?\d+(?:e-?\d+)?)"
+_PRINTED = {
+    rf"\berdos_renyi:(?:p=)?{_NUMBER}(?!:|\.?\d)": r"Erdős–Rényi (p = \1)",
+    r"\berdos_renyi\b": "Erdős–Rényi",
+    rf"\blabel:(?:h=)?{_NUMBER}": r"label skew \1",
+    rf"\bdirichlet:(?:alpha=)?{_NUMBER}": r"Dirichlet (\1)",
+    r"\b(word|few|loss|linear)_(coefficients|shot|tuning|distillation)\b": r"\1 \2",
+}
 
 SPARSIFIERS = {
     "top_k": compressors.top_k,
@@ -62,6 +70,13 @@ def in_words(text: str) -> str:
         return text
     shown = amount if isinstance(amount, int) else f"{100 * amount:g} %"
     return f"{name.removesuffix('_k').replace('_', ' ')} {shown}"
+
+
+def for_print(text: str) -> str:
+    """Write the graphs, partitions and tasks in a text as a paper would."""
+    for pattern, words in _PRINTED.items():
+        text = re.sub(pattern, words, text)
+    return text
 
 
 def value_of(word: str) -> Any:

@@ -6,7 +6,7 @@ import argparse
 import dataclasses
 import gc
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +53,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--out", type=Path, default=Path("results/bench"), help="(default: %(default)s)"
     )
     add("--fresh", action="store_true", help="compute finished runs again")
+    add(
+        "--dry-run",
+        action="store_true",
+        help="time a few steps of each method, print the runs, minutes and memory that "
+        "this machine needs, and write nothing",
+    )
     add("--executor", choices=["ray"], help="run on the Ray cluster of RAY_ADDRESS")
     add(
         "--link",
@@ -131,23 +137,6 @@ def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
     return [dataclasses.replace(each, **given) for each in experiments]
 
 
-def _print_costs(experiments: Sequence[Experiment]) -> None:
-    """Estimate the time of each experiment from the first steps of its methods."""
-    print("Timing the first steps of each method:", flush=True)
-    total = 0.0
-    for experiment in experiments:
-        with _progress.status(f"Timing {experiment.title}"):
-            runs, seconds = running.cost_of(experiment)
-        total += seconds
-        cost = f"about {runs} runs, {formats.duration(seconds)}"
-        print(f"  {experiment.title} and its baseline: {cost}", flush=True)
-    text = (
-        f"This may take {formats.duration(total)} with one run at a time, plus "
-        "a few minutes of compilation. To shorten it, lower `--samples`."
-    )
-    print(formats.paragraph(text), end="\n\n", flush=True)
-
-
 def main(flags: argparse.Namespace) -> int:
     """Run the command, and return its exit status."""
     if flags.list:
@@ -158,7 +147,10 @@ def main(flags: argparse.Namespace) -> int:
     if sources_command.is_requested(flags):
         _check.that(not flags.systems, "`--systems` does not apply to this task.")
         _check.that(flags.link is None, "`--link` does not apply to this task.")
+        _check.that(not flags.dry_run, "`--dry-run` does not apply to this task.")
         return sources_command.main(flags)
+    message = "`--dry-run` times this machine. Leave out `--executor`."
+    _check.that(not (flags.dry_run and flags.executor), message)
     if flags.executor == "ray":
         spare_accelerators(for_good=True)
     with _progress.status("Reading the data", flags.systems):
@@ -171,6 +163,9 @@ def main(flags: argparse.Namespace) -> int:
             f"Devices: {jax.device_count()} × {jax.devices()[0].device_kind}.",
             flush=True,
         )
+    if flags.dry_run:
+        running.dry_run(experiments)
+        return 0
     results = running.compare(
         experiments,
         out=flags.out,
@@ -179,7 +174,7 @@ def main(flags: argparse.Namespace) -> int:
         executor=flags.executor,
         with_reference=True,
         link=flags.link,
-        after_reading=_print_costs if flags.systems and not flags.executor else None,
+        estimates=flags.systems or None,
     )
     files = ", ".join(n for n in report.FILES if (flags.out.expanduser() / n).exists())
     print(report.as_text(results, [*left_out, f"In {flags.out}: {files}"]))

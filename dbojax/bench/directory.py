@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import importlib.metadata
 import itertools
 import json
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from etils import epath
 
+import dbojax
 from dbojax._checkpoint import lock
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_terminal
@@ -20,10 +22,21 @@ from dbojax.bench import _earlier
 RUNS = "finished"  # also holds the lock, and the list of our files
 EARLIER = "earlier"  # gets the files that would otherwise be replaced
 _LIST = "files.json"
+_VERSIONS = "/"  # in that list, where no file can have this name
+
+
+def versions() -> dict[str, str]:
+    """Return the versions of the packages on which results depend."""
+    libraries = "jax", "jaxlib", "optax", "flax", "numpy"
+    found = {name: importlib.metadata.version(name) for name in libraries}
+    return {"dbojax": dbojax.__version__} | found
 
 
 class Directory:
-    """A claimed directory. It knows its own files by name and by content."""
+    """A claimed directory. It knows its own files by name and by content.
+
+    After an upgrade it knows only their names, so that they are kept like edited ones.
+    """
 
     def __init__(self, path: Path):
         self.path = path
@@ -31,6 +44,9 @@ class Directory:
             self._digests = json.loads((path / RUNS / _LIST).read_bytes())
         except (FileNotFoundError, NotADirectoryError, ValueError):
             self._digests = None
+        self._versions = [*versions().values()]
+        if self._digests and self._digests.get(_VERSIONS) != self._versions:
+            self._digests = {name: [] for name in self._digests}
 
     def check(self, names: Iterable[str]) -> None:
         """Check that a benchmark wrote each of these files that exists."""
@@ -46,8 +62,8 @@ class Directory:
         )
 
     def _list(self, digests: dict[str, list[str]]) -> None:
-        self._digests = digests
-        replace(self.path / RUNS / _LIST, json.dumps(digests).encode())
+        self._digests = digests | {_VERSIONS: self._versions}
+        replace(self.path / RUNS / _LIST, json.dumps(self._digests).encode())
 
     def write(self, name: str, content: str | bytes) -> None:
         """Write a file. One that we did not write as it is moves to ``earlier/``."""

@@ -22,14 +22,16 @@ class Results(Tables):
       progress, 90 % of the gain over the best constant prediction, and 90 % of what x
       gains. Both gains are those of the best row's median seed. That of x counts from a
       control or, with ``true_scores``, from the first x with its lower level solved.
-      There is no default goal if the constant would meet it. The values of a sweep
-      share one goal, but each has its own best row.
+      If no second method reaches that goal, the next best row sets it. There is no
+      default goal if the constant would meet it. The values of a sweep share one goal,
+      but each has its own best row.
     - The *best constant prediction* is the largest class or the mean target of each
       seed's test rows. It is unknown for ``few_shot`` and for your own tasks.
-    - If a row's mean ends beyond the goal and its median seed does not, *MB to* has the
-      cost of the seeds that reach it, and their number. It says "in passing" if no seed
-      ends at the goal. Its header has the goal with enough digits to be true of all
-      rows. The cost is that of an evaluation, and so an upper bound.
+    - *MB to* is the cost of the median seed. It says "in passing" if no seed ends at
+      the goal. Its header has the goal with enough digits to be true of all rows. The
+      cost is that of an evaluation, and so an upper bound.
+    - A gain over a frozen x counts if it exceeds two standard errors, and 0.1 % of the
+      row's progress. Otherwise the row is *not clearly better*.
     - If a method communicates at random, its costs are the medians of the seeds. Notes
       give the range of their bytes, and the share of a budget that a seed exceeded.
     - A row *still improves* if the last quarter of its runs made over 2 % of their
@@ -66,7 +68,10 @@ class Results(Tables):
         return _check.require("pandas", "`to_frame`", "bench").DataFrame(self.rows())
 
     def to_latex(self) -> str:
-        """Return the tables of ``summary.tex``, with labels such as ``tab:ridge-1``."""
+        """Return the tables of ``summary.tex``, with labels such as ``tab:ridge-1``.
+
+        A caption has at most 60 words. A paragraph after the table has the rest.
+        """
         return report.as_latex(self)
 
     def figure(self, name: str = "curves") -> Any:

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import multiprocessing
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any, Literal
@@ -15,7 +15,8 @@ from typing import Any, Literal
 import jax
 
 from dbojax._helpers import _check, _progress
-from dbojax.bench import _link, directory, report, statistics, sweeps
+from dbojax._helpers._text import for_terminal
+from dbojax.bench import _costs, _link, directory, report, statistics, sweeps
 from dbojax.bench._outcomes import Comparison, on_link
 from dbojax.bench.comparing import Job, groups_of, precision
 from dbojax.bench.engine import executors
@@ -87,7 +88,9 @@ def run(
         resume: use the finished runs in ``out``. False discards them first. An
             unfinished run continues from a checkpoint that is saved every two minutes.
         progress: show what was read from files, the present phase, the progress and the
-            time left. By default, only a notebook shows them.
+            time left. By default, only a notebook shows all of them, and a script the
+            progress. Unless this is False, a large benchmark first times a few steps of
+            each method, and prints the runs, minutes and memory that it needs.
         executor: computes the runs, e.g. Dask's ``client.get_executor()``. ``"ray"`` is
             the cluster that this process has joined, or that of ``RAY_ADDRESS``. By
             default each CPU core of this host gets a worker process.
@@ -108,7 +111,6 @@ def run(
         >>> len(frame), bool(frame.test_accuracy.iloc[-1] > 0.5)
         (20, True)
     """
-    progress = _progress.in_notebook() if progress is None else progress
     return compare(
         experiments, out, resume, progress, executor, with_reference=True, link=link
     )
@@ -118,15 +120,15 @@ def compare(
     experiments: Sequence[Experiment],
     out: str | os.PathLike | None = None,
     resume: bool = True,
-    progress: bool = False,
+    progress: bool | None = False,
     executor: Executor | Literal["ray"] | None = None,
     with_reference: bool = False,
     link: str | None = None,
-    after_reading: Callable[[Sequence[Experiment]], None] | None = None,
+    estimates: bool | None = None,
 ) -> Results:
     """Do what `run` does; the papers need no simple baselines.
 
-    ``after_reading`` is called between the report on the data and the first run.
+    ``estimates`` prints the cost first; by default, only that of a large benchmark.
     """
     _check.that(experiments, "`run` needs an experiment, e.g. `run(*SYSTEMS)`.")
     for experiment in experiments:
@@ -141,19 +143,9 @@ def compare(
     )
     if executor == "ray":
         spare_accelerators()
-    tables, printed = [], {""}
-    status = functools.partial(_progress.status, shown=progress)
-    for number, experiment in enumerate(experiments, 1):
-        with status(f"Preparing experiment {number} of {len(experiments)}"):
-            if len(tables) == 1 and executor is None:
-                _start_workers(tables[0])
-            tables.append(list(jobs_of(experiment, executor is None)))
-        for text in (job.trainers.problems.report for job in tables[-1]):
-            if progress and text not in printed:
-                print(text, end="\n\n", flush=True)
-                printed.add(text)
-    if after_reading:
-        after_reading(experiments)
+    is_told = _progress.in_notebook() if progress is None else progress
+    status = functools.partial(_progress.status, shown=is_told)
+    tables = _prepared(experiments, is_told, executor is None, executor is None)
     jobs, store = [job for table in tables for job in table], Store(path)
     rows = [row for job in jobs for row in job.rows]
     is_tuned = any(plan.is_tuned for job in jobs for plan in job.plans.values())
@@ -166,7 +158,13 @@ def compare(
         claimed = stack.enter_context(directory.claimed(path, names))
         for experiment in () if resume else experiments:
             discard(experiment, store)
-        bar = _progress.bar(sum(row.expected for row in rows), progress)
+        if estimates is None:
+            estimates = progress is not False and _costs.is_long(jobs)
+        if estimates and executor is None:  # a cluster has other devices
+            _print_costs(tables)
+            for row in rows if dispatcher.workers else ():
+                row.trainer.cache.clear()
+        bar = _progress.bar(sum(row.expected for row in rows), progress is not False)
         # The workers stop first, so that none writes after the lock is gone.
         with _progress.ticking(bar), dispatcher:
             engine.execute(bar)
@@ -183,6 +181,40 @@ def compare(
             with status("Writing the report"):
                 report.write(results, claimed)
     return results
+
+
+def dry_run(experiments: Sequence[Experiment]) -> None:
+    """Check experiments and print their cost, without workers or files."""
+    tables = _prepared(experiments, True, True, False)
+    rows = [row for table in tables for job in table for row in job.rows]
+    with _progress.status("Checking the methods"):
+        Engine(rows, Store(None), Dispatcher([])).check()
+    _print_costs(tables)
+
+
+def _print_costs(tables: Sequence[Sequence[Job]]) -> None:
+    titles = (own[0].experiment.title for own in tables)
+    names = (title or f"experiment {k}" for k, title in enumerate(titles, 1))
+    for line in _costs.estimate(zip(names, tables, strict=True)):
+        print(for_terminal(line), flush=True)
+
+
+def _prepared(
+    experiments: Sequence[Experiment], is_told: bool, on_devices: bool, starts: bool
+) -> list[list[Job]]:
+    """Return the jobs of each experiment; meanwhile, ``starts`` starts the workers."""
+    tables, printed = [], {""}
+    for number, experiment in enumerate(experiments, 1):
+        phase = f"Preparing experiment {number} of {len(experiments)}"
+        with _progress.status(phase, is_told):
+            if len(tables) == 1 and starts:
+                _start_workers(tables[0])
+            tables.append(list(jobs_of(experiment, on_devices)))
+        for text in (job.trainers.problems.report for job in tables[-1]):
+            if is_told and text not in printed:
+                print(text, end="\n\n", flush=True)
+                printed.add(text)
+    return tables
 
 
 def _start_workers(jobs: Sequence[Job]) -> None:
@@ -241,17 +273,6 @@ def jobs_of(experiment: Experiment, on_devices: bool = True) -> Iterator[Job]:
     for job in jobs:
         job.main_score = job.lead if is_shared else job.main_score
         yield job
-
-
-def cost_of(experiment: Experiment) -> tuple[int, float]:
-    """Estimate the number of runs and their seconds, from each row's first steps."""
-    runs, seconds = 0, 0.0
-    for job in jobs_of(experiment):
-        with precision(job.experiment):
-            for row in job.rows:
-                each = row.trainer.seconds_of(job.trainers.run(*row.example))
-                runs, seconds = runs + row.runs, seconds + row.runs * each
-    return runs, seconds
 
 
 def discard(experiment: Experiment, store: Store) -> None:

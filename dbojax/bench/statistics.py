@@ -26,6 +26,7 @@ ACCURACY, BALANCED, MSE = "test_accuracy", "test_balanced_accuracy", "test_mse"
 
 _MARGIN = 0.02
 _MARGIN_OF_GAIN = 0.1  # the share of a gain that the default goal may lack
+_RESOLUTION = 0.001  # of a row's progress; a smaller gain is none
 _MAXIMIZED = re.compile(r"(^|_)(acc|accuracy|auc|f1|precision|r2|recall|recovery)$")
 # The untrained model would look converged in these, or hide a failed solve.
 _UNREPLACED = *_truth.NAMES, _truth.LOWER, "consensus_x", "consensus_y"
@@ -156,13 +157,24 @@ def final(outcome: _Outcome, score: str, last: int = 1) -> np.ndarray:
     return np.where(diverged(outcome, score), untrained(outcome, score), ends)
 
 
+def beats(outcome: _Outcome, level: np.ndarray, score: str) -> bool:
+    """Return whether a row beats these seeds' scores by over two standard errors."""
+    ends = final(outcome, score)
+    with np.errstate(invalid="ignore"):  # of an unknown start
+        gains = sign(outcome, score) * (ends - level)
+        error = gains.std() / math.sqrt(max(1, len(gains) - 1))
+    progress = abs(np.mean(ends - untrained(outcome, score)))
+    least = _RESOLUTION * progress if math.isfinite(progress) else 0
+    return bool(gains.mean() > max(2 * error, least))
+
+
 def without_x(
     outcome: _Outcome, table: Sequence[_Outcome], score: str
 ) -> np.ndarray | None:
     """Return each seed's score without learning x, if that shows a gain of this row.
 
     The candidates are the table's controls, and the first x with its lower level
-    solved. Of those that the row beats in the median, the best counts.
+    solved. Of those that the row `beats`, the best counts.
     """
 
     def merit(values: np.ndarray) -> float:
@@ -171,7 +183,7 @@ def without_x(
     levels = [final(each, score) for each in table if each.control]
     if outcome.untrained and all(SOLVED + score in own for own in outcome.untrained):
         levels.append(untrained(outcome, SOLVED + score))
-    beaten = [each for each in levels if merit(each) < merit(final(outcome, score))]
+    beaten = [each for each in levels if beats(outcome, each, score)]
     return None if outcome.control else max(beaten, key=merit, default=None)
 
 
@@ -227,20 +239,6 @@ def cost_to(
     arrived = sign(outcome, score) * (outcome.column(score) - target) >= 0
     broken = diverged(outcome, score) | collapsed(outcome, score)
     return np.where(arrived & ~broken[None], outcome.column(cost), math.inf).min(0)
-
-
-def counted_costs(
-    outcome: _Outcome, score: str, target: float, cost: str = "total_megabytes"
-) -> np.ndarray:
-    """Return the seeds' `cost_to` whose median a table shows; none stands for "never".
-
-    If the median seed misses a target at which the mean ends, the other seeds count.
-    """
-    costs = cost_to(outcome, score, target, cost)
-    if math.isfinite(median(costs)):
-        return costs
-    is_beyond = sign(outcome, score) * (final(outcome, score).mean() - target) >= 0
-    return costs[np.isfinite(costs) & is_beyond]
 
 
 def ends_short(outcome: _Outcome, score: str, target: float) -> bool:
@@ -300,13 +298,26 @@ def best(table: Sequence[_Outcome], score: str) -> _Outcome:
 
 
 def default_goal(table: Sequence[_Outcome], score: str) -> float | None:
-    """Return the hardest of `near_best` and two shares of the best row's gains.
+    """Return the goal of the best row whose goal two methods reach, or else one."""
+
+    def arrivals(goal: float) -> int:
+        costs = ((o, median(cost_to(o, score, goal, "step"))) for o in table)
+        return len({o.title for o, cost in costs if cost < math.inf and not o.control})
+
+    rows = sorted(table, key=lambda o: -sign(o, score) * final(o, score).mean())
+    goals = (_goal_of(row, table, score) for row in rows)
+    known = [goal for goal in goals if goal is not None]
+    return max(known, key=lambda goal: min(2, arrivals(goal)), default=None)
+
+
+def _goal_of(winner: _Outcome, table: Sequence[_Outcome], score: str) -> float | None:
+    """Return the hardest of a row's `near_best` and two shares of its gains.
 
     These are 90 % of what x gains, and 90 % of the gain over the best constant
     prediction. Both are those of the median seed, whose cost the tables show. There is
     no goal if the constant would meet it.
     """
-    goal, winner = near_best(table, score), best(table, score)
+    goal = near_best([winner], score)
     if goal is None:
         return None
     end = median(final(winner, score))
@@ -332,11 +343,12 @@ def spread(values: Sequence[float] | np.ndarray, signed: bool = False) -> str:
     """Write mean ± sample standard deviation, with the digits that it warrants."""
     mean, std = map(float, mean_and_std(np.asarray(values, float)))
     plus = "+" * signed
-    if not (std > 0 and math.isfinite(std)):
+    if not (math.isfinite(std) and len(values) > 1 and (std or mean)):
         return number(mean, signed=signed) + " ± 0" * (len(values) > 1 and std == 0)
     power = math.floor(math.log10(max(abs(mean), std)))
     # Two digits of a deviation below 3, otherwise one; five of the mean at most.
-    last = max(math.floor(math.log10(std / 3)), power - 4)
+    last = max(math.floor(math.log10(std / 3)), power - 4) if std else power - 2
+    last = min(last, 0) if power < 3 else last  # "50 ± 40" would look made up
     if -4 < power < 6:
         digits = max(0, -last)
         return f"{round(mean, -last):{plus}.{digits}f} ± {round(std, -last):.{digits}f}"

@@ -34,8 +34,8 @@ def test_a_table_resolves_differences_below_those_of_the_seeds():
 
     rows = row("a", 0.48, 0.46875), row("b", 0.4375, 0.4375), row("frozen a", 0.5, 0.5)
     found = columns(*rows)
-    assert found["vs. best"] == ["-0.0312 ± 0", "best", "-0.0625 ± 0"]
-    assert found["MB to 0.444"] == ["never", "3", "never"]
+    assert found["vs. best"] == ["-0.0312 ± 0.0000", "best", "-0.0625 ± 0.0000"]
+    assert found["MB to 0.472"] == ["4", "3", "never"]  # 90 % of what "a" gains
     assert found["notes"] == ["still improves at the end", "", ""]
     assert not {"rounds", "oracle calls"} & found.keys()
     assert "notes" not in columns(*rows[:2])

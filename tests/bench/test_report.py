@@ -51,7 +51,7 @@ def test_the_table_keeps_broken_seeds_and_gains_need_a_rows_own_control():
     assert (good["test accuracy (%)"], good["worst seed"]) == ("90 ± 14", "80")
     assert (good["gain"], shaky["gain"]) == ("+25 ± 7", "")
     assert (good["MB"], good["MB per link"], good["MB to 88.2 %"]) == ("3", "0.15", "2")
-    assert (shaky["test accuracy (%)"], shaky["MB to 88.2 %"]) == ("40 ± 40", "never")
+    assert (shaky["test accuracy (%)"], shaky["MB to 88.2 %"]) == ("40 ± 42", "never")
     assert shaky["notes"] == "1 of 2 seeds diverged; at an edge"
     assert lost["test accuracy (%)"] == lost["worst seed"] == "diverged"
     assert "(b) at an edge" in str(RESULTS)
@@ -186,12 +186,12 @@ def test_a_browser_switches_the_axes(out, tmp_path):
 
 
 @pytest.mark.parametrize("goal", [0.85, 85])
-def test_a_row_that_ends_above_the_goal_has_a_cost(goal):
+def test_a_lucky_seed_gives_a_row_no_cost(goal):
     rows = [outcome("uneven", [0.5, 0.8, 0.8], [0.5, 0.9, 1.0])]
     header, row = tables.cells(
         dataclasses.replace(COMPARISON, outcomes=rows, goal=goal)
     )
-    assert row[header.index("MB to 85 %")] == "2 (1 of 2 seeds)"
+    assert row[header.index("MB to 85 %")] == "never"
 
 
 def losses(*rows, **fields):

@@ -136,7 +136,7 @@ def test_the_full_size_says_what_it_lacks_and_costs_before_it_starts(
     clock = mock.Mock(perf_counter=itertools.count(0, 60).__next__)
     monkeypatch.setattr(training, "time", clock)
     text = reproduce("--full", "--tune")[1]
-    wanted = r"lacks cubes.*digits: about 3 runs.*roughly 66.0 minutes.*start"
+    wanted = r"lacks cubes.*digits: about 3 runs, 66.0 minutes.*roughly 66\.\d.*start"
     assert re.search(wanted, text, re.DOTALL), text
     assert "\\n" not in text
 

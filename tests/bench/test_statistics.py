@@ -58,7 +58,9 @@ def test_a_positive_gain_is_better_in_either_direction(score, stated, sign):
         ([1.2e-7, 1.8e-7], "(1.5 ± 0.4)e-7"),
         ([0.123456], "0.123"),
         ([2.0001e9], "2e9"),
-        ([2.0, 2.0], "2 ± 0"),
+        ([2.0, 2.0], "2.00 ± 0.00"),
+        ([0.0, 0.0], "0 ± 0"),
+        ([10.0, 64.0, 85.0], "53 ± 39"),
     ],
 )
 def test_the_deviation_decides_the_digits(values, text):

@@ -80,7 +80,7 @@ def test_the_summary_ends_the_terminal_and_opens_the_files():
     rows = summary(RESULTS)
     assert rows[0] == ["C²DFB+", "cleaning", "90.0", "90.0", "60.0", "17 ×", "8.6 ×"]
     assert [r[-1] for r in rows[1:]] == [
-        "1 of 3 seeds",
+        "only dense",
         'only "+"',
         "only dense",
         "both miss",
@@ -162,7 +162,7 @@ def test_the_command_reports_on_a_regression(table, tmp_path, capsys):
     printed = capsys.readouterr().out
     assert "(FG)²U+ is left out" in printed
     assert printed.index("price: label") < printed.index("Timing the first steps")
-    assert "This may take" in printed
+    assert "Estimated cost" in printed
     assert printed.splitlines()[-1].split()[:2] == ["CD-Adam+", "regression"]
     assert (out / "systems.png").exists()
     assert pd.read_csv(out / "results.csv").method.nunique() == 8

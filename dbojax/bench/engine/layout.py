@@ -19,7 +19,7 @@ _WIDEST = 64  # runs in one batch of an accelerator, unless `jobs` is given
 # so many in about the latency of one collective, of which a step has tens or hundreds.
 _LARGE = 2**22
 _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
-_WORKER_BYTES = 2**30  # of a process that has compiled some methods
+WORKER_BYTES = 2**30  # of a process that has compiled some methods
 # Descriptors in the caller: of a worker, and for starting one and writing results.
 _WORKER_FILES, _SPARE_FILES = 10, 32
 # The controller, a limit and its use; cgroups 2 have a single, unnamed hierarchy.
@@ -89,7 +89,7 @@ def workers_in_memory(cgroup: Path = _CGROUPS) -> int:
                 lines = (group / "memory.stat").read_text().splitlines()
                 used = int(dict(map(str.split, lines))[use])
                 free = min(free, int((group / limit).read_text()) - used)
-    return max(0, free // _WORKER_BYTES)
+    return max(0, free // WORKER_BYTES)
 
 
 def _groups(top: Path, controller: str) -> Iterator[Path]:

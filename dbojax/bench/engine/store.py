@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import importlib.metadata
 import io
 import json
 import os
@@ -18,7 +17,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-import dbojax
 from dbojax.bench import directory
 
 FORMAT = 5
@@ -133,11 +131,9 @@ def _prefix(group: Any) -> str:
 
 def environment(devices: int = 1) -> dict[str, str]:
     """Return the versions, and the hardware of a run on so many devices."""
-    libraries = "jax", "jaxlib", "optax", "flax", "numpy"
     kind = jax.devices()[0].device_kind
     return {
-        "dbojax": dbojax.__version__,
-        **{name: importlib.metadata.version(name) for name in libraries},
+        **directory.versions(),
         "python": platform.python_version(),
         "devices": f"{devices} of {jax.device_count()} × {kind}",
         "cores": str(os.cpu_count()),

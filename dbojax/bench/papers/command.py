@@ -69,19 +69,10 @@ def _announced(
 ) -> Iterator[str]:
     """Yield what the full size runs and lacks, and an estimate of its cost."""
     yield from formats.paragraph(paper.full).splitlines()
-    yield "Timing the first steps of each method on this machine:"
-    total = 0.0
-    for name, part in parts.items():
-        if isinstance(part, Experiment):
-            runs, seconds = reproducing.cost_of(part, tune)
-            total += seconds
-            yield f"  {name}: about {runs} runs, {formats.duration(seconds)}"
-        else:
-            yield f"  {name}: a measurement, not estimated"
-    yield (
-        f"Estimated cost: roughly {formats.duration(total)}, from scratch, one run at "
-        "a time and without compilation."
-    )
+    timed = {name: part for name, part in parts.items() if isinstance(part, Experiment)}
+    yield from reproducing.cost_of(timed, tune) if timed else ()
+    if others := [name for name in parts if name not in timed]:
+        yield f"Measurements are not estimated: {', '.join(others)}."
 
 
 def main(flags: argparse.Namespace) -> int:

@@ -7,14 +7,14 @@ import functools
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, get_args
 
 from dbojax import data
 from dbojax._helpers import _check
-from dbojax.bench import comparing, directory, report, running, sweeps
-from dbojax.bench.engine import store
+from dbojax.bench import _costs, comparing, directory, report, running, sweeps
+from dbojax.bench.engine import store, training
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.papers import reproduction
 from dbojax.bench.papers.paper import (
@@ -134,9 +134,10 @@ def compile_part(
     return True
 
 
-def cost_of(part: Experiment, tune: bool) -> tuple[int, float]:
-    """Estimate the runs of a part and their seconds, from each row's first steps."""
-    return running.cost_of(_as_run(part, tune))
+def cost_of(parts: Mapping[str, Experiment], tune: bool) -> Iterator[str]:
+    """Yield the lines of an estimate of these parts, from each row's first steps."""
+    jobs = (running.jobs_of(_as_run(part, tune)) for part in parts.values())
+    return _costs.estimate(zip(parts, jobs, strict=True))
 
 
 def _as_run(part: Experiment, tune: bool) -> Experiment:
@@ -149,10 +150,8 @@ def _as_run(part: Experiment, tune: bool) -> Experiment:
 
 def _needs(program: Any) -> str:
     """Say what an executable needs, as far as its compiler does."""
-    used, costs, said = program.memory_analysis(), program.cost_analysis() or {}, []
-    if used is not None:
-        held = used.argument_size_in_bytes + used.output_size_in_bytes
-        size = held - used.alias_size_in_bytes + used.temp_size_in_bytes
+    costs, said = program.cost_analysis() or {}, []
+    if size := training.bytes_of(program):
         said.append(f"{size / 1e6:,.1f} MB")
     if "flops" in costs:
         said.append(f"{costs['flops']:.2g} operations")
@@ -188,7 +187,9 @@ def _run(
         result = part.function(**part.arguments)
         return json.loads(json.dumps(result)), store.environment()
     experiment = _as_run(part, tune)
-    results = running.compare([experiment], out and out / name, progress=bool(progress))
+    results = running.compare(
+        [experiment], out and out / name, progress=bool(progress), estimates=False
+    )
     if progress and results.reused:
         progress(f"Runs: {results.computed} computed, {results.reused} reused.")
     comparisons = [

@@ -67,6 +67,7 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
     """Draw each method's final score, or its bytes, over the values of one option."""
     places = swept_axis(ax, [each.swept[swept] for each in group])
     order, score = np.argsort(places), group[0].score
+    is_joined = _is_numeric([each.swept[swept] for each in group])
     alike = (a for a in ax.figure.axes if a.get_ylabel() == score_label(group[0]))
     if not cost and (first := next(alike, None)):
         ax.sharey(first)
@@ -76,7 +77,13 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
         rows = [[statistics.spent(o)] for o in outcomes] if cost else ends
         label = common_title([outcome.title for outcome in outcomes]) + _network(row)
         style = style | {"marker": MARKERS[number % len(MARKERS)]}
-        band(ax, places[order], np.array(rows)[order], label, style)
+        if is_joined:
+            band(ax, places[order], np.array(rows)[order], label, style)
+        else:
+            xs = places + 0.6 * ((number + 0.5) / len(group[0].outcomes) - 0.5)
+            style |= {"mfc": "white"} if row.control else {}
+            ranges = np.quantile(rows, [0.5, 0, 1], axis=1)
+            points(ax, xs, ranges[0], ranges[1], ranges[2], for_figure(label), style)
     others = {name: value for name, value in group[0].swept.items() if name != swept}
     ax.set(
         xlabel=swept.replace("_", " "),
@@ -96,13 +103,17 @@ def _network(outcome: Outcome) -> str:
     return " (server)" * (_outcomes.SERVER in outcome.notes)
 
 
+def _is_numeric(values: Sequence[Any]) -> bool:
+    return all(type(value) in (int, float) for value in values)
+
+
 def swept_axis(ax: Any, values: Sequence[Any]) -> np.ndarray:
     """Mark the values of a sweep on the horizontal axis, and return their places."""
-    is_numeric = all(type(value) in (int, float) for value in values)
+    is_numeric = _is_numeric(values)
     places = np.array(values if is_numeric else range(len(values)), float)
     if is_numeric and 0 < 10 * places.min() <= places.max():
         ax.set_xscale("log")
-    names = [for_figure(_names.in_words(str(value))) for value in values]
+    names = [for_figure(_names.for_print(_names.in_words(str(v)))) for v in values]
     slanted = {"rotation": 30, "ha": "right"} if sum(map(len, names)) > 36 else {}
     ax.set_xticks(places, names, **slanted)
     ax.set_xticks([], minor=True)
@@ -200,9 +211,10 @@ def _sweep_panels(group: list[Comparison]) -> Iterator[Panel]:
             [*g]
             for _, g in itertools.groupby(group, lambda c: [*c.swept.values()][:-1])
         ]
-        for line, cost in itertools.product(
-            lines, [False, True][: 1 + (len(lines) == 1)]
-        ):
+        budgets = {each.experiment.budget or "" for each in group}
+        is_fixed = len(budgets) == 1 and budgets.pop().startswith("megabytes")
+        costs = [False, True][: 1 + (len(lines) == 1 and not is_fixed)]
+        for line, cost in itertools.product(lines, costs):
             yield functools.partial(draw_sweep, line, swept=swept, cost=cost)
 
 
@@ -286,9 +298,17 @@ def band(ax: Any, xs: np.ndarray, ys: np.ndarray, label: str, style: dict) -> No
     plots.band(ax, xs, np.median(ys, 1), ys.min(1), ys.max(1), for_figure(label), style)
 
 
+def points(
+    ax: Any, xs: Any, median: Any, low: Any, high: Any, label: str, style: dict
+) -> None:
+    """Draw what `plots.band` does for categories, between which nothing lies."""
+    ax.plot(xs, median, label=label, **style | {"linestyle": "none", "markevery": 1})
+    ax.vlines(xs, low, high, style["color"])
+
+
 def title(text: str) -> str:
     """Return a text in the width of a panel."""
-    return for_figure(textwrap.fill(text, 42))
+    return for_figure(textwrap.fill(_names.for_print(text), 42))
 
 
 def score_label(comparison: Comparison) -> str:
@@ -324,6 +344,8 @@ def logarithmic(ax: Any, name: str) -> None:
         # The axis is linear from the untrained model to the decade of the first cost.
         least = 10 ** np.floor(np.log10(costs[costs > 0].min()))
         ax.set_xscale("symlog", linthresh=least, linscale=0.5)
+        ax.axvspan(0, least, color="0.92", linewidth=0, zorder=0)
+        ax.set_xlabel(f"{ax.get_xlabel()}\n(linear where shaded, then logarithmic)")
         ax.set_xlim(left=0)
         if least >= 1e-3 and costs[costs > 0].max() < 1e5:
             axis.set_major_formatter("{x:g}")

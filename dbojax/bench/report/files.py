@@ -29,6 +29,9 @@ _UNCHECKED = {
     *(algorithms.c2dfb, algorithms.c_soba, algorithms.cm_soba, algorithms.ef_soba),
     *(federated.rabo, federated.rafbo),
 }
+_MEAN_MODEL = (
+    "Mean model: the score of the nodes' average, whose communication is not counted."
+)
 _FIGURES = "curves", "sweep", "tuning"
 _TEXTS = "results.csv", "tuning.csv", "summary.md", "summary.tex", "report.html"
 _MOVING = learned.FILE, _predictor.FILE, stored.STARTS
@@ -43,7 +46,7 @@ FILES = (
 
 def require() -> None:
     """Check that the packages of a report are installed."""
-    for module in ("matplotlib", "tomli_w"):
+    for module in ("matplotlib", "tomli_w", "pylatexenc"):
         _check.require(module, "The report", "bench")
 
 
@@ -136,7 +139,8 @@ def as_text(results: Tables, remarks: Sequence[str] = ()) -> str:
 
     parts, summary = [], savings.captioned(results)
     for group in results.groups():
-        parts.append(written(_captioned(group), tables.briefly(tables.cells(*group))))
+        caption = _heading(group) + tables.caption(*group)
+        parts.append(written(caption, tables.briefly(tables.cells(*group))))
         if not summary:
             parts += (written(caption, cells) for caption, cells in page.details(group))
     counts = f"Runs: {results.computed} computed, {results.reused} reused."
@@ -175,12 +179,18 @@ def as_html(results: Tables) -> str:
 
 
 def as_latex(results: Tables) -> str:
-    """Return all tables in LaTeX, with their definitions in the captions."""
-    captioned = savings.captioned(results)
+    """Return all tables in LaTeX, each with a short caption and a paragraph."""
+    captioned: list[tuple[Any, ...]] = [*savings.captioned(results)]
     for group in results.groups():
-        caption = f"{_captioned(group)} {tables.legend(*group, brief=True)}"
-        own = (caption, tables.cells(*group)), *choices.captioned(group)
-        captioned += ((text + _provenance(group), cells) for text, cells in own)
+        cells, tuned = tables.cells(*group), "; ".join(tables.origins(group))
+        legend = tables.legend(*group, brief=True).replace(tables.ADVICE, "")
+        scores, _, columns = legend.partition(" is better. ")
+        method = [f"Hyperparameters: {tuned}."] * bool(tuned)
+        method += *tables.remarks_on(group), columns.strip()
+        method += [_MEAN_MODEL] * (tables.MEAN in cells[0])
+        caption = f"{_heading(group)}{tables.setting(group)}. {scores} is better."
+        captioned.append((caption, cells, " ".join(method) + _provenance(group)))
+        captioned += choices.captioned(group)
     name = "-".join(re.findall("[a-z0-9]+", results.comparisons[0].heading.lower()))
     return latex_file(captioned, results.environment, name)
 
@@ -199,21 +209,26 @@ def _provenance(group: list[Comparison]) -> str:
     return f" For {', '.join(names)}, {said}." if names else ""
 
 
-def _captioned(group: list[Comparison]) -> str:
-    """Return a table's setting, after its heading unless that would repeat it."""
+def _heading(group: list[Comparison]) -> str:
+    """Return a table's heading as a sentence, unless its setting would repeat it."""
     is_named = bool(group[0].experiment.title or group[0].difference)
-    return f"{group[0].heading}. " * is_named + tables.caption(*group)
+    return f"{group[0].heading}. " * is_named
 
 
 def latex_file(
-    captioned: Iterable[tuple[str, tables.Cells]],
+    captioned: Iterable[tuple[Any, ...]],
     environment: Mapping[str, str],
     name: str = "",
 ) -> str:
-    """Return tables with their captions in LaTeX; a ``name`` gives them labels."""
+    """Return tables in LaTeX, from their captions, cells and any paragraphs.
+
+    A ``name`` gives them labels.
+    """
     parts = [
-        formats.as_latex(tables.briefly(cells), text, name and f"tab:{name}-{number}")
-        for number, (text, cells) in enumerate(captioned, 1)
+        formats.as_latex(
+            tables.briefly(cells, tables.MEAN), text, name and f"tab:{name}-{k}", *rest
+        )
+        for k, (text, cells, *rest) in enumerate(captioned, 1)
     ]
     comment = f"% Needs \\usepackage{{booktabs,graphicx}}. {footer(environment)}"
     return "\n\n".join([comment, *parts]) + "\n"

@@ -197,7 +197,8 @@ def _draw(
             xs, ys = np.ma.median(_table(points[0], x), 1), _table(points[0], y)
         if x in (_CALLS, *_KINDS) and np.ma.getmaskarray(xs)[-1]:
             label += " (calls not counted)"
-        _line(ax, number, xs, ys, label)
+        draw = figures.points if isinstance(points[0][0].get(x), str) else plots.band
+        _line(functools.partial(draw, ax), number, xs, ys, _names.for_print(label))
     labels = (for_figure(_TITLES.get(n) or _title(n)) for n in (x, y))
     ax.set(xlabel=next(labels), ylabel=next(labels), title=figures.title(title))
     figures.scale_by_range(ax, y)
@@ -213,7 +214,7 @@ def _title(name: str) -> str:
     return f"{tables.score_title(name.removesuffix(_GAP))},\ngap to the seed's best"
 
 
-def _line(ax: Any, number: int, xs: Any, ys: Any, label: str) -> None:
+def _line(draw: Callable, number: int, xs: Any, ys: Any, label: str) -> None:
     if lacking := np.ma.getmaskarray(ys).any(0).sum():
         label += f" (gaps in {lacking} of {ys.shape[1]} seeds)"
     elif not ys.any():
@@ -228,4 +229,4 @@ def _line(ax: Any, number: int, xs: Any, ys: Any, label: str) -> None:
     band = (
         np.ma.filled(f(ys, 1), np.nan) for f in (np.ma.median, np.ma.min, np.ma.max)
     )
-    plots.band(ax, xs, next(band), next(band), next(band), for_figure(label), style)
+    draw(xs, next(band), next(band), next(band), for_figure(label), style)

@@ -107,7 +107,7 @@ def _caption(systems: list[_System]) -> Iterator[str]:
         "whole runs, or until the median seed reaches the goal of the system's table."
     )
     if any("*" in _to_goal(each) for each in systems):
-        yield "*: the goal is reached only by some seeds, or only in passing."
+        yield "*: the goal is reached only in passing."
     for each in systems:
         for runs in each.plus, each.dense:
             if failures := statistics.failures(runs, comparison.score):
@@ -144,16 +144,16 @@ def _to_goal(system: _System) -> str:
     score, target = system.comparison.score, system.comparison.target
     if target is None:
         return "no goal"
-    ours = statistics.counted_costs(system.plus, score, target)
-    dense = statistics.counted_costs(system.dense, score, target)
-    if not ours.size:
-        return "only dense" if dense.size else "both miss"
-    if ours.size < (seeds := len(system.plus.curves)):  # whose cost would flatter it
-        return f"{ours.size} of {seeds} seeds"
-    if not dense.size:
+    ours, dense = (
+        runs.cost_to(score, target, "total_megabytes")
+        for runs in (system.plus, system.dense)
+    )
+    if np.isinf(ours):
+        return "both miss" if np.isinf(dense) else "only dense"
+    if np.isinf(dense):
         return 'only "+"'
-    is_partial = dense.size < seeds or statistics.ends_short(system.plus, score, target)
-    return "*" * is_partial + _saving(statistics.median(ours), statistics.median(dense))
+    is_passing = statistics.ends_short(system.plus, score, target)
+    return "*" * is_passing + _saving(ours, dense)
 
 
 def figure(results: Tables) -> Any:

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 from pathlib import Path
 from typing import Any
 
 from dbojax._helpers import _check
 from dbojax.bench import _names, experiment_files, statistics
 from dbojax.bench._outcomes import Tables, from_start
-from dbojax.data import table_files
+from dbojax.data import _cells, _spellings, table_files
+from dbojax.data._arrow import pa
 
 Row = dict[str, Any]
 STARTS = "untrained.csv"  # the rows of step 0, which results.csv lacks
 MAXIMIZED = "maximized"  # in these: the scores of which more is better, between commas
 NAMES = "experiment", "method", MAXIMIZED  # the columns that hold text
 _NEEDED = *NAMES[:2], "seed", "step"
+_INFINITE = re.compile("[+-]?inf(inity)?", re.IGNORECASE)
 
 
 def run_of(row: Row) -> tuple:
@@ -60,21 +63,39 @@ def _read(file: Path, swept: list[str]) -> list[Row]:
     for name in _NEEDED:
         _check.that(name in names, f"{file} has no column {name!r}.")
 
-    def value(name: str, text: str, line: int) -> Any:
+    texts = dict(zip(names, table.columns.values(), strict=True))
+    # A row of totals lacks one of these.
+    kept = [k for k in range(len(table.lines)) if all(texts[n][k] for n in _NEEDED)]
+    settled = table_files.marks_of(table)  # these columns have been read as floats
+    numeric = {
+        spelled: tuple(_INFINITE.sub("", texts[name][k]) for k in kept)
+        for name, spelled in zip(names, table.columns, strict=True)
+        if name not in (*NAMES, *swept) and spelled not in settled
+    }
+    # A column such as 1,000 takes the decimal mark of the others.
+    marks = _spellings.of_training(table._replace(columns=numeric), numeric, [])
+    usual = "," if "," in (marks | settled).values() else "."
+    marks |= dict.fromkeys(settled, ".")
+    rows: list[Row] = [{} for _ in kept]
+    for name, spelled in zip(names, table.columns, strict=True):
+        cells = [texts[name][k] for k in kept]
         if name in NAMES or name in swept:
-            return text if name in NAMES else _names.value_of(text)
-        try:  # also the infinities of a run that diverged
-            return float(text.replace(",", "."))
-        except ValueError:
-            where = f"{file}, line {line}: column {name!r}"
+            values = cells if name in NAMES else map(_names.value_of, cells)
+        elif (values := _numbers(cells, marks.get(spelled, usual))) is None:
+            own = ((k, [texts[name][k]]) for k in kept)
+            words = (k for k, c in own if not (_numbers(c, ".") or _numbers(c, ",")))
             raise ValueError(
-                f"{where} holds {text[:40]!r}, which is no number. If that name "
-                f"was swept, keep experiment.toml beside the file."
-            ) from None
-
-    rows = []
-    for line, *texts in zip(table.lines, *table.columns.values(), strict=True):
-        cells = {name: text for name, text in zip(names, texts, strict=True) if text}
-        if cells.keys() >= set(_NEEDED):  # and not a row of totals
-            rows.append({n: value(n, text, line) for n, text in cells.items()})
+                f"{table.cell(spelled, next(words, kept[0]))}, which is no number. If "
+                "that name was swept, keep experiment.toml beside the file."
+            )
+        for row, cell, value in zip(rows, cells, values, strict=True):
+            row |= {name: value} if cell else {}
     return rows
+
+
+def _numbers(cells: list[str], mark: str) -> list[float] | None:
+    """Read a column, also the infinities of a run that diverged; None if it is text."""
+    infinite = {k: float(c) for k, c in enumerate(cells) if _INFINITE.fullmatch(c)}
+    finite = ["" if k in infinite else cell for k, cell in enumerate(cells)]
+    found = _cells.with_mark(pa.array([*finite, "0"]), mark)  # it needs one number
+    return found and [infinite.get(k, float(v)) for k, v in enumerate(found[0][:-1])]
