@@ -16,7 +16,7 @@ from dbojax.bench.report import formats
 
 # Steps × parameters × examples, from which a benchmark takes minutes on a few cores.
 _LONG = 1e11
-_VALUES = 4  # that a search usually tries of a keyword; each is traced anew
+_RETRACING = 0.5  # of a row's first compilation, for the values of a tuned keyword
 _REPORT = 10.0  # seconds for the workers' start, the tables and the figures
 
 
@@ -53,7 +53,7 @@ def estimate(tables: Iterable[tuple[str, Iterable[Job]]]) -> Iterator[str]:
                     setup, each = time.monotonic() - begin, row.trainer.seconds_of(run)
                 plan = job.plans[entry.name]
                 keywords = {*plan.start, *plan.grid} - {*STEPS}
-                total += setup * (1 + _VALUES * len(keywords) / 2)
+                total += setup * (1 + _RETRACING * len(keywords))
                 runs, seconds = runs + row.runs, seconds + row.runs * each
                 largest = max(largest, needs * min(fit.width, job.experiment.seeds))
             workers = max(workers, min(fit.processes, len(groups)))

@@ -14,11 +14,12 @@ IN_FILE = re.compile(r"(?P<path>.+?\.py):(?P<name>\w+)(:(?P<arguments>.*))?")
 _WORDS = {"true": True, "false": False, "none": None}
 _NUMBER = r"(\d*\.?\d+(?:e-?\d+)?)"
 _PRINTED = {
-    rf"\berdos_renyi:(?:p=)?{_NUMBER}(?!:|\.?\d)": r"Erdős–Rényi (p = \1)",
+    rf"\berdos_renyi:(?:p=)?{_NUMBER}(?!:\S|\.?\d)": r"Erdős–Rényi (\1)",
     r"\berdos_renyi\b": "Erdős–Rényi",
     rf"\blabel:(?:h=)?{_NUMBER}": r"label skew \1",
     rf"\bdirichlet:(?:alpha=)?{_NUMBER}": r"Dirichlet (\1)",
     r"\b(word|few|loss|linear)_(coefficients|shot|tuning|distillation)\b": r"\1 \2",
+    r"(?<!`)\b(upper|lower|linear)_step\b": r"\1 step",
 }
 
 SPARSIFIERS = {
@@ -73,7 +74,7 @@ def in_words(text: str) -> str:
 
 
 def for_print(text: str) -> str:
-    """Write the graphs, partitions and tasks in a text as a paper would."""
+    """Write the names of components in a text as a paper would."""
     for pattern, words in _PRINTED.items():
         text = re.sub(pattern, words, text)
     return text

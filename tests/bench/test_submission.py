@@ -153,7 +153,7 @@ def test_figures_join_no_categories_plot_no_budget_and_mark_a_linear_part():
     [ax] = swept("megabytes:2").figure("sweep").axes
     for own in ax, *bench.plot(swept(), SCORE, "graph").axes:
         assert {line.get_linestyle() for line in own.lines} == {"None"}
-    assert ax.get_xticklabels()[1].get_text() == "Erdős–Rényi (p = 0.4)"
+    assert ax.get_xticklabels()[1].get_text() == "Erdős–Rényi (0.4)"
     assert "linear where shaded" in swept().figure().axes[0].get_xlabel()
 
 

@@ -185,7 +185,7 @@ def as_latex(results: Tables) -> str:
         cells, tuned = tables.cells(*group), "; ".join(tables.origins(group))
         legend = tables.legend(*group, brief=True).replace(tables.ADVICE, "")
         scores, _, columns = legend.partition(" is better. ")
-        method = [f"Hyperparameters: {tuned}."] * bool(tuned)
+        method = [f"Hyperparameters: {tuned.replace(': ', ', ')}."] * bool(tuned)
         method += *tables.remarks_on(group), columns.strip()
         method += [_MEAN_MODEL] * (tables.MEAN in cells[0])
         caption = f"{_heading(group)}{tables.setting(group)}. {scores} is better."
