@@ -72,6 +72,7 @@ class Search(NamedTuple):
     start: float  # of these, on the first seed
     megabytes: float = math.nan  # that all trials sent, over all links
     idle: Sequence[str] = ()  # the tuned values that had no effect
+    varied: Sequence[str] = ()  # the values that differ between trials
 
 
 @dataclasses.dataclass(frozen=True)

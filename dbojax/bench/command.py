@@ -163,9 +163,6 @@ def main(flags: argparse.Namespace) -> int:
             f"Devices: {jax.device_count()} × {jax.devices()[0].device_kind}.",
             flush=True,
         )
-    if flags.dry_run:
-        running.dry_run(experiments)
-        return 0
     results = running.compare(
         experiments,
         out=flags.out,
@@ -175,7 +172,10 @@ def main(flags: argparse.Namespace) -> int:
         with_reference=True,
         link=flags.link,
         estimates=flags.systems or None,
+        dry_run=flags.dry_run,
     )
+    if flags.dry_run:
+        return 0
     files = ", ".join(n for n in report.FILES if (flags.out.expanduser() / n).exists())
     print(report.as_text(results, [*left_out, f"In {flags.out}: {files}"]))
     return 0

@@ -125,10 +125,12 @@ def compare(
     with_reference: bool = False,
     link: str | None = None,
     estimates: bool | None = None,
+    dry_run: bool = False,
 ) -> Results:
     """Do what `run` does; the papers need no simple baselines.
 
     ``estimates`` prints the cost first; by default, only that of a large benchmark.
+    A ``dry_run`` ends after that, without workers, files or results.
     """
     _check.that(experiments, "`run` needs an experiment, e.g. `run(*SYSTEMS)`.")
     for experiment in experiments:
@@ -145,25 +147,42 @@ def compare(
         spare_accelerators()
     is_told = _progress.in_notebook() if progress is None else progress
     status = functools.partial(_progress.status, shown=is_told)
-    tables = _prepared(experiments, is_told, executor is None, executor is None)
+    tables, printed = [], {""}
+    for number, experiment in enumerate(experiments, 1):
+        with status(f"Preparing experiment {number} of {len(experiments)}"):
+            if len(tables) == 1 and executor is None and not dry_run:
+                _start_workers(tables[0])
+            tables.append(list(jobs_of(experiment, executor is None)))
+        for text in (job.trainers.problems.report for job in tables[-1]):
+            if is_told and text not in printed:
+                print(text, end="\n\n", flush=True)
+                printed.add(text)
     jobs, store = [job for table in tables for job in table], Store(path)
     rows = [row for job in jobs for row in job.rows]
     is_tuned = any(plan.is_tuned for job in jobs for plan in job.plans.values())
     names = report.names(any(each.sweep for each in experiments), is_tuned)
     with contextlib.ExitStack() as stack:
         with status("Checking the methods"):
-            dispatcher = Dispatcher(_workers(jobs, executor, stack))
+            dispatcher = Dispatcher([] if dry_run else _workers(jobs, executor, stack))
             engine = Engine(rows, store, stack.enter_context(dispatcher))
             engine.check()
-        claimed = stack.enter_context(directory.claimed(path, names))
-        for experiment in () if resume else experiments:
-            discard(experiment, store)
+        claimed = stack.enter_context(
+            directory.claimed(None if dry_run else path, names)
+        )
         if estimates is None:
             estimates = progress is not False and _costs.is_long(jobs)
-        if estimates and executor is None:  # a cluster has other devices
-            _print_costs(tables)
+        if dry_run or (estimates and executor is None):  # a cluster has other devices
+            titles = (
+                e.title or f"experiment {k}" for k, e in enumerate(experiments, 1)
+            )
+            for line in _costs.estimate(zip(titles, tables, strict=True)):
+                print(for_terminal(line), flush=True)
             for row in rows if dispatcher.workers else ():
                 row.trainer.cache.clear()
+        if dry_run:
+            return Results([], {})
+        for experiment in () if resume else experiments:
+            discard(experiment, store)
         bar = _progress.bar(sum(row.expected for row in rows), progress is not False)
         # The workers stop first, so that none writes after the lock is gone.
         with _progress.ticking(bar), dispatcher:
@@ -181,40 +200,6 @@ def compare(
             with status("Writing the report"):
                 report.write(results, claimed)
     return results
-
-
-def dry_run(experiments: Sequence[Experiment]) -> None:
-    """Check experiments and print their cost, without workers or files."""
-    tables = _prepared(experiments, True, True, False)
-    rows = [row for table in tables for job in table for row in job.rows]
-    with _progress.status("Checking the methods"):
-        Engine(rows, Store(None), Dispatcher([])).check()
-    _print_costs(tables)
-
-
-def _print_costs(tables: Sequence[Sequence[Job]]) -> None:
-    titles = (own[0].experiment.title for own in tables)
-    names = (title or f"experiment {k}" for k, title in enumerate(titles, 1))
-    for line in _costs.estimate(zip(names, tables, strict=True)):
-        print(for_terminal(line), flush=True)
-
-
-def _prepared(
-    experiments: Sequence[Experiment], is_told: bool, on_devices: bool, starts: bool
-) -> list[list[Job]]:
-    """Return the jobs of each experiment; meanwhile, ``starts`` starts the workers."""
-    tables, printed = [], {""}
-    for number, experiment in enumerate(experiments, 1):
-        phase = f"Preparing experiment {number} of {len(experiments)}"
-        with _progress.status(phase, is_told):
-            if len(tables) == 1 and starts:
-                _start_workers(tables[0])
-            tables.append(list(jobs_of(experiment, on_devices)))
-        for text in (job.trainers.problems.report for job in tables[-1]):
-            if is_told and text not in printed:
-                print(text, end="\n\n", flush=True)
-                printed.add(text)
-    return tables
 
 
 def _start_workers(jobs: Sequence[Job]) -> None:

@@ -179,7 +179,9 @@ def test_a_dry_run_prints_the_cost_and_touches_nothing(tmp_path, monkeypatch, ca
     experiment = toys.experiment(tune=7, jobs=1)
     monkeypatch.setattr(command, "cache_compilations", lambda: None)
     monkeypatch.setattr(command, "experiments_of", lambda flags: [experiment])
-    assert cli.main(["bench", "--dry-run", "--out", str(tmp_path / "out")]) == 0
+    assert (
+        cli.main(["bench", "--dry-run", "--fresh", "--out", str(tmp_path / "out")]) == 0
+    )
     wanted = r"about 9 runs.*roughly [\d.]+ minutes and 1.0 GiB"
     assert re.search(wanted, capsys.readouterr().out, re.DOTALL)
     assert not [*tmp_path.iterdir()]

@@ -77,13 +77,9 @@ def draw_sweep(group: Sequence[Comparison], ax: Any, swept: str, cost: bool) -> 
         rows = [[statistics.spent(o)] for o in outcomes] if cost else ends
         label = common_title([outcome.title for outcome in outcomes]) + _network(row)
         style = style | {"marker": MARKERS[number % len(MARKERS)]}
-        if is_joined:
-            band(ax, places[order], np.array(rows)[order], label, style)
-        else:
-            xs = places + 0.6 * ((number + 0.5) / len(group[0].outcomes) - 0.5)
-            style |= {"mfc": "white"} if row.control else {}
-            ranges = np.quantile(rows, [0.5, 0, 1], axis=1)
-            points(ax, xs, ranges[0], ranges[1], ranges[2], for_figure(label), style)
+        style |= {"mfc": "white"} if row.control else {}
+        aside = 0.6 * ((number + 0.5) / len(group[0].outcomes) - 0.5) * (not is_joined)
+        band(ax, places[order] + aside, np.array(rows)[order], label, style, is_joined)
     others = {name: value for name, value in group[0].swept.items() if name != swept}
     ax.set(
         xlabel=swept.replace("_", " "),
@@ -292,10 +288,15 @@ def _styled(
         yield outcome, style | ({"linestyle": ":"} if outcome.control else {})
 
 
-def band(ax: Any, xs: np.ndarray, ys: np.ndarray, label: str, style: dict) -> None:
+def band(
+    ax: Any, xs: Any, ys: np.ndarray, label: str, style: dict, is_joined: bool = True
+) -> None:
     """Draw the median and the range of ``ys``, which has a column for each seed."""
-    ys = np.where(np.isfinite(ys), ys, np.nan)
-    plots.band(ax, xs, np.median(ys, 1), ys.min(1), ys.max(1), for_figure(label), style)
+    ys, draw = (
+        np.where(np.isfinite(ys), ys, np.nan),
+        plots.band if is_joined else points,
+    )
+    draw(ax, xs, np.median(ys, 1), ys.min(1), ys.max(1), for_figure(label), style)
 
 
 def points(
