@@ -61,6 +61,15 @@ def test_a_flat_loss_gets_the_small_end_of_its_plateau(runs):
     )
 
 
+@pytest.mark.parametrize(("noise", "is_exact"), [(0, False), (0.1, True)])
+def test_the_last_digits_of_an_exact_loss_decide(noise, is_exact):
+    def loss(seed, lower_step):
+        return 1 + noise * seed + {0.316: 1e-4, 1: 0}.get(lower_step, 5)
+
+    choice = search(loss, {"lower_step": 0.1}, is_exact=is_exact)
+    assert choice.values == {"lower_step": 1}
+
+
 @pytest.mark.parametrize(("noise", "chosen"), [(0, 1), (0.04, 0.316)])
 def test_smaller_steps_win_within_the_noise_of_the_seeds(noise, chosen):
     def loss(seed, lower_step):
