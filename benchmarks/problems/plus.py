@@ -18,11 +18,14 @@ import dbojax as dbo
 from benchmarks import problems
 from benchmarks.common.report import ROOT, header, insert, table
 from dbojax._runner._chunks import take_step
-from dbojax._systems.c2dfb import plus
 from dbojax._systems.c2dfb import step as gossip
+from dbojax._systems.c2dfb.published import mix_of
 from dbojax._systems.soba import server
 from dbojax._systems.soba.update import Update
 from dbojax._systems.step_sizes import automatic, upper
+from dbojax._systems.step_sizes.options import compressors_of
+from dbojax.channels.relay import flooding
+from dbojax.nodes._spanning import SpanningTree
 
 PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 LINKS = {"shift": server.SHIFT, "dual": gossip.DUAL}
@@ -64,13 +67,13 @@ def build(form, problem, steps, constants, graph=None, bounds=None):
     plan = upper.Plan(of_x, steps, 1.0, bounds)
     oracle = dbo.oracles.soba if form == "EF-SOBA+" else automatic.differences
     rule = automatic.Automatic(problem, oracle(problem), of_y)
-    messages = plus._compressors("blockwise", rule)
+    messages = compressors_of("blockwise", rule)
     if form == "C²DFB+":
-        mix = plus.mix_of(graph, form)
+        mix = mix_of(graph, form)
         return gossip.on_graph(plan, rule, *messages, mix, 10, constants["dual"])
     update = Update(plan, rule)
     sides = server.server_step(update, *messages, None, shift=constants["shift"])
-    tree = None if graph is None else plus.SpanningTree(plus.flooding(graph))
+    tree = None if graph is None else SpanningTree(flooding(graph))
     return server.simulated(update, sides, tree)
 
 

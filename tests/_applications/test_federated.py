@@ -83,7 +83,7 @@ def test_on_many_devices_only_short_messages_cross(exact, monkeypatch):
         program = programs.jit(f)
         return call
 
-    monkeypatch.setattr(dbo.metagradients.federated, "jit", counted)
+    monkeypatch.setattr("dbojax._applications.metagradients.federated.jit", counted)
     int8 = dbo.compressors.scaled(dbo.compressors.int8())
     channel = dbo.channels.ef14(int8, int8)
     result = find(forth=channel, back=channel)

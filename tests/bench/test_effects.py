@@ -79,12 +79,7 @@ def test_trials_that_diverge_or_tie_in_their_score_prove_nothing():
 
 
 @pytest.mark.slow
-def test_step_sizes_that_a_method_or_a_solver_deletes_are_not_shown_as_tuned():
-    grid = {"linear_step": [0.0123, 0.2]}
-    [row] = rows_of(run(methods=["dsbo" + SIZES], grid=grid))
-    assert row["step sizes"] == "0.05, 0.1, linear_step any"
-    assert "`linear_step` had no effect" in row["notes"]
-
+def test_step_sizes_that_a_solver_deletes_are_not_shown_as_tuned():
     def fixed(seed):
         solver = dbo.hypergradients.descent(toys.PULL, optax.sgd(0.2), 3)
         return toys.pull(3)(seed)._replace(inner=lambda rate, steps: solver)

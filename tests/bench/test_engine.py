@@ -22,6 +22,7 @@ from dbojax.bench.engine import executables, layout, parcels, stacking, training
 from dbojax.bench.engine.training import Trainer
 from dbojax.bench.registry import problems
 from dbojax.bench.registry.trainers import Trainers
+from dbojax.bench.report import tables
 from dbojax.channels import _links
 from tests.bench import toys
 
@@ -354,7 +355,7 @@ def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
         for outcome in outcomes[1:]:
             assert [t[0] for t in outcome.trials] == [t[0] for t in outcomes[0].trials]
             assert_same(outcome.curves, outcomes[0].curves)
-    told = ["`--jobs 1" in bench.tables.legend(*each.comparisons) for each in results]
+    told = ["`--jobs 1" in tables.legend(*each.comparisons) for each in results]
     assert told == [False, False, True]
 
 

@@ -147,7 +147,11 @@ def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
 
 @pytest.mark.slow
 def test_only_heterogeneity_leaves_a_floor_without_noise():
-    identical, heterogeneous, noisy, _ = csoba_quadratics.floors("C-SOBA", seeds=1)
+    q = csoba_quadratics
+    sweep = dbo.bench.run(q.floors_of("C-SOBA", seeds=1)).comparisons
+    identical, heterogeneous, noisy, _ = (
+        q.floor_of(q.case(sweep, *c)) for c in q.CASES
+    )
     assert 100 * identical < noisy < heterogeneous
 
 

@@ -20,6 +20,7 @@ from dbojax.bench._outcomes import in_cpu_time
 from dbojax.bench.engine import scoring, training
 from dbojax.bench.registry import tasks
 from dbojax.bench.registry.trainers import Trainers
+from dbojax.bench.report import tables
 from tests.bench import toys
 
 OWN = """
@@ -75,7 +76,7 @@ def test_c2dfb_is_scored_at_the_model_that_saw_no_validation_data():
     )
     assert comparison.outcomes[0].mean("test_loss") == pytest.approx(at_z)
     assert at_z != pytest.approx(at_y, rel=0.1)
-    header, ours, _ = bench.tables.cells(comparison)
+    header, ours, _ = tables.cells(comparison)
     assert float(ours[header.index("gain")]) > 0
     assert not {"digits", "partition"} & set(results.to_latex().split())
 
@@ -136,7 +137,7 @@ def test_a_sweep_has_columns_one_target_and_computes_a_baseline_once(tmp_path):
     assert not frame.duplicated(["method", "experiment", "step"]).any()
     assert set(frame.compressor) == set(own)
     assert len({each.target for each in results.comparisons}) == 1
-    header, *rows = bench.tables.cells(*results.comparisons)
+    header, *rows = tables.cells(*results.comparisons)
     assert header[:2] == ["method", "noise"]
     assert [row[0] for row in rows[:3]] == [
         "C-SOBA, half",
@@ -175,7 +176,7 @@ def test_objects_stand_for_names():
     assert (comparison.score, comparison.experiment.nodes) == ("test_mse", 11)
     assert comparison.outcomes[0].mean("test_mse") < 0.1 * 1e6
     assert "hyper_representation:ridge=0.1 with Dense on prices" in (
-        bench.tables.caption(comparison)
+        tables.caption(comparison)
     )
     with pytest.raises(ValueError, match="has fixed step sizes"):
         Experiment(methods=[dbo.Algorithm(id, id)])

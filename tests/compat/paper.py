@@ -1,7 +1,7 @@
 """A user's own paper, whose output directory `outputs.py` records."""
 
 from dbojax import bench
-from dbojax.bench.papers import paper as papers
+from dbojax.bench import papers
 
 SMALL = {"nodes": 2, "samples": 120, "partition": "iid", "steps": 4, "evaluations": 2}
 LINEAR = bench.Experiment(

@@ -10,6 +10,7 @@ import optax
 import pytest
 
 import dbojax as dbo
+from dbojax._systems.rabo.rules import Group
 from dbojax.hypergradients import directions
 from dbojax.hypergradients.inner import Inner
 
@@ -83,7 +84,7 @@ def test_each_node_draws_each_sample_once_per_epoch(name):
 @generators
 def test_server_and_clients_know_the_units_of_a_sub_model(name):
     rule = dbo.federated.random_units(3)
-    group = dbo.federated.rules.Group("a", number=0, size=9, clients=4)
+    group = Group("a", number=0, size=9, clients=4)
 
     def units(client):
         return rule(2, client, group, None)

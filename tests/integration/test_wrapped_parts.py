@@ -10,6 +10,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax import strategies as S
+from dbojax._strategies.parts import projection_of
 from dbojax.algorithms import Phase, compose
 from tests.helpers.pairings import GOAL, PROBLEM, RING, N, composed
 
@@ -80,7 +81,7 @@ def test_wrappers_keep_the_projection_and_the_replicas():
         with pytest.warns(dbo.BiasWarning, match="y is projected"):
             method = composed(SHARED, y, SHARED)
         assert dbo.Traits.of(method).replicas == ("x", "y", "z")
-    assert S.projection_of(SHARED) is None
+    assert projection_of(SHARED) is None
 
 
 def test_local_steps_and_real_clients_name_the_wrapper():

@@ -9,7 +9,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax._systems.rabo.coverage import counts, smallest
-from dbojax._systems.rabo.rules import Group, default_stride
+from dbojax._systems.rabo.rules import Group, _HeldGroup, default_stride
 from dbojax._systems.rabo.submodels import draw, put, take, unit_scores
 
 F = dbo.federated
@@ -133,7 +133,7 @@ def test_windows_are_exact_for_late_rounds_and_never_stand_still():
 
 @pytest.mark.parametrize(("number", "size"), [(0, 6), (2, 8), (4, 12), (6, 12), (1, 7)])
 def test_default_windows_reach_every_unit_and_shift_only_if_they_must(number, size):
-    group = F.rules._HeldGroup.of(Group("h", number, size, size), np.arange(size) + 1)
+    group = _HeldGroup.of(Group("h", number, size, size), np.arange(size) + 1)
     rounds = 2**31 - 1 - np.arange(size, dtype=np.int32)
     found, plain = (
         np.asarray(orders(F.staggered(stride), group, rounds))
