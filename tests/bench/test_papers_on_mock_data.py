@@ -11,7 +11,7 @@ import pytest
 from PIL import Image
 from scipy.special import expit
 
-from dbojax import algorithms, data
+from dbojax import algorithms, bench, data
 from dbojax.bench import Experiment, papers
 from dbojax.bench.papers import _rabo_rates, csoba, csoba_quadratics, rabo
 from dbojax.bench.papers.fg2u import _estimators, _measurements
@@ -148,7 +148,7 @@ def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
 @pytest.mark.slow
 def test_only_heterogeneity_leaves_a_floor_without_noise():
     q = csoba_quadratics
-    sweep = dbo.bench.run(q.floors_of("C-SOBA", seeds=1)).comparisons
+    sweep = bench.run(q.floors_of("C-SOBA", seeds=1)).comparisons
     identical, heterogeneous, noisy, _ = (
         q.floor_of(q.case(sweep, *c)) for c in q.CASES
     )
