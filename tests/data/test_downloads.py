@@ -1,5 +1,6 @@
 """Named data sets, from a directory and from a server on loopback."""
 
+import gc
 import gzip
 import hashlib
 import http.server
@@ -7,13 +8,14 @@ import io
 import pickle
 import tarfile
 import threading
+import types
+import warnings
 
 import numpy as np
 import pytest
 
 from dbojax import data
 from dbojax._checkpoint.manifest import checksum
-from dbojax._helpers import _files
 from dbojax.data import catalog, downloads
 from dbojax.data.downloads import Remote
 
@@ -35,10 +37,7 @@ def server(tmp_path, monkeypatch):
             content = self.server.files.get(self.path[1:])
             status = 404 if content is None else fault if type(fault) is int else 200
             content = fault if isinstance(fault, bytes) else content or b""
-            start = int(self.headers.get("Range", "bytes=0-")[6:-1])
-            self.server.starts.append(start)
-            if start and status == 200 and self.path != "/cut":
-                status, content = 206, content[start:]
+            self.server.requests += 1
             self.send_response(status)
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()
@@ -51,15 +50,16 @@ def server(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.setenv("DBOJAX_DATA", str(tmp_path / "data"))
     monkeypatch.setattr(downloads, "cache", lambda: tmp_path / "cache")
-    monkeypatch.setattr(downloads, "_PAUSES", (0, 0, 0))
-    monkeypatch.setattr(downloads, "_CHUNK", 1)
+    monkeypatch.setattr("pooch.core.time", types.SimpleNamespace(sleep=lambda _: None))
     with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.files = {"a9a": ROWS, "cut": ROWS}
-        server.faults, server.starts = [], []
+        server.faults, server.requests = [], 0
         server.url = f"http://127.0.0.1:{server.server_port}/"
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.shutdown()
+    with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+        gc.collect()  # pooch leaves the connection of a failed request open
 
 
 def test_a_set_is_downloaded_once_and_a_local_copy_comes_first(
@@ -86,20 +86,13 @@ def test_a_failed_download_leaves_no_file_and_says_what_to_put_where(
         downloads.locate("set", [Remote(server.url + name, md5)])
     assert server.url + name in str(error.value)
     assert str(tmp_path / "data" / "set") in str(error.value)
-    left = [path.name for path in tmp_path.rglob("*") if path.is_file()]
-    assert left == ["cut.part"] * (name == "cut" and md5 is not None)
-    assert len(server.starts) == (1 if name == "absent" else 4)
+    assert not [path for path in tmp_path.rglob("*") if path.is_file()]
 
 
-def test_a_download_retries_and_resumes_also_in_a_later_call(server, capsys):
-    remote = Remote(server.url + "a9a", MD5)
-    server.faults = [503, slice(2), 429, slice(3), slice(1), 500, slice(4), 403]
-    with pytest.raises(FileNotFoundError, match="403"):
-        downloads.locate("set", [remote])
-    [path] = downloads.locate("set", [remote])
-    assert server.starts == [0, 0, 2, 2, 5, 6, 6, 10, 10]
+def test_a_download_is_retried(server):
+    server.faults = [503, slice(2), b"other bytes"]
+    [path] = downloads.locate("set", [Remote(server.url + "a9a", MD5)])
     assert (path.read_bytes(), list(path.parent.iterdir())) == (ROWS, [path])
-    assert "kilobytes [" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("page", [b"\n<!DOCTYPE html>", b"", b'{"error": "log in"}'])
@@ -113,6 +106,8 @@ def test_what_is_not_the_data_does_not_stay_in_the_cache(
     assert not [path for path in tmp_path.rglob("*") if path.is_file()]
     server.faults = []
     (tmp_path / "cache/libsvm/a9a").write_bytes(page)  # as 0.3.0 has left it
+    with pytest.raises((FileNotFoundError, ValueError)):
+        data.load("a9a")
     assert data.load("a9a")[0].inputs.shape == (2, 3)
 
 
@@ -138,11 +133,11 @@ def test_the_archive_of_20_newsgroups_is_read_as_scikit_learn_reads_it(
     order = np.random.RandomState(42).permutation(12)  # of `fetch_20newsgroups`
     assert catalog._posts(path)[1][0] == [files.data[i] for i in order]
     train, test = data.load("20newsgroups")
-    assert (train.name, server.starts) == ("20newsgroups", [])
+    assert (train.name, server.requests) == ("20newsgroups", 0)
     np.testing.assert_array_equal(test.labels, files.target[order])
     server.files["5"] = path.read_bytes()
     path.write_bytes(server.files["5"][:99])
-    with pytest.raises(ValueError, match="is not the archive"):
+    with pytest.raises(ValueError, match="damaged or incomplete"):
         data.load("20newsgroups")
     path.unlink()
     np.testing.assert_array_equal(data.load("20newsgroups")[1].labels, test.labels)
@@ -172,22 +167,3 @@ def test_cifar10_is_unpickled_only_with_its_checksum(server, tmp_path, monkeypat
     (tmp_path / "data/cifar10/c.tar.gz").write_bytes(content + b"\0")
     with pytest.raises(ValueError, match="differs from"):
         data.load("cifar10")
-
-
-def test_a_download_has_its_known_name_unless_another_process_holds_that(
-    server, tmp_path, monkeypatch
-):
-    """So whatever kills it, the next call finds the part."""
-    seen, complete = [], downloads._complete
-    monkeypatch.setattr(
-        downloads, "_complete", lambda path, r: seen.append(path) or complete(path, r)
-    )
-    begun, remote = tmp_path / "cache/set/a9a.part", Remote(server.url + "a9a", MD5)
-    begun.parent.mkdir(parents=True)
-    begun.write_bytes(ROWS[:5])
-    with begun.open("ab") as held:
-        assert _files.lock(held)
-        downloads.locate("set", [remote])[0].unlink()
-    assert downloads.locate("set", [remote])[0].read_bytes() == ROWS
-    assert ([path == begun for path in seen], server.starts) == ([False, True], [0, 5])
-    assert not list(tmp_path.rglob("*.part"))
