@@ -22,7 +22,7 @@ from dbojax.data._scaling import Scaling
 
 # NumPy arrays by "experiment/seed/name" and "experiment/seed/method/number", where all
 # three are numbers, and the JSON text "about" with their names and the table's columns.
-FILE, _FORMAT = "models.npz", 2
+FILE, _FORMAT = "models.npz", 3
 
 
 class Split(NamedTuple):
@@ -86,6 +86,7 @@ class Predictor:
     _encoder: Encoder
     _split: Split
     _layers: Sequence[np.ndarray]
+    _format: int = _FORMAT  # before 3, a duration was a count of an unrecorded unit
 
     @classmethod
     def load(
@@ -133,7 +134,7 @@ class Predictor:
         node: int | None,
     ) -> Predictor:
         about = json.loads(arrays["about"].tobytes())
-        _check.that(about["format"] in (1, _FORMAT), f"{FILE} needs a later dbojax.")
+        _check.that(about["format"] in (1, 2, _FORMAT), f"{FILE} needs a later dbojax.")
         titles = list(about["experiments"])
         title = titles[0] if title is None and len(titles) == 1 else title
         prefix = f"{_place(title, titles, 'experiment')}"
@@ -155,14 +156,22 @@ class Predictor:
         encoder = Encoder(*own["encoder"])
         columns = {name: Column(*fields) for name, fields in encoder.columns.items()}
         split = Split(*(arrays[f"{prefix}/{field}"] for field in Split._fields))
-        return cls(own["classes"], encoder._replace(columns=columns), split, layers)
+        return cls(
+            own["classes"],
+            encoder._replace(columns=columns),
+            split,
+            layers,
+            about["format"],
+        )
 
     @property
     def test_lines(self) -> np.ndarray:
         """The lines of the table that this seed held out; none with a test file."""
         return self._split.test_lines
 
-    def predict(self, path: str | os.PathLike | Any) -> np.ndarray:
+    def predict(
+        self, path: str | os.PathLike | Any, *, encoding: str | None = None
+    ) -> np.ndarray:
         """Return the name of a class, or a number in the target's units, for each row.
 
         Gaps and new categories are treated as in the training table, and a warning
@@ -173,12 +182,19 @@ class Predictor:
         Args:
             path: a file or a pandas ``DataFrame`` with the columns that gave features,
                 in any order.
+            encoding: of a file that is not UTF-8, e.g. ``"cp1252"``.
 
         Raises:
             ValueError: if a column is missing, or if a cell cannot be read.
         """
         encoder = self._encoder
-        table = encoder.read(path)
+        table = encoder.read(path, encoding)
+        durations = [n for n in encoder.columns if table.name_of(n) in table.durations]
+        _check.that(
+            self._format > 2 or not durations,
+            f"This model does not record the unit of the durations {durations}. Run "
+            "the benchmark again to fit a new one.",
+        )
         notes = list(table.notes)
         own = _spellings.of_new_rows(table, encoder.columns, encoder.spellings, notes)
         rows = encoder.encode(table, own, notes, is_fixed=True)

@@ -32,10 +32,16 @@ _DAYS = [
     *("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y"),
     *("%d.%m.%y", "%d/%m/%y", "%m/%d/%y"),
     *("%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%b %d, %Y", "%b %d %Y"),
+    "%d. %b %Y",
 ]
 _TIMES = "%H:%M", "%H:%M:%S", "%I:%M %p", "%I:%M:%S %p"
 _DATES = [*_DAYS, *_TIMES, *(f"{day} {time}" for day in _DAYS for time in _TIMES)]
 _ISO = "ISO 8601"
+# What `strptime` does not take: a weekday, the end of 13th, Sept and Jan., and so on.
+_ORNAMENTS = (
+    r"(?i)^(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? |(\d)(?:st|nd|rd|th)\b"
+    r"|(sep)t\b\.?|([a-z]{3})\."
+)
 _KEY_BYTES = 32  # of a UUID or a hash, at most
 _YEAR_1000 = -354_285  # in days; `strptime` also takes "12" for the year 12
 
@@ -242,8 +248,12 @@ def date_readings(texts: Cells) -> dict[str, np.ndarray]:
     """Return distinct cells as days, in each form that fits all of them."""
     known = ~missing(texts)
     given, readings = texts.filter(known), {}
-    if not len(given) or not re.search(r"\d\W.*\d|\w \d{4}$", given[0].as_py()):
+    if not len(given) or not re.search(r"\d\W.*\d|\S \d{4}$", given[0].as_py()):
         return {}
+    if re.search(r"[A-Za-z]{3}", given[0].as_py()):
+        given = pc.replace_substring_regex(given, _ORNAMENTS, r"\1\2\3")
+    elif ":" in given[0].as_py():  # nanoseconds would overflow in the year 2262
+        given = pc.replace_substring_regex(given, r"(\.\d{6})\d+", r"\1")
     for form in _ISO, *_DATES:
         fits = _days(given[:1], form) is not None
         if fits and (days := _days(given, form)) is not None:
@@ -258,11 +268,11 @@ def _days(texts: Cells, form: str) -> np.ndarray | None:
     try:
         if form == _ISO:
             has_zone = re.search(r":\d\d.*[Z+-]", texts[0].as_py())
-            times = texts.cast(pa.timestamp("ns", "UTC" if has_zone else None))
+            times = texts.cast(pa.timestamp("us", "UTC" if has_zone else None))
         else:
             times = pc.strptime(texts, form, "s")
     except pa.ArrowInvalid:
         return None
-    seconds = times.cast(pa.int64()).to_numpy() / (10**9 if form == _ISO else 1)
+    seconds = times.cast(pa.int64()).to_numpy() / (10**6 if form == _ISO else 1)
     days = seconds / 86400 % 1 if form in _TIMES else seconds / 86400
     return days if days.min() >= _YEAR_1000 else None

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 
 from dbojax._helpers import _check
-from dbojax.data import _directories, _repeats, _spellings, _table_paths, table_files
+from dbojax.data import _directories, _spellings, _table_paths, table_files
 from dbojax.data._cells import clean
 from dbojax.data._contents import listed
 from dbojax.data._directories import TEST, TRAIN, VALIDATION
@@ -21,11 +20,6 @@ SUFFIXES = ".csv", ".tsv", ".tab", ".parquet", ".pq", ".xlsx", ".xls"
 _SILENT = re.compile(r"(?i)(?<=train)[\W_]?val$|\.(snappy|zstd|gz(ip)?)$")
 # Hive and Spark keep the output of unfinished jobs in _temporary.
 _NO_TABLES = {"readme.txt", "license.txt", "_temporary"}
-# A word that editors and people append to the suffix of an earlier version.
-_BACKUP = re.compile(
-    r"(?i)[._ -](bak|bck|bkp?|backup|old|orig|original|prev|previous|save|copy|tmp|~)"
-    r"(?![a-z])"
-)
 _TITLES = {
     TRAIN: "Training data",
     VALIDATION: "Validation data, which join the training rows",
@@ -39,6 +33,7 @@ def read(
     ignore: Sequence[str],
     column: str,
     others: Collection[Path],
+    encoding: str | None,
 ) -> tuple[list[Table], list[str]]:
     """Join the training tables and any test tables, without the files ``others``.
 
@@ -51,14 +46,10 @@ def read(
     stems = _stems(names)
     _check.that(stems, f"{path} has no tables. Leave out `label` for images.")
     notes = _directories.skipped(names - stems.keys(), "that are no data tables")
-    table_at = functools.cache(lambda file: table_files.read(path / file, label))
-    compared = _repeats.Tables(table_at, ignore)
-    _check_no_copies(stems, compared)
-    _check_no_backups(stems)
-    places = _table_paths.places(stems, column != table_files.CLIENT, compared, notes)
+    places = _table_paths.places(stems, column != table_files.CLIENT, notes)
     has_training = any(place.part != TEST for place in places.values())
     _check.that(has_training, f"{path} has only test tables.")
-    tables = list(map(table_at, places))
+    tables = [table_files.read(path / file, label, encoding) for file in places]
     tables, parts = _spellings.of_clients(tables, [*ignore, column], notes), {False: []}
     for table, (part, client) in zip(tables, places.values(), strict=True):
         parts.setdefault(part == TEST, []).append((table, client))
@@ -78,33 +69,6 @@ def _stems(names: Collection[PurePosixPath]) -> Stems:
         if stems := {name: (*name.parts[:-1], m[1]) for name, m in found if m}:
             return {n: [_SILENT.sub("", a) for a in stems[n]] for n in stems}
     return {}
-
-
-def _check_no_copies(stems: Stems, tables: _repeats.Tables) -> None:
-    """Check that no a.parquet or a.csv.bak copies an a.csv; a.csv.1 is a shard."""
-    seen: dict[tuple[str, ...], list[PurePosixPath]] = defaultdict(list)
-    for file, names in stems.items():
-        namesakes = seen[*names, *re.findall(r"\.(?:part)?(\d+)", file.name)]
-        for other in namesakes:
-            _check.that(
-                not tables.are_copies(other, file),
-                f"{other} and {file} hold the same table, whose rows would count "
-                "twice. Move one out of the directory.",
-            )
-        namesakes.append(file)
-
-
-def _check_no_backups(stems: Stems) -> None:
-    """Check that no a.csv.bak lies beside an a.csv, whatever their rows are."""
-    backups = [f for f in stems if _BACKUP.search(f.name, len(stems[f][-1]))]
-    current = {tuple(stems[file]): file for file in stems if file not in backups}
-    for file in backups:
-        other = current.get(tuple(stems[file]))
-        _check.that(
-            other is None,
-            f"{file} is named like a backup of {other}, but would be read with it. "
-            "Move it out of the directory, or rename it if it has further rows.",
-        )
 
 
 def _described(places: Places) -> Iterator[str]:

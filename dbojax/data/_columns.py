@@ -22,8 +22,10 @@ _AMOUNT = (
     r"[^\pL\d']*\d[\d.,'’ ]*(\PL?\pL{1,3}\d?)?[^\pL\d']*|[A-Z]{3} [\d.,]+"
     r"|(\d\d?|\d{4})[./-](\d\d?|\pL+)[./-]\d{1,4}( .*)?"
 )
-_VECTOR = rf"\[\[*\s*{_cells.NUMBER}[,\s].*\]"
-_PAIR, _CLOCK = rf"\d+:{_cells.NUMBER}", r"\d\d?:[0-5]\d"
+_PHRASE = r"\D* \p{Ll}{2}.*"
+# A list, or `index:value` pairs. A single pair of integers may be a time, as 45:07 is.
+_PAIR = rf"\d+:{_cells.NUMBER}"
+_VECTOR = rf"\[\[*\s*{_cells.NUMBER}[,\s].*\]|{_PAIR}( {_PAIR})+|\d+:[+-]?\d*\.\d+"
 _ZEROS = re.compile(r"^(-?\d+)[.,]00?$")
 _IDENTIFIER = re.compile(r"(?i:(.*[\W_])?(id|no|nr|index)\.?)|.*[a-z]I[dD]")
 
@@ -87,13 +89,17 @@ class Column(NamedTuple):
 _EMPTY, _IDENTIFYING = Column("empty", "empty"), Column("identifier", "identifier")
 
 
-def fit(name: str, cells: Cells, mark: str = "") -> Column:
-    """Return the treatment of a column, or raise an `AmbiguityError`."""
+def fit(name: str, cells: Cells, mark: str = "", clients: Any = 0) -> Column:
+    """Return the treatment of a column, or raise an `AmbiguityError`.
+
+    ``clients`` numbers the client of each row, since each may count its rows from 1.
+    """
     if found := _cells.numbers(cells, mark=mark):
-        values = found.values
-        is_id = _IDENTIFIER.fullmatch(name) and len(np.unique(values)) == len(values)
-        role = "number (an identifier? Then `ignore` it)" if is_id else "number"
-        return _numeric("number", role, found)
+        if _IDENTIFIER.fullmatch(name):
+            keys = (found.values + 1j * clients)[~np.isnan(found.values)]
+            if len(np.unique(keys)) == len(keys) > 0 and not (keys.real % 1).any():
+                return _IDENTIFYING
+        return _numeric("number", "number", found)
     texts, codes = _cells.distinct(cells)
     known = ~_cells.missing(texts)
     if not known.any():
@@ -102,35 +108,21 @@ def fit(name: str, cells: Cells, mark: str = "") -> Column:
         return _numeric("date", "date, in days", found)
     kinds = pc.count_distinct(pc.utf8_lower(texts.filter(known))).as_py()
     repeat = kinds <= len(codes) / 2
-    if not repeat and (is_vector := matches(texts, _VECTOR))[known].all():
-        reason = "a list of numbers. Give each entry a column of its own"
-        raise AmbiguityError(is_vector[codes].argmax(), reason)
+    if not repeat and (is_vector := matches(texts, _VECTOR))[known].mean() > 0.5:
+        raise AmbiguityError(
+            is_vector[codes].argmax(),
+            "a list of numbers or of `index:value` pairs. Give each entry a column of "
+            "its own",
+        )
     if repeat or not _IDENTIFIER.fullmatch(name):
         check_names(texts, codes)
     words = pc.count_substring(texts, " ").to_numpy() + 1 - _WORDS_OF_TEXT
     is_long = (np.bincount(codes) * words)[matches(texts, ".+")].sum() > 0
-    if is_long and _differ_in_words(texts.filter(known), repeat):
+    # Unlike names and codes, short phrases have a further word in lower case.
+    is_text = is_long or (not repeat and matches(texts, _PHRASE)[known].mean() > 0.5)
+    if is_text and _differ_in_words(texts.filter(known), repeat):
         return _text(cells)
     return _categories(list(names(texts, codes).values())) if repeat else _IDENTIFYING
-
-
-def holds_pairs(cells: Cells) -> bool:
-    """Return whether the cells are ``index:value`` pairs, and not times of the day."""
-    texts, _ = _cells.distinct(cells)
-    known = texts.filter(~_cells.missing(texts))
-    return bool(
-        matches(known, f"{_PAIR}( +{_PAIR})*").all()
-        and not matches(known, _CLOCK).all()
-    )
-
-
-def numbers_rows(cells: Cells) -> bool:
-    """Return whether a column counts the rows, in any order."""
-    found = _cells.numbers(cells)
-    if not found:
-        return False
-    rising = np.diff(found.values), np.diff(np.sort(found.values))
-    return any(np.mean(steps == 1) > 0.5 for steps in rising)
 
 
 def _numeric(kind: str, role: str, found: _cells.Values) -> Column:
@@ -228,7 +220,11 @@ def _documents(cells: Cells) -> list[str]:
 
 
 def _text(cells: Cells) -> Column:
-    tfidf = vectorizer().fit(_documents(cells))
+    tfidf = vectorizer().set_params(min_df=2)  # the word of one row may name its person
+    try:
+        tfidf.fit(_documents(cells))
+    except ValueError:  # no word occurs in two rows
+        return _IDENTIFYING
     words = tfidf.get_feature_names_out().tolist()
     role = f"text, as tf-idf of {len(words)} words"
     return Column("text", role, levels=words, idf=tfidf.idf_.tolist())

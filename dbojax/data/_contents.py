@@ -20,6 +20,7 @@ class Contents(NamedTuple):
     label_type: str | None = None  # if the reader decided it
     spellings: Mapping[float, str] = {}  # of a table's classes that are numbers
     origin: Any = None  # of a table's training samples
+    files: Sequence[tuple[str, int]] = ()  # name and number of samples, in their order
 
 
 def listed(names: Iterable[object], most: int = 8) -> str:

@@ -9,12 +9,17 @@ import zipfile
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path, PurePosixPath
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dbojax.data._contents import listed
+from dbojax.data.formats import DAMAGED
 
 TRAIN, TEST, VALIDATION = range(3)
-PARTS = "train(ing)?", "test(ing)?", "val|valid|validation|dev|eval|evaluation"
+PARTS = (
+    "train(ing)?",
+    r"test(ing)?|h[oe]ld[\W_]?out",
+    "val|valid|validation|dev|eval|evaluation",
+)
 _AFFIXED = r"(.*[\W_])?({})([\W_]?(set|data|images|\d+))?"  # seg_train, test_set
 _WRAPPERS = {"images", "image", "imgs", "img"}
 _OF_SYSTEMS = ".", "__MACOSX", "Thumbs.db", "desktop.ini"
@@ -40,17 +45,24 @@ def files(path: Path) -> Iterator[dict[PurePosixPath, Callable[[], bytes]]]:
 
     try:
         if path.is_dir():
-            found = _walk(path, ())
-            yield visible({f.relative_to(path).as_posix(): f.read_bytes for f in found})
+            yield {
+                PurePosixPath(f.relative_to(path).as_posix()): f.read_bytes
+                for f in walk(path)
+            }
         elif path.suffix.lower() == ".zip":
             with zipfile.ZipFile(path) as zipped:
                 names = (name for name in zipped.namelist() if not name.endswith("/"))
                 yield visible({n: lambda n=n: zipped.read(n) for n in names})
         else:
             with tarfile.open(path) as tar:
-                members = (member for member in tar if not member.isdir())
+                members = [member for member in tar if not member.isdir()]
+                # `tarfile` takes a cut or damaged header for the end of the archive.
+                stream: Any = tar.fileobj
+                stream.seek(tar.offset)
+                if stream.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
+                    raise EOFError("it ends without its closing block")
                 yield visible({m.name: lambda m=m: _member(tar, m) for m in members})
-    except (zipfile.BadZipFile, tarfile.TarError, EOFError) as error:
+    except DAMAGED as error:
         raise ValueError(f"{path} is damaged or incomplete: {error}") from error
 
 
@@ -58,14 +70,11 @@ def _is_hidden(name: str) -> bool:
     return name.startswith(_OF_SYSTEMS)
 
 
-def _walk(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
-    """Yield all files, also through links, but not through those that form a cycle."""
+def walk(directory: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """Yield the visible files, also through links, but not through a cycle of them."""
     if (real := directory.resolve()) not in above:
-        for entry in sorted(directory.iterdir()):
-            if not entry.is_dir():
-                yield entry
-            elif not _is_hidden(entry.name):
-                yield from _walk(entry, (*above, real))
+        for entry in sorted(e for e in directory.iterdir() if not _is_hidden(e.name)):
+            yield from walk(entry, (*above, real)) if entry.is_dir() else [entry]
 
 
 def _member(archive: tarfile.TarFile, member: tarfile.TarInfo) -> bytes:

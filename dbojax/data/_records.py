@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeGuard
 
 from dbojax._helpers import _check
-from dbojax.data import _delimited
+from dbojax.data import _delimited, formats
 from dbojax.data._arrow import pa, pq
 from dbojax.data._decoding import decoded
 from dbojax.data._delimited import NO_DELIMITER, Layout, Row
@@ -21,7 +21,6 @@ from dbojax.data._delimited import NO_DELIMITER, Layout, Row
 MOST_BYTES = 2**26  # of a file, and of the content of a Parquet file
 MOST_RECORDS = 1_000_000  # and lines of a table or of plain text
 MOST_COLUMNS = 1000
-MOST_DEPTH = 32  # of JSON
 MOST_CELLS = 4_000_000  # counted by delimiters and brackets; 100 bytes of memory each
 
 _TITLE_ROWS = 20  # a header is looked for in this many rows
@@ -47,11 +46,8 @@ def read(file: Path, known: Collection[str], encoding: str | None) -> Records:
         known: usual names of columns, in lower case; they identify a header.
         encoding: see :func:`decoded`.
     """
-    with open(file, "rb") as stream:
-        size = file.stat().st_size or MOST_BYTES  # a pipe has no size
-        raw = stream.read(min(size, MOST_BYTES) + 1)
-    _at_most(file, len(raw), MOST_BYTES, "bytes")
-    suffix = file.suffix.lower()
+    raw = formats.content_of(file, MOST_BYTES)
+    suffix = Path(file.stem if file.suffix in formats.PACKED else file).suffix.lower()
     if raw.startswith(b"version https://git-lfs"):
         raise ValueError(f"{file} is a Git LFS pointer. Run `git lfs pull`.")
     if suffix == ".parquet" or raw[:4] == raw[-4:] == b"PAR1":
@@ -115,10 +111,7 @@ def _json(file: Path, content: str, known: Collection[str]) -> Records:
     except json.JSONDecodeError as error:
         raise ValueError(f"{file} is neither JSON nor JSON Lines: {error}.") from None
     except RecursionError:
-        _at_most(file, MOST_DEPTH + 1, MOST_DEPTH, "levels of nesting")
-    _at_most(
-        file, _depth([value for _, value in values]), MOST_DEPTH, "levels of nesting"
-    )
+        raise ValueError(f"{file} has too many levels of nesting.") from None
     kind, unit = "JSON Lines", "line"
     if len(values) == 1:
         kind, unit = "JSON", "record"
@@ -131,14 +124,6 @@ def _json(file: Path, content: str, known: Collection[str]) -> Records:
     columns = list(dict.fromkeys(name for _, row in rows for name in row))
     _at_most(file, len(columns), MOST_COLUMNS, "columns")
     return Records(kind, columns, rows, unit)
-
-
-def _depth(values: list) -> int:
-    depth = 0
-    while nested := [v for v in values if isinstance(v, list | dict)]:
-        values = [a for v in nested for a in (v.values() if isinstance(v, dict) else v)]
-        depth += 1
-    return depth
 
 
 def is_conversation(value: Any) -> TypeGuard[list]:

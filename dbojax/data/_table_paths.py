@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,7 +11,6 @@ from typing import NamedTuple
 from dbojax._helpers import _check
 from dbojax.data._contents import listed
 from dbojax.data._directories import PARTS, TEST, TRAIN, VALIDATION, part_of
-from dbojax.data._repeats import Files, Tables
 
 # A word ends at a separator, a digit, or a capital as in siteATrain.
 _EDGE = r"(?:[\W_]+|^|$|(?<=\d)|(?=\d)|(?<=[a-z])(?=[A-Z])|(?=[A-Z][a-z]))"
@@ -23,7 +21,6 @@ _SHARD = re.compile(
     r"|\.(?:(?:19|20)\d\d(?:[-_.]?\d\d){0,2}|part[-_]?\d+)(?=\.|$)"
 )
 _NUMBER = re.compile(r"\.\d+(?=\.|$)")
-_FOLD = re.compile(rf"{_EDGE}(?i:k?fold|cv|split)[\W_]?(\d+)")
 
 Stems = Mapping[PurePosixPath, Sequence[str]]  # the names in a path, without suffix
 
@@ -38,16 +35,13 @@ class Place(NamedTuple):
 Places = dict[PurePosixPath, Place]
 
 
-def places(stems: Stems, by_column: bool, tables: Tables, notes: list[str]) -> Places:
+def places(stems: Stems, by_column: bool, notes: list[str]) -> Places:
     """Return the place of each table that is read.
 
     With ``by_column``, the rows name their clients, and the paths only give the parts.
     """
     names, shards = _without_shards(_without_split_keys(stems))
-    candidates = _candidates(names)
-    _check_no_whole_table(candidates, by_column, tables)
-    _check_no_folds(candidates, tables)
-    found = _confirmed(candidates, names, notes)
+    found = _confirmed(_candidates(names), names, notes)
     if by_column:
         return {file: place._replace(client="") for file, place in found.items()}
     found = _with_shards(found, shards, notes)
@@ -81,13 +75,17 @@ def _without_split_keys(stems: Stems) -> Stems:
 def _without_shards(stems: Stems) -> tuple[Stems, dict[PurePosixPath, str]]:
     """Return the names without dates and shards' numbers, and these for each file.
 
-    Beside store.1850, whose number is no year, store.1901 is a name as well.
+    Numbers are years only if they lie close together, so store.1901 and store.2001 are
+    two names.
     """
+    numbers = defaultdict(set)
+    for *_, stem in stems.values():
+        for number in _NUMBER.finditer(stem):
+            numbers[stem[: number.start()]].add(int(number[0][1:]))
     numbered = {
-        stem[: number.start()]
-        for *_, stem in stems.values()
-        for number in _NUMBER.finditer(stem)
-        if not _SHARD.match(stem, number.start())
+        name
+        for name, own in numbers.items()
+        if min(own) < 1900 or max(own) - min(own) > 5 * len(own)
     }
 
     def is_name(match: re.Match[str]) -> bool:
@@ -183,46 +181,3 @@ def _with_shards(
         for file, (part, client) in found.items()
         if file in shards and (client or part != VALIDATION)
     }
-
-
-def _check_no_whole_table(found: Places, by_column: bool, tables: Tables) -> None:
-    """Check that no a/data.csv beside a/train.csv repeats the rows of a/test.csv."""
-    if by_column or Place(TRAIN, "") in found.values():  # one split for all clients
-        found = {file: place._replace(client="all") for file, place in found.items()}
-    split = _in_several_parts(p for p in found.values() if p.part is not None)
-    owners = {file: place.client.casefold() for file, place in found.items()}
-    suspects = [f for f in found if found[f].part is None and owners[f] in split]
-    groups = _grouped({f: (owners[f], found[f].part is None) for f in found})
-    for file, other in itertools.product(suspects, _held_out(found)):
-        _check.that(
-            owners[file] != owners[other]
-            or not tables.repeats(file, other, groups[file], groups[other]),
-            f"{file} repeats the held-out rows of {other}. Move it elsewhere.",
-        )
-
-
-def _check_no_folds(found: Places, tables: Tables) -> None:
-    """Check that no fold of a cross-validation trains on the test rows of another."""
-    folds = {file: tuple(_FOLD.findall(str(file))) for file in found}
-    found = {file: place for file, place in found.items() if folds[file]}
-    training = [file for file, place in found.items() if place.part == TRAIN]
-    groups = _grouped(folds)
-    for file, other in itertools.product(training, _held_out(found)):
-        _check.that(
-            folds[file] == folds[other]
-            or not tables.repeats(file, other, groups[file], groups[other]),
-            f"{file} repeats the held-out rows of {other}, which is of another fold. "
-            "Keep one fold in the directory.",
-        )
-
-
-def _grouped(keys: Mapping[PurePosixPath, tuple]) -> dict[PurePosixPath, Files]:
-    """Return for each file all those with its key."""
-    groups = defaultdict(list)
-    for file, key in keys.items():
-        groups[key].append(file)
-    return {file: groups[key] for file, key in keys.items()}
-
-
-def _held_out(found: Places) -> list[PurePosixPath]:
-    return [file for file, place in found.items() if place.part in (TEST, VALIDATION)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import pickle
-import tarfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,15 @@ from typing import Any
 import numpy as np
 
 from dbojax._helpers import _check
-from dbojax.data import datasets, downloads, features, formats, image_files, table_files
+from dbojax.data import (
+    _directories,
+    datasets,
+    downloads,
+    features,
+    formats,
+    image_files,
+    table_files,
+)
 from dbojax.data.downloads import Remote
 from dbojax.data.formats import Labeled
 
@@ -85,12 +92,12 @@ def _cifar10() -> Copy:
     # Unpickling runs code, so only the published bytes are read, wherever they lie.
     checksum = _check.require("pooch", "CIFAR-10").file_hash(str(path), "md5")
     _check.that(checksum == _CIFAR10.md5, f"{path} differs from {_CIFAR10.url}.")
-    batches: dict[str, Any] = {}
-    with tarfile.open(path) as archive:
-        for member in archive:
-            name = member.name.rpartition("/")[2]
-            if "_batch" in name and (file := archive.extractfile(member)):
-                batches[name] = pickle.load(file, encoding="latin1")
+    with _directories.files(path) as files:
+        batches: dict[str, Any] = {
+            file.name: pickle.loads(read(), encoding="latin1")
+            for file, read in files.items()
+            if "_batch" in file.name
+        }
 
     def part(prefix: str) -> Labeled:
         own = [batches[name] for name in sorted(batches) if name.startswith(prefix)]
@@ -149,14 +156,11 @@ def _posts(path: Path) -> list[tuple[list[str], np.ndarray]]:
     """Return the training and test posts with labels, in scikit-learn's order."""
     parts: dict[str, list] = {"20news-bydate-train": [], "20news-bydate-test": []}
     wrong = f"{path} is not the archive at {_NEWSGROUPS.url}"
-    try:
-        with tarfile.open(path) as archive:
-            for member in filter(tarfile.TarInfo.isfile, archive):
-                *_, part, group, name = "", "", *member.name.split("/")
-                if part in parts and (file := archive.extractfile(member)):
-                    parts[part].append((group, name, file.read().decode("latin1")))
-    except (tarfile.TarError, EOFError) as error:
-        raise ValueError(f"{wrong}: {error}") from error
+    with _directories.files(path) as files:
+        for file, read in files.items():
+            *_, part, group, name = "", "", *file.parts
+            if part in parts:
+                parts[part].append((group, name, read().decode("latin1")))
     _check.that(all(parts.values()), f"{wrong}: it lacks {' or '.join(parts)}.")
     groups = sorted({group for posts in parts.values() for group, _, _ in posts})
     for posts in parts.values():

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from dbojax._helpers import _check, _warnings
-from dbojax.data import text_files
+from dbojax.data import _directories, formats, text_files
 from dbojax.data._decoding import decoded
 from dbojax.data._records import MOST_BYTES
 
@@ -39,7 +39,8 @@ def read(
     """
     root = Path(path).expanduser()
     _check.that(root.exists(), f"{root} is neither a file nor a directory.")
-    files = list(_files(root)) if root.is_dir() else [root]
+    found = filter(Path.is_file, _directories.walk(root)) if root.is_dir() else [root]
+    files = sorted(found, key=lambda file: (file.parent, file.name))
     size = sum(file.stat().st_size for file in files)
     _check.that(size <= _MOST_BYTES, f"{root} has more than 1 GiB. Pass a sample.")
     documents, faults = [], []
@@ -58,19 +59,10 @@ def read(
     return documents
 
 
-def _files(root: Path) -> Iterator[Path]:
-    """Yield the files below a directory that are not hidden, in sorted order."""
-    for directory, subdirectories, names in os.walk(root):
-        subdirectories[:] = sorted(s for s in subdirectories if not s.startswith("."))
-        files = (Path(directory, n) for n in sorted(names) if not n.startswith("."))
-        yield from filter(Path.is_file, files)
-
-
 def _documents(file: Path, column: str | None, encoding: str | None) -> list[str]:
     if file.suffix.lower() in _RECORDS:
         return text_files.read(file, column, split=False, encoding=encoding)
-    _check.that(file.stat().st_size <= MOST_BYTES, f"{file} has more than 64 MiB.")
-    text = decoded(file.read_bytes(), str(file), encoding)
+    text = decoded(formats.content_of(file, MOST_BYTES), str(file), encoding)
     text = text.replace("\r\n", "\n").replace("\r", "\n").strip()
     return [text] if text else []
 

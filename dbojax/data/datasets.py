@@ -17,6 +17,7 @@ from dbojax.data.partitions import (
     split_clients,
     split_evenly,
     two_levels,
+    without_test,
 )
 from dbojax.data.sparse import SparseRows
 from dbojax.nodes._padded import Samples
@@ -224,10 +225,13 @@ def distribute(
         dataset: the samples. NaN and infinite values are refused, also in test rows.
         n: number of nodes.
         partition: function ``(labels, n, rng=rng) -> indices of each node``, e.g.
-            ``functools.partial(split_by_label, h=0.8)``.
+            ``functools.partial(split_by_label, h=0.8)``. Your own function gets all
+            labels in their order, so it may return a stored split. The test samples
+            are then removed from its nodes.
         fractions: of the training, validation and test data.
         seed: of NumPy's default generator.
-        test: a separate test set. The third part of ``dataset`` is then not used.
+        test: a separate test set. The nodes then get all of ``dataset``: the third
+            fraction joins the larger of the other two, or both if they are equal.
         by_size: weigh nodes by their number of samples, so that all samples count the
             same in losses; by default all nodes with samples have the same weight.
         scaled: False leaves the features as they are, e.g. those of tf-idf.
@@ -252,6 +256,7 @@ def distribute(
     checked = _checked(dataset)
     inputs = tables.Part(checked.inputs, "inputs", tables.titles(dataset.inputs))
     dataset = checked
+    fractions = fractions if test is None else without_test(fractions)
     train, validation, rest = split_rows(
         dataset, n, partition, fractions, seed, clients
     )

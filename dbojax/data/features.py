@@ -34,24 +34,6 @@ class _Labels(NamedTuple):
     spellings: dict[float, str]  # of classes that are numbers
 
 
-def labeled(
-    table: Table,
-    label: str,
-    ignore: Sequence[str] = (),
-    label_type: LabelType = "class",
-) -> Labeled:
-    """Return the features of all columns but ``label`` and ``ignore``, and the labels.
-
-    Numbers stay numbers, categories become indicators, and text becomes tf-idf. The
-    features are sparse if there is text, or a column with many categories. They are
-    in the order of their columns' names, so the order in the file changes no result.
-    """
-    inputs, labels = contents([table], label, ignore, label_type).parts[0]
-    if labels.dtype == object:
-        labels = np.array([name.casefold() for name in labels], object)
-    return Labeled(inputs, labels)
-
-
 def tfidf(texts: Sequence[str], *others: Sequence[str]) -> list[Any]:
     """Return sparse rows of unit length; vocabulary and weights are from ``texts``."""
     vectorizer = _columns.vectorizer()
@@ -65,7 +47,12 @@ def contents(
     label_type: LabelType | None = None,
     clients: str | None = None,
 ) -> Contents:
-    """Encode a training table, and a test table in the same way; see `labeled`."""
+    """Encode a training table, and a test table in the same way.
+
+    Numbers stay numbers, categories become indicators, and text becomes tf-idf. The
+    features are sparse if there is text, or a column with many categories. They are
+    in the order of their columns' names, so the order in the file changes no result.
+    """
     first, notes = tables[0], [note for table in tables for note in table.notes]
     label, clients = first.name_of(label), clients and first.name_of(clients)
     _check.that(label != clients, f"The column {label!r} cannot be label and client.")
@@ -76,17 +63,18 @@ def contents(
     tables = [train, *(_with_values(t, [t.name_of(label)], notes) for t in tables[1:])]
     spelled = _spellings.of_training(train, [label, *names], notes)
 
+    owners = _cells.distinct(cells_of(train, clients))[1] if clients else 0
+
     def fit(name: str, cells: Cells) -> Any:
         if name == label:
             return _labels(cells, label_type, spelled.get(name, ""), train.files)
-        return _columns.fit(name, cells, spelled.get(name, ""))
+        return _columns.fit(name, cells, spelled.get(name, ""), owners)
 
     columns = each_column(train, [label, *names], fit, [label])
     labels, label_type, notation, spellings = columns.pop(label)
     roles |= {name: column.role for name, column in columns.items()}
     unused = [f"{name!r} ({c.role})" for name, c in columns.items() if not c.width]
     notes += [f"Left out the columns {listed(unused)}."] * bool(unused)
-    _check_no_pairs(train, columns)
     columns = {name: column for name, column in columns.items() if column.width}
     _check.that(
         columns,
@@ -114,20 +102,14 @@ def contents(
     sites = _clients(tables, clients) if clients else ()
     roles = {name: roles[name] for name in train.columns}
     origin = Origin(encoder, np.asarray(train.lines), train.files)
-    return Contents(parts, notes, sites, roles, label_type, spellings, origin)
-
-
-def _check_no_pairs(table: Table, columns: dict[str, Column]) -> None:
-    """Check that the only features are not sparse ones, which would be left out."""
-    unused = [name for name, column in columns.items() if column.kind == "identifier"]
-    pairs = [name for name in unused if _columns.holds_pairs(cells_of(table, name))]
-    features = (cells_of(table, name) for name in columns if columns[name].width)
-    _check.that(
-        not pairs or not all(map(_columns.numbers_rows, features)),
-        f"The columns {listed(map(repr, pairs))} of {table.path} hold `index:value` "
-        "pairs, which are not read in a table. Give each index its own column, or "
-        "save LIBSVM's format: in each line the label and the pairs, between spaces.",
-    )
+    files = [
+        (str(file), len(list(rows)))
+        for table in tables
+        for file, rows in itertools.groupby(
+            [table.path] * len(table.lines) if table.files is None else table.files
+        )
+    ]
+    return Contents(parts, notes, sites, roles, label_type, spellings, origin, files)
 
 
 def _natural_order(name: str) -> tuple[str, str]:

@@ -8,6 +8,7 @@ import gzip
 import io
 import lzma
 import math
+import tarfile
 import zipfile
 import zlib
 from collections.abc import Iterator, Sequence
@@ -21,7 +22,10 @@ from dbojax._helpers import _check
 MOST_ENTRIES = 2**30  # of a dense data set: 4 GB in float32
 MOST_COLUMNS = 2**24  # of a sparse one, whose models are dense
 PACKED = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
-_DAMAGED = EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, OSError
+DAMAGED = (
+    *(EOFError, zlib.error, lzma.LZMAError),
+    *(gzip.BadGzipFile, zipfile.BadZipFile, tarfile.TarError),
+)
 _NPZ_NAMES = ("inputs", "labels"), ("x", "y"), ("images", "labels"), ("data", "target")
 
 
@@ -38,7 +42,7 @@ def opened(path: Path) -> Iterator[IO[bytes]]:
     with PACKED.get(path.suffix.lower(), open)(path, "rb") as file:
         try:
             yield file
-        except _DAMAGED as error:
+        except (*DAMAGED, OSError) as error:
             raise ValueError(f"{path} is damaged or incomplete: {error}") from error
 
 
@@ -142,7 +146,7 @@ def _libsvm_file(path: Path) -> tuple[Any, np.ndarray, np.ndarray]:
 def npz(path: Path) -> list[Labeled]:
     """Read ``inputs`` and ``labels``, or ``x_train``, ``y_train``, ``x_test``, ..."""
     _check.that(zipfile.is_zipfile(path), f"{path} is not a complete .npz file.")
-    with np.load(path, allow_pickle=False) as arrays:
+    with opened(path) as file, np.load(file, allow_pickle=False) as arrays:
         size = sum(member.file_size for member in arrays.zip.infolist())
         limit = 8 * MOST_ENTRIES
         _check.that(size <= limit, f"{path} exceeds the limit of {limit} bytes.")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path, PurePosixPath
@@ -59,6 +60,11 @@ def contents(path: Path, side: int | None, by_client: bool = False) -> Contents:
         [Labeled(inputs[rows], labels[rows]) for rows in parts],
         notes,
         [np.array(clients[rows]) for rows in parts if by_client],
+        files=[
+            (f"{path / client} ({kind} images)", len(list(own)))
+            for kind, rows in zip(("training", "test"), parts, strict=False)
+            for client, own in itertools.groupby(clients[rows])
+        ],
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ from dbojax._helpers import _check, _warnings
 from dbojax._helpers._text import for_terminal
 from dbojax.data import (
     _client_tables,
+    _repeats,
     catalog,
     features,
     formats,
@@ -38,6 +40,7 @@ def load(
     side: int | None = None,
     label_type: LabelType | None = None,
     test: str | os.PathLike | None = None,
+    encoding: str | None = None,
 ) -> tuple[Dataset, Dataset | None]:
     """Load a named data set, or your own file or directory.
 
@@ -45,10 +48,12 @@ def load(
     if it is there. Otherwise it is downloaded once into a cache. A warning tells what
     was filled in or left out; :func:`read` returns a full report, and natural clients.
 
-    In a table, a column of names that differ in most rows is dropped, a missing
-    category becomes zeros, and a row without a label is left out. An ambiguous value
-    such as ``1,250`` is refused. So is a Parquet column of structures or of binary
-    values above 32 bytes, unless you ``ignore`` it.
+    In a table, identifiers are dropped: names that differ in most rows, and distinct
+    integers under a header such as ``id`` or ``patient_no``. A missing category becomes
+    zeros, a row without a label is left out, and so is a word that only one row has.
+    Dates and durations become days. An ambiguous value such as ``1,250`` is refused. So
+    is a Parquet column of structures or of binary values above 32 bytes, unless you
+    ``ignore`` it.
 
     A column whose cells are lists of numbers is refused, too. An unclosed quote in a
     CSV file is an error, because it would swallow the following rows. Delete any row of
@@ -72,6 +77,7 @@ def load(
             row, and either more than 20 values occur or most rows have their own.
         test: a table or LIBSVM file of test data. It is read with the columns,
             categories and classes of ``source``.
+        encoding: of tables that are not UTF-8, e.g. ``"cp1252"`` or ``"utf-16"``.
 
     Returns:
         The training data, and the test data if the source has any. Inputs are not
@@ -80,7 +86,8 @@ def load(
         floats in their own units, and ``num_classes`` is 0.
 
     Raises:
-        ValueError: if a file is damaged, ambiguous or too large.
+        ValueError: if a file is damaged, ambiguous or too large, or repeats the rows of
+            another one; see :func:`read`.
         FileNotFoundError: if the data are absent and cannot be downloaded.
 
     Examples:
@@ -89,7 +96,13 @@ def load(
         ((1797, 8, 8, 1), 10, None)
     """
     found = read(
-        source, label=label, ignore=ignore, side=side, label_type=label_type, test=test
+        source,
+        label=label,
+        ignore=ignore,
+        side=side,
+        label_type=label_type,
+        test=test,
+        encoding=encoding,
     )
     if found.notes:
         _warnings.warn(for_terminal(f"{source}: {' '.join(found.notes)}"))
@@ -104,6 +117,7 @@ def read(
     side: int | None = None,
     label_type: LabelType | None = None,
     test: str | os.PathLike | None = None,
+    encoding: str | None = None,
     clients: str | None = None,
 ) -> Source:
     """Like :func:`load`, with the names of the classes, the clients, and a report.
@@ -115,24 +129,23 @@ def read(
     rules apply to a directory of tables:
 
     - ``train``, ``test`` and ``val`` give a table's part, as do forms such as
-      ``Training``, ``dev`` and ``eval``. Inside a client's name, the word counts only
-      if that client has another part, or if all tables name a part. A lone
+      ``Training``, ``holdout`` (test), ``dev`` and ``eval``. Inside a client's name,
+      the word counts only if that client has another part, or if all tables do. A lone
       ``global_test.csv`` beside ``a.csv`` is ambiguous, and is refused.
     - A client's validation tables join its training rows. Those of no client are left
       out, as is a directory ``_temporary``.
     - Files that differ only in a date or a shard's number, such as ``.2023`` or
-      ``.part1``, are one table, unless a single client would remain. So ``store.1901``
-      and ``store.2001`` count as one, unless another file's number cannot be a date.
+      ``.part1``, are one table, unless a single client would remain. Numbers that lie
+      far apart, as in ``store.1901`` and ``store.2001``, are no dates.
     - A column that only some tables have is refused unless you ``ignore`` it.
     - Each table may have its own delimiter, decimal mark and date format. ``.data``,
       ``.dat`` and ``.txt`` files are read only if there are no other tables.
 
-    Three layouts are refused if their rows overlap, because test rows would also be
-    training rows: ``a/data.csv`` beside ``a/train.csv`` and ``a/test.csv``, several
-    folds such as ``fold0`` and ``fold1``, and copies such as ``a.csv`` beside
-    ``a.parquet``. A copy under another name passes, and so can a partial copy of a
-    table with few distinct rows. A backup such as ``a.csv.bak`` or ``a.csv.old`` is
-    refused beside ``a.csv``, whatever its rows are.
+    Files that repeat each other's rows are refused, whatever their names and formats: a
+    copy, a merged table, several folds, or test data that are training data. Over a
+    quarter of a file's rows must recur, with equal features and label, and more often
+    than the duplicates within the files explain. So tables with few distinct rows are
+    refused only if their counts agree exactly. A copy with rounded numbers passes.
 
     Args:
         source: see :func:`load`.
@@ -141,6 +154,7 @@ def read(
         side: see :func:`load`.
         label_type: see :func:`load`.
         test: see :func:`load`.
+        encoding: see :func:`load`.
         clients: ``"column:NAME"`` for a column, which is then no feature, of a table or
             of a directory of tables; ``"qid"`` for a LIBSVM file; or ``"directory"`` if
             ``source`` holds a directory of images or of tables, or one table, for each
@@ -158,6 +172,10 @@ def read(
     _check.that(
         clients is None or names_clients(clients),
         f'`clients` must be "column:NAME", "directory" or "qid", got {clients!r}.',
+    )
+    _check.that(
+        encoding is None or label is not None,
+        "`encoding` is for tables. Name their column of labels with `label`.",
     )
     if side is not None:
         _check.count(side, "side", "pixels")
@@ -181,9 +199,33 @@ def read(
     if label is None:
         found = _without_table(paths, ignore, side, clients)
     else:
-        found = _tables(paths, str(label), [*map(str, ignore)], label_type, clients)
+        found = _tables(
+            paths, str(label), [*map(str, ignore)], label_type, clients, encoding
+        )
         found = _with_side(found, side, str(source))
-    return numbered(paths[0].resolve().name, found, label_type, test is not None)
+    result = numbered(paths[0].resolve().name, found, label_type, test is not None)
+    parts = [part for part in result[:2] if part]
+    _repeats.check(parts, _files(found, paths, clients == "directory"))
+    return result
+
+
+def _files(found: Contents, paths: list[Path], by_path: bool) -> list[_repeats.File]:
+    """Return the origins of the samples; ``by_path`` if they give the clients."""
+    titles = f"{paths[0]} (training data)", f"{paths[-1]} (test data)"
+    files = found.files or [
+        (title, len(part.labels))
+        for title, part in zip(titles, found.parts, strict=False)
+    ]
+    clients = np.concatenate(found.clients) if by_path else ()
+    starts = itertools.accumulate((size for _, size in files), initial=0)
+    return [
+        _repeats.File(
+            name.removeprefix(f"{paths[0]}{os.sep}"),
+            size,
+            "".join(clients[start : start + 1]),
+        )
+        for (name, size), start in zip(files, starts, strict=False)
+    ]
 
 
 def names_clients(text: object) -> bool:
@@ -198,6 +240,7 @@ def _tables(
     ignore: list[str],
     label_type: LabelType | None,
     clients: str | None,
+    encoding: str | None,
 ) -> Contents:
     path, column = paths[0], clients and clients.removeprefix("column:")
     _check.that(clients != "qid", "`qid` is for LIBSVM files. Write `column:NAME`.")
@@ -208,12 +251,14 @@ def _tables(
     )
     if path.is_dir():
         column = table_files.CLIENT if clients == "directory" else str(column)
-        tables, ignore = _client_tables.read(path, label, ignore, column, paths[1:])
+        tables, ignore = _client_tables.read(
+            path, label, ignore, column, paths[1:], encoding
+        )
         _check.that(len(tables) + len(paths) < 4, f"{path} has its own `test` tables.")
     else:
         codes = [label, column] if column else [label]
-        tables = [table_files.read(path, label, floats=True, codes=codes)]
-    tables += [table_files.read(test, label) for test in paths[1:]]
+        tables = [table_files.read(path, label, encoding, floats=True, codes=codes)]
+    tables += [table_files.read(test, label, encoding) for test in paths[1:]]
     return features.contents(tables, label, ignore, label_type, column)
 
 

@@ -36,6 +36,10 @@ class SparseRows:
     m: int = dataclasses.field(metadata={"static": True})  # number of rows
     d: int = dataclasses.field(metadata={"static": True})  # number of columns
     longest: int = dataclasses.field(metadata={"static": True})  # entries of one row
+    # Pairs (t, e): beyond the first t of each row, a node has at most e entries.
+    excess: tuple[tuple[int, int], ...] = dataclasses.field(
+        default=(), metadata={"static": True}
+    )
 
     @classmethod
     def stack(cls, matrices: Sequence[Any]) -> SparseRows:
@@ -52,7 +56,11 @@ class SparseRows:
             values[node, : matrix.nnz] = matrix.data
             longest = int(lengths.max(initial=longest))
         rows, columns, values = map(jnp.asarray, (rows, columns, values))
-        return cls(rows, columns, values, m, matrices[0].shape[1], longest)
+        excess = tuple(
+            (t, int(max((np.diff(a.indptr) - t).clip(0).sum() for a in matrices)))
+            for t in np.unique(np.geomspace(1, longest, 24, dtype=int)).tolist()
+        )
+        return cls(rows, columns, values, m, matrices[0].shape[1], longest, excess)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -66,16 +74,19 @@ class SparseRows:
         return jax.ops.segment_sum(terms, self.rows, self.m, indices_are_sorted=True)
 
     def take(self, indices: jax.Array) -> SparseRows:
-        """Return a minibatch of distinct rows, with at most the entries of them all."""
+        """Return a minibatch of distinct rows, with room for as many of the longest."""
         [m] = indices.shape
         first, end = jnp.searchsorted(self.rows, jnp.stack([indices, indices + 1]))
-        ends = jnp.cumsum(end - first)
-        slots = jnp.arange(min(m * self.longest, len(self.values)))
-        rows = jnp.searchsorted(ends, slots, side="right").astype(jnp.int32)
+        ends, bounds = jnp.cumsum(end - first), (m * t + e for t, e in self.excess)
+        slots = jnp.arange(min(m * self.longest, len(self.values), *bounds))
+        rows = jnp.zeros(len(slots), jnp.int32).at[ends].add(1, mode="drop")
+        rows = jnp.cumsum(rows, dtype=jnp.int32)
         used = rows < m
         entries = jnp.where(used, slots + (end - ends)[jnp.minimum(rows, m - 1)], 0)
         values = jnp.where(used, self.values[entries], 0)
-        return SparseRows(rows, self.columns[entries], values, m, self.d, self.longest)
+        return dataclasses.replace(
+            self, rows=rows, columns=self.columns[entries], values=values, m=m
+        )
 
     def todense(self) -> jax.Array:
         """Return the dense matrix ``(m, d)``."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections import Counter
@@ -15,7 +16,7 @@ from dbojax._helpers import _check
 from dbojax.data import _cells, _delimited, formats
 from dbojax.data._arrow import pa, pq
 from dbojax.data._cells import Cells, clean
-from dbojax.data._decoding import in_utf8
+from dbojax.data._decoding import decoded
 from dbojax.data._delimited import Layout, Row
 
 MOST_BYTES = 2**28
@@ -52,10 +53,11 @@ class Table(NamedTuple):
 
     path: Path
     # By name. Without a header, the names are the positions "1", "2", ...
-    columns: Mapping[str, tuple[str, ...]]
+    columns: _Columns
     lines: Any  # of each row in the file, counted from 1
     notes: tuple[str, ...] = ()  # on how the file was read
     files: Any = None  # of each row, in a table that joins several
+    durations: Sequence[str] = ()  # the columns that were converted to days
 
     def name_of(self, column: str) -> str:
         """Return the name of a column as the file spells it; also of a position."""
@@ -80,14 +82,12 @@ class Table(NamedTuple):
 
 def cells_of(table: Table, name: str) -> Cells:
     """Return a column as an array of pyarrow."""
-    if isinstance(table.columns, _Columns):
-        return table.columns.arrays[name]
-    return pa.chunked_array([table.columns[name]], pa.string())
+    return table.columns.arrays[name]
 
 
 def marks_of(table: Table) -> dict[str, str]:
     """Return the decimal marks that the format or the parser has settled, by column."""
-    return table.columns.marks if isinstance(table.columns, _Columns) else {}
+    return table.columns.marks
 
 
 def rows_of(table: Table, kept: np.ndarray) -> Table:
@@ -150,7 +150,12 @@ def joined(
 
 
 def read(
-    path: Path, label: str, *, floats: bool = False, codes: Sequence[str] = ()
+    path: Path,
+    label: str,
+    encoding: str | None = None,
+    *,
+    floats: bool = False,
+    codes: Sequence[str] = (),
 ) -> Table:
     """Read a table that has the column ``label``.
 
@@ -161,19 +166,20 @@ def read(
         path: the file, which may be compressed.
         label: a name, which identifies the header and the delimiter. Or a position,
             from 1 or from -1 for the last; the table then needs no header.
+        encoding: of the text; by default UTF-8.
         floats: store fractions as numbers, which loses their spelling and saves memory.
         codes: columns that keep their spelling in any case.
     """
-    return _read(path, label, floats, codes, empty=False)
+    return _read(path, label, encoding, floats, codes, empty=False)
 
 
-def new_rows(source: Any, column: str | None) -> Table:
+def new_rows(source: Any, column: str | None, encoding: str | None = None) -> Table:
     """Read all rows of a file or a data frame, including the empty ones.
 
     ``column`` is a name in the header; None if columns are known by their positions.
     """
     if isinstance(source, str | os.PathLike):
-        return _read(Path(source).expanduser(), column or "1", False, (), empty=True)
+        return _read(Path(source).expanduser(), column or "1", encoding, empty=True)
     _check.that(
         hasattr(source, "columns") and hasattr(source, "to_numpy"),
         f"`path` must be a path or a data frame, got {type(source).__name__}.",
@@ -183,20 +189,31 @@ def new_rows(source: Any, column: str | None) -> Table:
         names = [str(place + 1) for place in range(len(names))]
     _check_names(_FRAME, [str(name) for name in source.columns])
     for name in source.columns:
-        try:
+        cells = None
+        with contextlib.suppress(pa.ArrowException, OverflowError):  # numbers and text
             cells = pa.array(source[name], from_pandas=True)
-        except (pa.ArrowException, OverflowError):  # e.g. both numbers and text
+        if cells is None or "pandas.interval" in str(cells.type):  # as CSV has them
             cells = pa.array(["" if c is None else str(c) for c in source[name]])
         columns.append(pa.table([cells], ["cells"])[0])
     return _typed(_FRAME, names, columns, len(source))
 
 
 def _read(
-    path: Path, label: str, floats: bool, codes: Sequence[str], empty: bool
+    path: Path,
+    label: str,
+    encoding: str | None,
+    floats: bool = False,
+    codes: Sequence[str] = (),
+    *,
+    empty: bool,
 ) -> Table:
     if path.suffix.lower() in (".parquet", ".pq"):
         return _parquet(path)
-    content = in_utf8(formats.content_of(path, MOST_BYTES), str(path)).rstrip(b"\x1a")
+    content = (
+        decoded(formats.content_of(path, MOST_BYTES), str(path), encoding)
+        .encode()
+        .rstrip(b"\x1a")
+    )
     layout, rows, notes = _layout(path, content, str(label))
     names = list(map(clean, layout.header))
     _check_row_names(path, names, rows)
@@ -222,7 +239,7 @@ def _read(
     usual = max(width, _usual_width(rows))
     layout = layout._replace(header=(layout.header + [""] * usual)[:usual])
     if floats:
-        header = Table(path, dict.fromkeys(filter(None, names), ()), ())
+        header = Table(path, _Columns(dict.fromkeys(filter(None, names)), {}), ())
         spelled = {names.index(header.name_of(column)) for column in codes}
         layout = _with_floats(layout, rows, spelled)
     columns, lines = _delimited.parse(path, content, layout, keeps, empty=empty)
@@ -382,10 +399,15 @@ def _parquet(path: Path) -> Table:
 
 def _typed(path: Path, names: list[str], columns: list, rows: int) -> Table:
     """Return the table of Arrow columns, whose numbers are never ambiguous."""
-    marks = {}
+    marks, durations = {}, []
     for place, column in enumerate(columns):
         if pa.types.is_dictionary(column.type):
-            column = column.cast(column.type.value_type)
+            chunks = [chunk.dictionary_decode() for chunk in column.chunks]
+            column = pa.chunked_array(chunks, column.type.value_type)
+        if pa.types.is_duration(column.type):  # in days, like dates
+            days = column.to_numpy() / np.timedelta64(1, "D")
+            column = pa.chunked_array([pa.array(days, from_pandas=True)])
+            durations.append(names[place])
         if pa.types.is_floating(column.type) or pa.types.is_decimal(column.type):
             marks[names[place]] = "."
         if pa.types.is_time(column.type):  # no notation has fractions of a second
@@ -395,7 +417,9 @@ def _typed(path: Path, names: list[str], columns: list, rows: int) -> Table:
         elif not _cells.is_opaque(column):  # those are refused unless they are ignored
             column = _cells.strings(column)
         columns[place] = column
-    return _table(path, names, columns, np.arange(1, rows + 1), [], marks)
+    return _table(path, names, columns, np.arange(1, rows + 1), [], marks)._replace(
+        durations=durations
+    )
 
 
 def _check_names(path: Path, names: Sequence[str]) -> None:

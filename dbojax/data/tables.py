@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from dbojax._helpers import _check, _trees, _warnings
+from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 
 _BLOCK = 2**24  # bytes of a memory-mapped array that are read at a time
@@ -89,7 +89,7 @@ def count_rows(parts: Sequence[Part]) -> int:
 
     Every function that takes samples with their labels, groups or weights calls this.
     Rows are matched by position. pandas tables that hold the same rows in different
-    orders are rejected; if one of them may have been renumbered, there is a warning.
+    orders are rejected.
     """
     sizes = {part.values.shape[:1] for part in parts}
     by_size = {part.values.shape[:1]: part for part in reversed(parts)}.values()
@@ -106,18 +106,12 @@ def count_rows(parts: Sequence[Part]) -> int:
 
 def _check_order(part: Part, first: Part) -> None:
     a, b = part.row_labels, first.row_labels
-    if a.equals(b):
-        return
-    message = (
+    _check.that(
+        a.equals(b) or set(a) != set(b),  # other labels say nothing about the order
         f"The rows of `{part.place}` and `{first.place}` are in different "
         f"orders: {a[:3].tolist()}, ... and {b[:3].tolist()}, ... Align them with "
-        "`.loc[table.index]`, or write `.to_numpy()` to match them by position."
+        "`.loc[table.index]`, or write `.to_numpy()` to match them by position.",
     )
-    if set(a) != set(b):
-        return  # labels of another kind say nothing about the order
-    renumbered = any(index.tolist() == list(range(len(index))) for index in (a, b))
-    _check.that(renumbered, message)
-    _warnings.warn(message)
 
 
 def check_columns(part: Part, first: Part) -> None:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import ast
-import contextlib
-import gc
 import json
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,7 +29,6 @@ _TEXTS = ("text", "texts", "sentence", "sentences", "document", "content", "body
 _KNOWN = {*_CHATS, *_PROMPTS, *_ANSWERS, *_TEXTS}
 
 _CHAT_IN_A_CELL = re.compile(r"""\s*\[\s*\{\s*["'](role|from|content|value)["']\s*:""")
-_LOOKALIKES = re.compile("[\xa0\u0300-\u036f]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
@@ -61,11 +58,6 @@ class Corpus(NamedTuple):
                 f"Split {len(split)} texts at ' | ' into question and answer, e.g. "
                 f"{_short(split[0])!r}. `--no-split` keeps them whole."
             )
-        if odd := sum(bool(_LOOKALIKES.search(text)) for text in self.texts):
-            lines.append(
-                f"{odd} texts have no-break spaces or accents as separate characters. "
-                "They are kept, and tokenize differently from typed text."
-            )
         first = split_answer(self.texts[0])
         scored = " … ".join(first[start:stop].strip() for start, stop in first.answers)
         lines.append(f"First text: {_short(first)}")
@@ -84,19 +76,6 @@ def read(
     return load(path, column, split=split, encoding=encoding).texts
 
 
-@contextlib.contextmanager
-def _without_collector() -> Iterator[None]:
-    """Pause the cycle collector, which takes 40 % of the time and finds no cycles."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-@_without_collector()
 def load(
     path: str | os.PathLike,
     column: str | None = None,
@@ -133,8 +112,8 @@ def load(
 
     Raises:
         ValueError: if the file is invalid or ambiguous, or has more than 64 MiB, a
-            million records, four million cells, 1000 columns, 32 levels of nesting, or
-            a text of a million characters.
+            million records, four million cells, 1000 columns, or a text of a million
+            characters.
     """
     file = Path(path).expanduser()
     known = _KNOWN if column is None else {*_KNOWN, column.strip().lower()}

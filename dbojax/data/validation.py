@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 
@@ -59,7 +58,14 @@ def check_values(
     holes = [column for column in columns if column.hole > -1]
     trial = _Trial(parts, size, loss, holes)
     for column in holes[:_HOLES]:
-        if trial.is_corrupt(column, column.hole, np.nan):
+        try:
+            is_corrupt = trial.is_corrupt(column, column.hole, np.nan)
+        except TypeError as error:  # a gap turns a column of integers into floats
+            raise ValueError(
+                f"{_hole(parts, column, where)}, and the loss fails. Drop such rows; "
+                "if these are labels, also write `.astype(int)`."
+            ) from error
+        if is_corrupt:
             raise ValueError(
                 f"{_hole(parts, column, where)}, and the loss is NaN there. Drop such "
                 "rows, or impute them, e.g. with `table.fillna(table.median())`."
@@ -235,55 +241,3 @@ def _hole(parts: Sequence[Part], column: _Column, where: Callable) -> str:
     value = part.rows([column.hole]).reshape(-1)[column.number]
     held = "no value" if np.isnan(value) else f"the value {value}"
     return f"{sentence(part.column(column.number))} has {held} in {where(column.hole)}"
-
-
-def check_labels(parts: Sequence[Part], loss: Callable[[list], Any]) -> None:
-    """Explain an error of the loss that comes from the type or the shape of labels.
-
-    In a table, labels become floats if a value is missing, and a table with a single
-    column has two axes. Other errors are ignored here, since the training raises them.
-
-    Args:
-        parts: the data set.
-        loss: traces the loss for a list of shapes and dtypes, one for each part.
-    """
-    kinds = [jax.ShapeDtypeStruct(p.values.shape, p.values.dtype) for p in parts]
-    if _can_run(loss, kinds):
-        return
-
-    def runs_with_labels(number, dtype):
-        """Return whether the loss runs if this part has one value per row."""
-        labels = jax.ShapeDtypeStruct(kinds[number].shape[:1], dtype)
-        return _can_run(loss, [*kinds[:number], labels, *kinds[number + 1 :]])
-
-    for number, (part, kind) in enumerate(zip(parts, kinds, strict=True)):
-        is_float_vector = kind.ndim == 1 and kind.dtype.kind == "f"
-        if is_float_vector and runs_with_labels(number, np.int32):
-            raise ValueError(_of_floats(parts, number))
-        is_one_column = kind.shape[1:] == (1,)
-        if is_one_column and runs_with_labels(number, kind.dtype):
-            advice = f"table[{part.titles[0]!r}]" if part.titles else "array[:, 0]"
-            raise ValueError(
-                f"`{part.place}` has two axes, and the loss needs one value per row. "
-                f"Write `{advice}`."
-            )
-
-
-def _can_run(loss: Callable[[list], Any], kinds: list) -> bool:
-    try:
-        loss(kinds)
-    except (TypeError, ValueError, AssertionError):
-        return False
-    return True
-
-
-def _of_floats(parts: Sequence[Part], number: int) -> str:
-    """Say that labels are floats, and name the missing value that made them so."""
-    for column in _scan(number, parts[number]):
-        if column.hole > -1:
-            return (
-                f"{_hole(parts, column, 'row {}'.format)}, so its labels are floats. "
-                "Drop such rows, and write `.astype(int)`."
-            )
-    name = sentence(parts[number].column(0))
-    return f"{name} holds labels as floats. Write `.astype(int)`."

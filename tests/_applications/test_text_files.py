@@ -36,7 +36,7 @@ def test_texts_are_read_from_all_usual_files(name, tmp_path):
     content, file = FORMS[name], tmp_path / name
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "cp1252"):
         file.write_bytes(content.replace("\n", "\r\n").encode(encoding))
-        found = reading.read(file)
+        found = reading.read(file, encoding=None if "8" in encoding else encoding)
         assert [text.replace('"', "") for text in found] == [
             text.replace('"', "") for text in TEXTS
         ]
@@ -51,9 +51,7 @@ def test_files_without_clear_texts_are_refused(tmp_path):
     both = b"first,second\nWho are you today?,I am fine today\nWhere?,Over there\n"
     refused("two.csv", both, r"columns \['first', 'second'\]. Choose one with")
     assert reading.read(tmp_path / "two.csv", "Second")[0] == "I am fine today"
-    refused(
-        "a.xlsx", b"PK\x03\x04...", "is a workbook or an archive. Save the texts as"
-    )
+    refused("a.xlsx", b"PK\x03\x04\x14\0", 'a workbook as "CSV UTF-8"')
     refused("a.json", b"{1", "neither JSON nor JSON Lines")
     refused("a.txt", b"\n \n", "holds no texts")
     with pytest.raises(ValueError, match=r"no column 'x'; its columns are \["):
@@ -137,7 +135,9 @@ def test_each_kind_of_record_is_read_from_each_format(kind, tmp_path):
     record, expected = RECORDS[kind]
     for name, write in WRITERS.items():
         write(pd.DataFrame([record] * 3), tmp_path / name)
-        texts = pickle.loads(pickle.dumps(reading.read(tmp_path / name)))
+        encoding = "utf-16" if name == "unicode.txt" else None
+        texts = reading.read(tmp_path / name, encoding=encoding)
+        texts = pickle.loads(pickle.dumps(texts))
         assert shown(texts) == [expected] * 3, name
 
 
@@ -193,8 +193,8 @@ def test_files_that_are_typed_by_hand(name, content, expected, tmp_path):
         ("a.csv", b'id,text\n1,"a\n2,b\n', "stray quote .* line 2"),
         ("a.csv", b"text,text\na,b\n", "several columns"),
         ("a.txt", "Größe\n".encode() + b"a\xe9", "line 2 has the byte 0xe9"),
-        ("a.txt", "Привет".encode("cp1251"), "name its encoding"),
-        ("a.txt", "a b".encode("utf-16-le"), "UTF-16 without"),
+        ("a.txt", "Привет".encode("cp1251"), "pass its encoding"),
+        ("a.txt", "a b".encode("utf-16-le"), "NUL characters.*utf-16"),
         ("a.jsonl", b'{"text": "a"}\n{"text": "b', "line 2"),
         ("a.jsonl", b'{"text": "a"}\n{"text": {"en": "b"}}', "line 2: expected a text"),
         ("a.jsonl", rb'{"text": "\ud83d"}', "half of a character"),
@@ -214,7 +214,6 @@ def test_faults_are_named(name, content, message, tmp_path):
 def test_nothing_is_guessed_or_dropped_silently(tmp_path):
     file = tmp_path / "a.jsonl"
     for content, message in (
-        ('{"text": "Größe"}'.encode("cp1252"), "read as cp1252"),
         (
             b'{"text": "a b c"}\n{"txt": "d e f"}',
             "skipped 1 records, the first in line 2",
@@ -247,7 +246,7 @@ def test_the_summary_says_what_was_read_and_split(tmp_path):
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("a.txt", lambda: "a" * (_records.MOST_BYTES + 1), "67,108,864 bytes"),
+        ("a.txt", lambda: "a" * (_records.MOST_BYTES + 1), "67108864 bytes"),
         ("a.txt", lambda: "a\n" * 1_000_001, "1,000,000 lines"),
         (
             "a.csv",
@@ -260,8 +259,8 @@ def test_the_summary_says_what_was_read_and_split(tmp_path):
             lambda: "".join(f'{{"{i}": "a"}}\n' for i in range(1001)),
             "columns",
         ),
-        ("a.json", lambda: "[" * 33 + "]" * 33, "32 levels"),
-        ("a.json", lambda: "[" * 100_000, "32 levels"),
+        ("a.json", lambda: "[" * 33 + "]" * 33, "expected a text"),
+        ("a.json", lambda: "[" * 100_000, "levels of nesting"),
         ("a.json", lambda: "[]" * 4_000_001, "4,000,000 brackets"),
         ("a.csv", lambda: "," * 4_000_001, "4,000,000 delimiters"),
     ],

@@ -69,7 +69,7 @@ def test_new_rows_as_people_save_them(classified):
     text = "Title\n\nWard;id;noise;year;kg\neast;7;;1975;50,5\n;;;;\n;8;0;1975;90,5\n"
     new.write_text(text, "utf-16")
     with pytest.warns(UserWarning, match="'noise' has 2 missing.*'ward' has 3 missing"):
-        assert model.predict(new)[::2].tolist() == ["3.1", "3.10"]
+        assert model.predict(new, encoding="utf-16")[::2].tolist() == ["3.1", "3.10"]
     for name in "kg", "year":
         patients().drop(columns=name).to_csv(new, index=False)
         with pytest.raises(ValueError, match=f"(lacks the columns|no column) '{name}'"):

@@ -7,7 +7,6 @@ import pyarrow.parquet as pq
 import pytest
 
 from dbojax import data
-from dbojax.data import _repeats
 
 SITES = np.repeat(["b", "a", "c", "d"], [40, 10, 3, 2])
 ROWS = data.Dataset(np.arange(55.0)[:, None], np.arange(55) % 2, 2, "rows")
@@ -130,6 +129,9 @@ LAYOUTS = {
     "a.2023/rows a.2024/rows b/rows": "a.2023 a.2024 b",
     "site=BCN/p site=MAD/p site=VAL/p": "site=BCN site=MAD site=VAL",
     "site=BCN/p site=BCN/test site=VAL/p": "site=BCN ?site=BCN site=VAL",
+    "s.1901 s.2001 depot": "s.1901 s.2001 depot",
+    "a b holdout": "a b ?*",
+    "a a_held_out b": "a ?a b",
     "a b val": "a b -",
     "a-00000-of-00002 a-00001-of-00002 b test-00000-of-00001": "a a b ?*",
     "train-00000-of-00002 train-00001-of-00002 test-00000-of-00001": (
@@ -238,7 +240,7 @@ def test_a_leak_is_refused_among_few_distinct_rows_too(tmp_path, layout, answers
         | {"fold1/train.csv": mixed[:400], "fold1/test.csv": mixed[400:]},
         "copy": {"a.csv": rows, "a.parquet": mixed},
     }[layout]
-    with pytest.raises(ValueError, match=r"repeats the held-out|hold the same table"):
+    with pytest.raises(ValueError, match=r"repeats \d+ of the \d+ rows"):
         read(written(tmp_path, tables))
 
 
@@ -254,28 +256,18 @@ def test_an_inexact_copy_is_refused(tmp_path, kind):
         ),
         "dates": ("a.csv.old", rows.assign(day=rows.day.dt.strftime("%d.%m.%Y"))),
     }[kind]
-    tables = {"a.csv": rows, "a.csv.a": drawn(rng, 50), name: copy}
-    with pytest.raises(ValueError, match=f"a.csv and {name} hold the same table"):
+    tables = {"a.csv": rows, "a.csv.a": drawn(rng, 50).assign(day=rows.day), name: copy}
+    with pytest.raises(ValueError, match=f"a.csv repeats .* {name}|{name} rep.* a.csv"):
         read(written(tmp_path, tables))
 
 
-@pytest.mark.parametrize(
-    "name", ["a.csv.bak", "a.csv.OLD", "a.csv.bak.1", "a.csv.orig2", "a.csv.~1~"]
-)
-def test_a_backup_is_refused_whatever_its_rows_are(tmp_path, name):
+@pytest.mark.parametrize("name", ["a.csv.bak", "a.csv.~1~", "a (1).csv", "c.csv"])
+def test_an_edited_backup_is_refused_whatever_its_name_is(tmp_path, name):
     rng = np.random.default_rng(0)
-    tables = {own: drawn(rng, 50) for own in (name, "old.csv", "b.csv.bak")}
-    assert set(read(written(tmp_path, tables)).clients) == {"a", "old", "b"}
-    with pytest.raises(ValueError, match=f"{name} is named like a backup of a.csv"):
-        read(written(tmp_path, {"a.csv": drawn(rng, 50)}))
-
-
-def test_clients_named_like_folds_parse_each_cell_once(tmp_path, monkeypatch):
-    names = [f"split_{i}/{part}.csv" for i in range(16) for part in ("train", "test")]
-    parsed = []
-    monkeypatch.setattr(_repeats, "_value", lambda cell: parsed.append(cell) or cell)
-    assert len(set(read(numbered(tmp_path, names)).clients)) == 16
-    assert len(parsed) == 4 * len(names)
+    rows = drawn(rng, 50)
+    tables = {"a.csv": rows, name: pd.concat([rows[:20], drawn(rng, 30)])}
+    with pytest.raises(ValueError, match="repeats 20 of the 50 rows"):
+        read(written(tmp_path, tables))
 
 
 def test_the_report_lists_the_files_of_each_client_and_part(tmp_path):

@@ -103,16 +103,15 @@ def test_the_report_tells_what_was_read(read):
     text = table(**columns, c=["\x1b"] * 4, unused="wxyz", y="nnyy")
     found = read(text, label="y", ignore=["unused"], clients="column:site")
     assert str(found).splitlines() == [
-        "Read train: 4 rows of 2 features.",
-        "  name: identifier",
-        "  id: number (an identifier? Then `ignore` it)",
+        "Read train: 4 rows of 1 features.",
+        "  name, id: identifier",
         "  site: client",
         r"  c: 1 categories (\x1b)",
         "  unused: ignored",
         "  y: label",
         "2 classes: n (2), y (2).",
         "2 clients: A (2), B (2).",
-        "Left out the columns 'name' (identifier).",
+        "Left out the columns 'id' (identifier), 'name' (identifier).",
     ]
 
 
@@ -176,14 +175,13 @@ def test_late_surprises_do_not_depend_on_the_first_rows(read):
         read(start + '1,"one\ntwo",a\nten,one,b\n', label="y")
 
 
-def test_pairs_are_refused_if_they_are_the_only_features(read):
+def test_pairs_are_refused_but_times_are_not(read):
     rng = np.random.default_rng(0)
     values, y = rng.normal(size=30), [0, 1] * 15
     pairs = [f"3:{value:.4f}" for value in values]
-    for others in {}, {"row": range(30)}, {"row": rng.permutation(30)}:
-        with pytest.raises(ValueError, match=r"'a' of \S+ hold `index:value` pairs"):
+    for others in {}, {"row": range(30)}, {"b": values}:
+        with pytest.raises(ValueError, match=r"'a' holds .* `index:value` pairs"):
             read(table(a=pairs, y=y, **others), label="y")
     times = [f"45:{second:02}" for second in range(30)]
-    for columns in {"a": pairs, "b": values}, {"a": times, "row": range(30)}:
-        found = read(table(**columns, y=y), label="y")
-        assert found.train.inputs.shape == (30, 1)
+    found = read(table(a=times, row=range(30), y=y), label="y")
+    assert found.train.inputs.shape == (30, 1)

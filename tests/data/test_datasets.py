@@ -176,7 +176,8 @@ def test_features_are_scaled_by_the_training_samples_alone():
     np.testing.assert_array_equal(again.train.inputs, shards.train.inputs)
     assert np.abs(again.test.inputs).max() > 10
     given = data.distribute(dataset, n=3, test=dataset._replace(inputs=2 * inputs))
-    np.testing.assert_array_equal(given.train.inputs, shards.train.inputs)
+    whole = data.distribute(dataset, n=3, fractions=(0.5, 0.5, 0))
+    np.testing.assert_array_equal(given.train.inputs, whole.train.inputs)
     assert given.test.labels.tolist() == dataset.labels.tolist()
     assert isinstance(given.test.mask, jnp.ndarray)
     pixels = rng().integers(0, 256, size=(60, 3)).astype(np.uint8)

@@ -54,7 +54,8 @@ def test_a_table_as_people_save_it(tmp_path, form):
         FRAME.set_axis([7, 3, 5, 1]).to_parquet(path)
     else:
         path.write_bytes(FORMS.get(form) or gzip.compress(CLEAN.encode()))
-    train, _ = data.load(path, label="kind")
+    encoding = "utf-16" if form == "Unicode text" else None
+    train, _ = data.load(path, label="kind", encoding=encoding)
     assert (train.inputs.tolist(), train.labels.tolist()) == (FEATURES, [1, 0, 0, 1])
 
 
@@ -81,9 +82,9 @@ def idx(array):
 
 
 def test_images_come_back_from_idx_npz_directories_and_archives(tmp_path):
-    images = np.random.default_rng(0).integers(256, size=(6, 3, 2), dtype=np.uint8)
-    labels = np.arange(6, dtype=np.uint8) // 2
-    parts = {"train": slice(6), "test": slice(2, 6)}  # the test data lack a class
+    images = np.random.default_rng(0).integers(256, size=(10, 3, 2), dtype=np.uint8)
+    labels = np.array([0, 0, 1, 1, 2, 2, 1, 1, 2, 2], np.uint8)
+    parts = {"train": slice(6), "test": slice(6, 10)}  # the test data lack a class
     (tmp_path / "idx").mkdir()
     arrays = {}
     for part, rows in parts.items():
@@ -91,7 +92,7 @@ def test_images_come_back_from_idx_npz_directories_and_archives(tmp_path):
         packed = gzip.compress(idx(labels[rows]))
         (tmp_path / f"idx/{part}-labels-idx1-ubyte.gz").write_bytes(packed)
         arrays |= {f"X_{part}": images[rows], f"y_{part}": labels[rows, None]}
-        for i in range(6)[rows]:
+        for i in range(10)[rows]:
             directory = tmp_path / "png" / part / f"class {labels[i]}"
             directory.mkdir(parents=True, exist_ok=True)
             Image.fromarray(images[i]).save(directory / f"{i}.PNG")

@@ -84,9 +84,11 @@ def test_groups_and_weights_of_other_rows_are_refused():
         mixture((TABLE[["b", "a"]], TABLE["y"]))
 
 
-def test_renumbered_rows_are_matched_by_position_with_a_warning():
-    with pytest.warns(UserWarning, match=r"\.to_numpy\(\)"):
+def test_renumbered_rows_are_refused_too():
+    with pytest.raises(ValueError, match=r"\.to_numpy\(\)"):
         dbo.epochs((ONE.reset_index(drop=True), ONE["y"]), 4, 1)
+    with pytest.raises(ValueError, match="in different orders"):
+        dbo.shards(*[[(rows(ONE)[0], TABLE["y"])]] * 2)
 
 
 def test_rows_may_hold_random_keys(key):

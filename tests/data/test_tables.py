@@ -120,21 +120,10 @@ AT_FAULT = {
         losses,
         "'kind' .* holds 'new'",
     ),
-    "labels as floats": ((TABLE, KINDS.astype(float)), losses, "as floats.*astype"),
     "a missing label": (
         (TABLE, pd.Series(MISSING, name="kind")),
         losses,
-        "'kind' .* has no value in row 7, so its labels are floats",
-    ),
-    "labels as a table": (
-        (TABLE, KINDS.to_frame()),
-        losses,
-        r"Write `table\['kind'\]`",
-    ),
-    "a column of targets": (
-        (TABLE, LABELS[:, None]),
-        squares,
-        r"`data\[1\]` has two axes.*`array\[:, 0\]`",
+        "'kind' .* has no value in row 7, .* labels, .*astype",
     ),
     # missing values
     "no value": (

@@ -19,6 +19,7 @@ from dbojax.data._source import origin_of
 OPTIONS = (
     "data",
     "test",
+    "encoding",
     "label",
     "label_type",
     "ignore",
@@ -55,6 +56,7 @@ class Read(NamedTuple):
     report: str  # on a user's files
     rows: np.ndarray  # the number of each row among those that were read
     features: list[str]  # their names, if the data are a table
+    shown: list[str]  # the same for reports, which users share: without words of texts
 
     @property
     def is_table(self) -> bool:
@@ -68,6 +70,7 @@ def read(e: Experiment) -> Read:
     is_file = isinstance(e.data, str) and e.data.replace("-", "_") not in data.names()
     report, shape = str(source) * is_file, source.train.inputs.shape[1:]
     rows, names = _selected(len(source.train.labels), e.samples), source.feature_names
+    shown = _without_words(source)
     train, clients = _rows(source.train, source.clients, e.samples)
     test, test_clients = source.test, source.test_clients
     if test is not None:
@@ -78,12 +81,27 @@ def read(e: Experiment) -> Read:
         test = test and _columns(test, kept, e.decoys, seed=1)
         train, test = _dense_if_faster(train, test)
         shape = train.inputs.shape[1:]  # images lose their shape
-        names = [names[k] for k in kept] if names else []
-        names += [f"decoy {k + 1} of {n}" for k in range(e.decoys or 0) for n in names]
+        names, shown = (_of_columns(each, kept, e.decoys) for each in (names, shown))
     source = source._replace(
         train=train, test=test, clients=clients, test_clients=test_clients
     )
-    return Read(source, shape, report, rows, names)
+    return Read(source, shape, report, rows, names, shown)
+
+
+def _without_words(source: Source) -> list[str]:
+    """Return the names of a table's features, with a number for each word of a text."""
+    columns = origin.encoder.columns if (origin := origin_of(source)) else {}
+    return [
+        f"{name}: word {number}" if column.kind == "text" else feature
+        for name, column in columns.items()
+        for number, feature in enumerate(column.feature_names(name), 1)
+    ]
+
+
+def _of_columns(names: list[str], kept: np.ndarray, decoys: int | None) -> list[str]:
+    """Return the names of the features that `_columns` returns."""
+    names = [names[k] for k in kept] if names else []
+    return names + [f"decoy {k + 1} of {n}" for k in range(decoys or 0) for n in names]
 
 
 def _loaded(e: Experiment) -> Source:
@@ -96,9 +114,10 @@ def _loaded(e: Experiment) -> Source:
             ignore=e.ignore,
             side=e.side,
             test=e.test,
+            encoding=e.encoding,
             clients=natural_clients(e),
         )
-    for name in "label", "label_type", "ignore", "side", "test":
+    for name in "label", "label_type", "ignore", "side", "test", "encoding":
         _check.that(not getattr(e, name), f"`{name}` is for files, not for a Dataset.")
     _check.that(not natural_clients(e), f"`{e.partition}` is for files.")
     given = components.look_up("data", {}, e.data).value
