@@ -1,6 +1,5 @@
 """Fields of log-permeability: a generated one, or a section of an Eclipse file."""
 
-import codecs
 import math
 import re
 from collections.abc import Iterator, Sequence
@@ -42,9 +41,9 @@ def _edits(text: str) -> Iterator[str]:
 
 
 def _permeabilities(path: Path, cells: int) -> np.ndarray:
-    raw = path.read_bytes()
-    is_wide = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = raw.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
+    text = path.read_text("utf-8-sig", errors="replace")  # only comments have accents
+    if "\0" in text:
+        raise ValueError(f"{path} is not UTF-8.")
     text = "\n".join(line.partition("--")[0] for line in text.splitlines())
     record = re.search(r"^\s*PERMX\s([^/]*)/", text, _FLAGS)
     if not record:

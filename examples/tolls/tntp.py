@@ -27,10 +27,10 @@ def _numbers(path: Path, line: str, count: int) -> list[float]:
 
 def _parts(path: Path) -> tuple[dict[str, float], list[str]]:
     """Return the numbers in a file's metadata, and its lines without comments."""
-    raw = path.read_bytes()
-    encoding = "utf-16" if raw[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+    text = path.read_text("utf-8-sig", errors="replace")  # only comments have accents
+    _require("\0" not in text, path, "the file is not UTF-8")
     metadata, lines = {}, []
-    for whole in raw.decode(encoding, errors="replace").upper().splitlines():
+    for whole in text.upper().splitlines():
         line = " ".join(whole.partition("~")[0].split())
         if tag := re.match(r"<((?:NUMBER|FIRST|TOTAL).*)>(.*)", line):
             [metadata[tag[1]]] = _numbers(path, tag[2], 1)

@@ -95,7 +95,7 @@ def test_the_districts_add_up_to_the_pooled_equilibrium():
     assert traffic.removed(everywhere) == pytest.approx(100, abs=0.1)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "latin-1"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_files_are_read_however_they_were_saved(encoding, newline):
     Path("field").write_text(ECLIPSE, encoding, newline=newline)
@@ -109,6 +109,16 @@ def test_files_are_read_however_they_were_saved(encoding, newline):
     # B is 16 times 0.15, and seven nodes give unequal districts.
     np.testing.assert_allclose(town.districts().capacity.sum(0), 50)
     assert town.districts().trips.sum() == 30
+
+
+def test_utf_16_is_refused():
+    Path("field").write_text(ECLIPSE, "utf-16")
+    with pytest.raises(ValueError, match="not UTF-8"):
+        import_module("fields").read(Path("field"), (3, 2, 1), ":,:,0")
+    for part, text in TNTP.items():
+        Path(f"a_{part}.tntp").write_text(text, "utf-16")
+    with pytest.raises(ValueError, match="not UTF-8"):
+        import_module("tntp").read(Path("a_net.tntp"))
 
 
 @pytest.mark.parametrize(
