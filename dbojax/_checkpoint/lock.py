@@ -6,15 +6,15 @@ import contextlib
 import os
 import platform
 import secrets
-import sys
 from collections.abc import Iterator
 from typing import IO
 
+import filelock
 import jax
 from etils import epath
 
 from dbojax._checkpoint import paths
-from dbojax._helpers import _check, _files, _warnings
+from dbojax._helpers import _check, _warnings
 from dbojax.nodes._sites import gather
 
 NAME = "dbojax.lock"  # stays after the run, and marks `history.csv` as ours
@@ -48,11 +48,12 @@ def claimed(directory: epath.Path) -> Iterator[bool]:
 
 def _lock(file: IO[str]) -> bool:
     """Lock a file; return False if another process has."""
-    lock = _files.lock_on_windows if sys.platform == "win32" else _files.lock
-    if (is_locked := lock(file)) is None:
+    try:
+        return filelock.lock_descriptor(file.fileno(), blocking=False)
+    except OSError:
         message = f"{file.name} cannot be locked. Start only one run there at a time."
         _warnings.warn(message)
-    return is_locked is not False
+        return True
 
 
 def _read(file: IO[str]) -> str:
@@ -62,7 +63,8 @@ def _read(file: IO[str]) -> str:
 
 def _sign(file: IO[str], token: str) -> None:
     """Write the host, since on network file systems a lock may hold on one only."""
-    host = _read(file).rpartition(" ")[0]
+    file.seek(0)  # on Windows, only the holder of the lock can read
+    host = file.read().rpartition(" ")[0]
     if host not in ("", platform.node()):
         _warnings.warn(
             f"A run on the host {host} wrote to {os.path.dirname(file.name)} and did "

@@ -39,7 +39,13 @@ def bar(
     """
     if not shown or jax.process_index():
         return tqdm.tqdm(total=total, initial=initial, disable=True)
-    return own_bar(total, initial, unit, leave, **options)
+    from tqdm import auto  # warns in a notebook without ipywidgets
+
+    options |= {"initial": initial, "unit": unit, "leave": leave}
+    if sys.stderr.isatty() or "ipykernel" in sys.modules:
+        return auto.tqdm(total=total, **options)
+    options.setdefault("bar_format", _LINE)
+    return _Lines(total=total, mininterval=30, **options)
 
 
 def status(text: str, shown: bool = True) -> contextlib.AbstractContextManager:
@@ -78,19 +84,6 @@ def compiling(bar: Any) -> None:
     """Say that a program is being compiled, until the bar is drawn again."""
     bar.set_postfix_str("compiling")
     bar.set_postfix_str("", refresh=False)
-
-
-def own_bar(
-    total: int | None, initial: int, unit: str, leave: bool = True, **options: Any
-) -> Any:
-    """Return the bar of any process. It starts no back end of JAX."""
-    from tqdm import auto  # warns in a notebook without ipywidgets
-
-    options |= {"initial": initial, "unit": unit, "leave": leave}
-    if sys.stderr.isatty() or "ipykernel" in sys.modules:
-        return auto.tqdm(total=total, **options)
-    options.setdefault("bar_format", _LINE)
-    return _Lines(total=total, mininterval=30, **options)
 
 
 class _Lines(tqdm.tqdm):

@@ -1,10 +1,10 @@
 """`run(checkpoint=)`: resuming, damage, and runs that do not belong to a directory."""
 
+import errno
 import os
 import shutil
 import subprocess
 import sys
-import types
 
 import jax
 import jax.numpy as jnp
@@ -190,16 +190,7 @@ def test_a_folder_opens_on_a_processor_that_rounds_differently(
         dbo.run(halving, key, 2 * start, None, 10, **given)
 
 
-def test_windows_locks_in_silence_and_refuses_a_second_run(key, tmp_path, monkeypatch):
-    fcntl = pytest.importorskip("fcntl")
-
-    def locking(descriptor, mode, size):
-        assert os.lseek(descriptor, 0, os.SEEK_CUR) > 10**6  # the token stays readable
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise PermissionError from None
-
+def test_a_lock_is_silent_and_refuses_a_second_run(key, tmp_path):
     def run(steps, **options):
         given = halving, key, jnp.ones(2), None, steps
         return dbo.run(*given, every=5, checkpoint=tmp_path, **options)[1]
@@ -210,13 +201,17 @@ def test_windows_locks_in_silence_and_refuses_a_second_run(key, tmp_path, monkey
             run(5)
         return {"refused": 1}
 
-    dbo.save(tmp_path / "other", 0, 0.0)  # Orbax needs `fcntl` during its import
-    monkeypatch.setattr(lock, "sys", types.SimpleNamespace(platform="win32"))
-    monkeypatch.setitem(sys.modules, "fcntl", None)
-    msvcrt = types.SimpleNamespace(locking=locking, LK_NBLCK=2)
-    monkeypatch.setitem(sys.modules, "msvcrt", msvcrt)
     assert run(5, evaluate=second)["refused"][-1] == 1
     assert len(run(10, evaluate=second)) == 10
+
+
+def test_a_disk_without_locks_gives_a_warning(key, tmp_path, monkeypatch):
+    def unsupported(descriptor, blocking):
+        raise OSError(errno.ENOSYS, "no locks")
+
+    monkeypatch.setattr(lock.filelock, "lock_descriptor", unsupported)
+    with pytest.warns(UserWarning, match="cannot be locked"):
+        dbo.run(halving, key, jnp.ones(2), None, 5, checkpoint=tmp_path)
 
 
 def test_a_folder_is_written_under_windows_and_on_network_disks(
