@@ -14,6 +14,7 @@ import numpy as np
 import dbojax as dbo
 from benchmarks.common.report import header, table
 from dbojax._solver._questions import Nodes
+from dbojax.data import _scaling
 
 RUNS = {
     "Newton's method": {"max_rounds": 400},
@@ -28,9 +29,14 @@ def cleaning(pixels):
         for part in dbo.data.load("mnist")
     )
     fractions = 1 / 3, 1 / 12, 7 / 12
-    shards = dbo.data.distribute(
-        train, 10, fractions=fractions, test=test, scaled=pixels == 1
-    )
+    shards = dbo.data.distribute(train, 10, fractions=fractions, scaled=pixels == 1)
+    # `test=` would give the nodes all rows. The third part is left out instead.
+    inputs = test.inputs
+    if pixels == 1:
+        seen = train.inputs[dbo.data.split(train.labels, fractions, 0)[0]]
+        inputs = _scaling.fit(seen * 1.0, False)(inputs)
+    tests = dbo.data.stack(inputs, test.labels, [np.arange(len(inputs))])
+    shards = shards._replace(test=jax.tree.map(lambda leaf: leaf[0], tests))
     task = dbo.tasks.hyper_cleaning(shards, ridge=0.002)
     for name, options in RUNS.items():
         begin = time.process_time()

@@ -164,6 +164,7 @@ class Entries(NamedTuple):
     places: Sequence[np.ndarray]  # by seed, the number of each entry's feature or row
     # If the task corrupts labels: for each row, the seeds that trained on a wrong one.
     replaced: np.ndarray | None = None
+    shown: np.ndarray | None = None  # the features' names in reports
 
 
 class Reference(NamedTuple):

@@ -33,6 +33,7 @@ def entries(problems: Problems, seeds: range) -> Entries | None:
             kind,
             {"feature": np.array(names, object)},
             [np.arange(len(names))] * len(seeds),
+            shown=np.array(problems.read.shown, object),
         )
     origin: Any = origin_of(source)
     columns = {} if origin.files is None else {"file": _short(origin.files[rows])}

@@ -44,13 +44,13 @@ _SHARED: dict[str, Any] = {
     "batch_size": 1,
     "budget": 0.01,
     "test": None,
+    "encoding": None,
 }
 # name -> default, type, help
 _OWN: dict[str, tuple[Any, Any, str]] = {
     "sources": (None, Path, "a file or directory for each node"),
     "target": (None, Path, "a file or directory with a sample of the target"),
     "column": (None, str, "of the texts, in files of records"),
-    "encoding": (None, str, "of files that are not UTF-8, e.g. cp1251"),
     "length": (32, int, "tokens per sequence"),
     "local_steps": (4, int, "steps per round of the relayed methods"),
     "learning_rate": (3e-3, float, "peak learning rate of Adam"),
