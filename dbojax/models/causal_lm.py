@@ -86,7 +86,7 @@ class Model(NamedTuple):
         """Return the tokens of a string, without BOS and EOS."""
         return list(self.encoder.encode(text, add_special_tokens=False).ids)
 
-    def encode(self, texts: Sequence[str], length: int = 128) -> dict[str, np.ndarray]:
+    def encode(self, texts: Sequence[str], length: int = 1024) -> dict[str, np.ndarray]:
         """Return tokens (n, t), and a mask (n, t) of those that count in the loss.
 
         Each text stands between one BOS and one EOS. Of ``question | answer``, and of

@@ -183,7 +183,7 @@ def main(
     folder: str | Path = "influence",
     column: str | None = None,
     runs: int = 10,
-    length: int = 128,
+    length: int = 1024,
     *,
     split: bool = True,
     encoding: str | None = None,

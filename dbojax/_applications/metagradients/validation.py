@@ -58,20 +58,8 @@ class Data:
         x, params = jax.lax.stop_gradient((x, params))
         if _trees.is_traced((x, params)):
             return
-        self._check_labels(samples, x, params)
         self._check_values(samples, x, params)
         self._is_checked = True
-
-    def _check_labels(self, samples: _Samples, x: Tree, params: Tree) -> None:
-        """Check that the loss accepts the dtypes and shapes of the data."""
-        size = samples.batch_size
-
-        def trace(kinds):
-            rows = [jax.ShapeDtypeStruct((size, *a.shape[1:]), a.dtype) for a in kinds]
-            positions = jax.ShapeDtypeStruct((size,), np.int32)
-            jax.eval_shape(self.loss, x, params, samples.batch(positions, rows))
-
-        faults.check_labels(samples.parts, trace)
 
     def _check_values(self, samples: _Samples, x: Tree, params: Tree) -> None:
         """Check that the loss is finite and meaningful for all rows."""
