@@ -41,7 +41,7 @@ def check(parts: Sequence[Dataset], files: Sequence[File]) -> None:
     suspects = _overlapping(counts), _copied(counts, files, trains)
     for suspect in (file for each in suspects for file in each):
         shared = _shared(counts, suspect)
-        other, own = files[shared.argmax()], files[suspect]
+        other, own = files[int(shared.argmax())], files[suspect]
         small, large = sorted([own, other], key=lambda file: file.size)
         raise ValueError(
             f"{large.name} repeats {shared.max()} of the {small.size} rows of "
@@ -55,7 +55,7 @@ def _hashes(data: Dataset) -> np.ndarray:
 
     def bits(values: np.ndarray) -> np.ndarray:
         with np.errstate(over="ignore"):  # adding 0 turns -0 into 0
-            return (values.astype(np.float32) + 0).view(np.uint32).astype(np.uint64)
+            return np.add(values, 0, dtype=np.float32, casting="unsafe").view(np.uint32)
 
     inputs = tables.Part(data.inputs, "inputs")
     factors = np.random.default_rng(0).integers(
@@ -63,10 +63,12 @@ def _hashes(data: Dataset) -> np.ndarray:
     )
     if scipy.sparse.issparse(data.inputs):
         rows = data.inputs.tocsr()
-        entries = bits(rows.data), rows.indices, rows.indptr
+        entries = bits(rows.data).astype("u8"), rows.indices, rows.indptr
         sums = [scipy.sparse.csr_array(entries, rows.shape) @ factors[1:]]
     else:
-        sums = [bits(block) @ factors[1:] for _, block in inputs.blocks()]
+        sums = [
+            np.einsum("ij,j", bits(block), factors[1:]) for _, block in inputs.blocks()
+        ]
     return np.concatenate(sums) + factors[0] * bits(data.labels)
 
 
@@ -95,7 +97,7 @@ def _overlapping(counts: scipy.sparse.csr_array) -> Iterator[int]:
     peers = held @ (totals - surplus - 1) > 0
     peers |= not within[peers].any()
     inner, outer = (sizes * (sizes - 1) / 2)[peers].sum(), sizes[peers].sum() - sizes
-    for file in np.flatnonzero(4 * across > sizes):
+    for file in np.flatnonzero(4 * across > sizes).tolist():
         pairs, found = sizes[file] * outer[file], across[file]
         trials = found + within[peers].sum()
         chance = scipy.special.bdtrc(found - 1, trials, pairs / (pairs + inner))
