@@ -28,6 +28,9 @@ from dbojax.base import (
     has_lower,
 )
 
+# Steps are counted in int32. So many nodes would fill the memory before any error.
+_LIMITS = {"steps": 2**31} | dict.fromkeys(("nodes", "workers", "clients"), 10**8)
+
 
 def that(condition: Any, message: str) -> None:
     """Raise a ValueError with this message unless the condition holds."""
@@ -73,6 +76,8 @@ def count(value: Any, name: str, of: str = "nodes", least: Literal[0, 1] = 1) ->
     if isinstance(value, jax.Array):
         message += " List it in the `static_args` of `optax.inject_hyperparams`."
     that(integer and value >= least, message)
+    limit = _LIMITS.get(of, np.inf)
+    that(value < limit, f"`{name}` must be below {limit:,} {of}, got {value}.")
 
 
 def positive(value: Any, name: str, most: float = np.inf) -> None:

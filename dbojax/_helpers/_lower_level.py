@@ -23,6 +23,7 @@ class LowerLevel(NamedTuple):
     problem: Problem | None = None  # with which `run` finds a node with broken data
     counted: bool = True  # whether the `calls` of a step include those of its solver
     bounds: Tree = None  # `(low, high)`, within which the method keeps x
+    steps: int | None = None  # after which the learning rate of x has decayed to zero
 
 
 def solving(
