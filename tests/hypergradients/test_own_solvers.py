@@ -76,8 +76,9 @@ def test_failures_name_their_causes(key):
     with pytest.raises(TypeError, match="black_box"):
         plain.estimate(key, *given[1:3], (), 1.0)
     hyper = H.forward_scalars(PROBLEM, H.black_box(doubled))
-    with pytest.warns(UserWarning, match="`directions` is ignored"):
-        dbo.algorithms.fg2u(PROBLEM, upper_step=0.1, directions=2, hyper=hyper)
+    for name in "directions", "inner_steps":
+        with pytest.raises(ValueError, match=f"`hyper` replaces `{name}`"):
+            dbo.algorithms.fg2u(PROBLEM, upper_step=0.1, hyper=hyper, **{name: 2})
 
 
 @pytest.mark.parametrize("name", ["int8", "sign", "blockwise"])

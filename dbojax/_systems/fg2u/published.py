@@ -18,7 +18,7 @@ from dbojax._compose.metrics import measured
 from dbojax._compose.phases import by_node
 from dbojax._compose.settings import Step
 from dbojax._compose.step_sizes import as_optimizer
-from dbojax._helpers import _check, _printing, _trees, _warnings
+from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._helpers._traits import declare
 from dbojax._rounds.protocols import with_server_step
@@ -132,9 +132,11 @@ def fg2u(
         _check.that(lower_step is None, f"`hyper` replaces `lower_step`. {advice}")
         _check.that(inner is None, f"`hyper` replaces `inner`. {advice}")
         _check.that(chunk == 8, f"`hyper` replaces `chunk`. {advice}")
-        if directions not in (32, getattr(hyper, "directions", directions)):
-            message = f"`directions` is ignored, since `hyper` has {hyper.directions}."
-            _warnings.warn(f"{message} Pass its solver as `inner`.")
+        _check.that(inner_steps == 10, f"`hyper` replaces `inner_steps`. {advice}")
+        _check.that(
+            directions in (32, getattr(hyper, "directions", directions)),
+            f"`hyper` replaces `directions`. {advice}",
+        )
     channel = channels.server() if channel is None else channel
     example = "dbo.hypergradients.forward_scalars(problem, inner)"
     _check.kind(hyper, ForwardGradient, "hyper", example)
