@@ -20,6 +20,7 @@ from dbojax._helpers._lower_level import LowerLevel, solving
 from dbojax._systems.rabo.clients import Client, Local, Round, at_clients, collect
 from dbojax._systems.rabo.exchange import average, encode, part_bytes
 from dbojax._systems.rabo.local_steps import moved
+from dbojax._systems.rabo.rescaling import of_fleet
 from dbojax._systems.rabo.rounds import (
     FederatedChannel,
     Sample,
@@ -126,6 +127,7 @@ def fednest(
     reduced: bool = True,
     sample: Sample | None = None,
     extracted: bool = True,
+    rescale: Tree = None,
 ) -> Algorithm:
     r"""FedNest: solve for y, then for z by a Neumann series, then move x.
 
@@ -162,6 +164,7 @@ def fednest(
             step. The mean gradients, the series and h use all data of a client.
         extracted: compute on smaller arrays, which hold only the sub-model. False
             computes at full width, with zeros outside the sub-model.
+        rescale: as in :func:`~dbojax.federated.federated`.
 
     Returns:
         An algorithm. Each step has ``inner_rounds`` exchanges with the server for y
@@ -181,7 +184,7 @@ def fednest(
     slopes = inner_rounds * (2 * inner_steps + 1 if reduced else inner_steps)
     calls = Calls(gradients=slopes + 2 + 2 * local_steps, products=terms + 1)
     sizes = step_sizes(upper_step, lower_step, linear_step)
-    local = Local(problem, sample, extracted)
+    local = Local(problem, sample, extracted, rescale=of_fleet(channel.fleet, rescale))
 
     def step(key, state, batch):
         round_ = begin_round(channel, local, key, state, batch)
@@ -219,6 +222,12 @@ def fednest(
     return solving(made, LowerLevel(), problem)
 
 
+def _gradient(client: Client, level: str, name: str) -> Callable[..., Tree]:
+    """Return the gradient of an objective in x or y, shortened like its sub-model."""
+    gradient = jax.grad(getattr(client.problem, level), "xy".index(name))
+    return lambda x, y, batch: client.restrict(name, gradient(x, y, batch))
+
+
 def _mean(round_: Round, name: str, key, f: Callable, *values) -> Tree:
     """Average ``f(client, *values)`` over the clients.
 
@@ -240,7 +249,7 @@ def _solve_lower(round_: Round, rounds, key, step_size, x, y) -> Tree:
     inner_rounds, inner_steps, reduced = rounds
 
     def slope(client, x, y):
-        return jax.grad(client.problem.lower, 1)(x, y, by_level(client.batch())[1])
+        return _gradient(client, "lower", "y")(x, y, by_level(client.batch())[1])
 
     def one_average(turn, y):
         key_slope, key_move = jax.random.split(jax.random.fold_in(key, turn))
@@ -249,7 +258,7 @@ def _solve_lower(round_: Round, rounds, key, step_size, x, y) -> Tree:
             mean = _mean(round_, "y", key_slope, slope, ("x", x), ("y", y))
 
         def descend(client, x, first, mean):
-            gradient = jax.grad(client.problem.lower, 1)
+            gradient = _gradient(client, "lower", "y")
 
             def one(k, y):
                 own = jax.random.fold_in(client.key, turn * inner_steps + k)
@@ -275,10 +284,10 @@ def _sum_series(round_: Round, terms: int, key, step_size, x, y) -> tuple:
     """
 
     def first(client, x, y):
-        return jax.grad(client.problem.upper, 1)(x, y, by_level(client.batch())[0])
+        return _gradient(client, "upper", "y")(x, y, by_level(client.batch())[0])
 
     def product(client, x, y, term):
-        gradient, data = jax.grad(client.problem.lower, 1), by_level(client.batch())[1]
+        gradient, data = _gradient(client, "lower", "y"), by_level(client.batch())[1]
         return jax.jvp(lambda y: gradient(x, y, data), (y,), (term,))[1]
 
     def one(k, carry):
@@ -303,10 +312,10 @@ def _move_upper(round_: Round, steps: int, key, step_size, x, y, z) -> tuple:
         gradient = jax.grad(client.problem.lower, 1)
         (cross,) = jax.vjp(lambda x: gradient(x, y, below), x)[1](z)
         direct = jax.grad(client.problem.upper)(x, y, above)
-        return jax.tree.map(jnp.subtract, direct, cross)
+        return client.restrict("x", jax.tree.map(jnp.subtract, direct, cross))
 
     def descend(client, first, h, y):
-        gradient = jax.grad(client.problem.upper)
+        gradient = _gradient(client, "upper", "x")
 
         def one(k, x):
             # Local steps of y fold in 0, 1, ..., so these fold in -1, -2, ...

@@ -58,7 +58,13 @@ FORMS = {
     ),
     "ef_soba_plus": lambda: bilevel(dbo.algorithms.ef_soba_plus(PROBLEM, STEPS)),
     "rafbo_plus": lambda: bilevel(
-        dbo.federated.rafbo_plus(PROBLEM, capacities=[1.0, 1.0, 0.5, 0.5], **SIZES), 1
+        dbo.federated.rafbo_plus(
+            PROBLEM,
+            capacities=[1.0, 1.0, 0.5, 0.5],
+            rule=dbo.federated.staggered(),
+            **SIZES,
+        ),
+        1,
     ),
     "fg2u_plus": lambda: bilevel(
         dbo.algorithms.fg2u_plus(PROBLEM, inner_steps=4, windows=2, depth=2, **SIZES)

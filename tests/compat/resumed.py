@@ -59,7 +59,11 @@ def rabo():
         lambda x, y, rows: loss(y, rows), lambda x, y, rows: loss(y - x, rows)
     )
     method = dbo.federated.rabo(
-        problem, capacities=[1.0, 0.5], upper_step=0.1, lower_step=0.1
+        problem,
+        capacities=[1.0, 0.5],
+        rule=dbo.federated.staggered(),
+        upper_step=0.1,
+        lower_step=0.1,
     )
     return dbo.federated.protocol(method, jnp.ones(8), jnp.zeros(8))
 

@@ -25,7 +25,7 @@ OPTIONS = {"upper_step": 0.1, "lower_step": 0.1, "compressor": TOP}
 METHODS = {
     "rafbo_plus": lambda: F.rafbo_plus(PROBLEM, capacities=[1, 1], **OPTIONS),
     "rabo": lambda: F.rabo(
-        PROBLEM, capacities=[1, 0.5], error_feedback=True, **OPTIONS
+        PROBLEM, capacities=[1, 0.5], rule=F.staggered(), error_feedback=True, **OPTIONS
     ),
     "ef_soba": lambda: dbo.algorithms.ef_soba(PROBLEM, **OPTIONS),
     "ef_soba_plus": lambda: dbo.algorithms.ef_soba_plus(PROBLEM, 9),

@@ -366,6 +366,12 @@ def test_personal_heads_may_differ_in_size(name, tmp_path):
         other = F.protocol(PERSONAL[name](0.03), x, np.zeros((2, 5)))
         with pytest.raises(ValueError, match=r"0\.02 at the server; 0\.03"):
             _identity.check(_identity.of(ours), _identity.of(other))
-        method = F.rabo(PROBLEM, capacities=[1, 0.5], upper_step=0.1, lower_step=0.1)
+        method = F.rabo(
+            PROBLEM,
+            capacities=[1, 0.5],
+            rule=F.staggered(),
+            upper_step=0.1,
+            lower_step=0.1,
+        )
         both = (F.protocol(method, np.ones(4), np.ones(k)) for k in (2, 9))
         _identity.check(*map(_identity.of, both))

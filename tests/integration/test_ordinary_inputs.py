@@ -54,7 +54,12 @@ def test_each_site_may_have_a_sparse_matrix(kind, devices):
     "build",
     [
         functools.partial(A.personal, channel=SERVER, participants=2, **STEPS),
-        functools.partial(dbo.federated.rabo, capacities=[1, 1, 0.5, 0.5], **STEPS),
+        functools.partial(
+            dbo.federated.rabo,
+            capacities=[1, 1, 0.5, 0.5],
+            rule=dbo.federated.staggered(),
+            **STEPS,
+        ),
         lambda problem: A.single_level(problem, optax.sgd(0.1)),
     ],
 )

@@ -43,7 +43,7 @@ REFUSALS = (
     "On separate clients",
     "has no server to cut",
     "needs compressors whose messages can be cut",
-    "a small client holds unrelated entries",
+    "Small clients need labels",
     "replaces server_steps[0]",
     "error_feedback needs a contraction",
     "inner replaces lower_step",

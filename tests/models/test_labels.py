@@ -211,5 +211,5 @@ def test_stored_labels_are_plain_strings_whose_order_is_still_known():
         stored = tuple(yaml.safe_load(yaml.safe_dump(labels)))
         dbo.federated.rafbo_plus(problem, labels=stored, **options)  # no warning
     for own in ({"weight": "h0 _"}, {"weight": "_ h0"}), ({"kernel": "_ a"}, "a _"):
-        with pytest.warns(UserWarning, match="wrong for any other order"):
+        with pytest.raises(ValueError, match="need `rescale`"):
             dbo.federated.rafbo_plus(problem, labels=own, **options)

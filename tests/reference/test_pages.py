@@ -65,7 +65,9 @@ def test_soba(name):
 @pytest.mark.parametrize("name", ["rabo", "rafbo"])
 def test_sub_models(name):
     given = {"capacities": [1.0, 0.8, 0.6, 0.6], "local_steps": 2} | SIZES
-    method = getattr(dbo.federated, name)(TASK.problem, **given)
+    method = getattr(dbo.federated, name)(
+        TASK.problem, rule=dbo.federated.staggered(), **given
+    )
     assert_same(method, getattr(pages, name)(NODES, X, Y, **given))
 
 
@@ -167,7 +169,9 @@ def test_the_listing_of_rafbo():
     # A window of one unit is shorter than its stride, and so gets the further shift.
     options = SIZES | {"capacities": np.array([1, 0.6, 0.6, 0.15]), "local_steps": 2}
     init, step = listing("rabo")["rafbo"](f, g, **options)
-    method = dbo.federated.rafbo(TASK.problem, **options)
+    method = dbo.federated.rafbo(
+        TASK.problem, rule=dbo.federated.staggered(), **options
+    )
     assert_same(method, (state[:2] for state in states(step, init(X, Y))), atol=1e-12)
 
 

@@ -47,7 +47,7 @@ def built(
         "CD-Adam": lambda: whole(dbo.optim.cd_adam(RATE, K.sign(), nodes=n)),
         "CD-Adam+": lambda: whole(plus(adam)),
         "CD-Adam+, clipped AdamW": lambda: whole(plus(clip, optax.adamw(RATE))),
-        "RAFBO": lambda: dbo.federated.rafbo(problem, **SUBMODELS),
+        "RAFBO": lambda: dbo.federated.rafbo(problem, rescale=False, **SUBMODELS),
         "RAFBO+": lambda: dbo.federated.rafbo_plus(problem, rescale="io", **SUBMODELS),
         "(FG)²U": lambda: A.fg2u(
             problem, inner_steps=2, upper_step=1e-3, lower_step=0.05

@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Unpack, cast
 
-import jax
 import numpy as np
 
 from dbojax import compressors
 from dbojax._compose.settings import Step, StepSize
-from dbojax._helpers import _check, _printing, _warnings
-from dbojax._systems.rabo.labels import WHOLE, have_known_order, parse
+from dbojax._helpers import _check, _printing
 from dbojax._systems.rabo.published import rafbo
-from dbojax._systems.rabo.rescaling import hidden_groups
 from dbojax._systems.rabo.settings import Rabo, RafboPlus
 from dbojax.base import Algorithm, Compressor, Problem, Tree
 from dbojax.hypergradients._bounds import Bounds
@@ -32,17 +29,10 @@ def rafbo_plus(
     bounds: Bounds | None = None,
     **settings: Unpack[RafboPlus],
 ) -> Algorithm:
-    r"""RAFBO+: :func:`rafbo` with rescaled sub-models, and error feedback.
+    r"""RAFBO+: :func:`rafbo` with a smaller step of z, and error feedback.
 
-    This form is ours, not the paper's. It changes three defaults:
+    This form is ours, not the paper's. It changes two defaults:
 
-    - The hidden units of a sub-model stand for all units of their layers, so the
-      server's whole network predicts on the right scale. That assumes flax's kernels,
-      (inputs, outputs). With labels of your own, state the order by ``rescale="io"`` or
-      ``"oi"``; see :func:`~dbojax.federated.federated`. ``rescale=False`` gives
-      the sub-models of :func:`rafbo`, and is the default with a ``rule`` or ``keep``.
-      If kernels of x and y have the same labels, the default warns and does not
-      rescale.
     - z takes 0.3 times the step of y. It is clipped only at the server, so with the
       full step it overshoots within a round, and x jumps. With
       ``estimator="perturbed"``, z is a second lower solution, and keeps the step of y.
@@ -59,15 +49,13 @@ def rafbo_plus(
         problem: objectives of one client.
         capacities: for each client, the fraction in (0, 1] of each layer's units that
             it holds. At least one client needs capacity 1.
-        labels: the groups of units in x and in y, as for :func:`rafbo`. Without them,
-            a client of capacity below 1 holds unrelated entries, which biases x. A
-            warning says so, unless you pass ``rule`` or ``keep``.
+        labels: the groups of units in x and in y, as for :func:`rafbo`.
         upper_step: local step size of x, or a schedule of the round number; or an
             optax transform, which the server applies to the mean hypergradient. A
             transform replaces ``server_steps[0]``, which must then stay at 1.
         lower_step: local step size of y, or a schedule.
         bounds: ``(low, high)`` of x, as in :func:`~dbojax.federated.federated`.
-        settings: further arguments of :func:`rafbo`. ``rescale``, ``linear_step`` and
+        settings: further arguments of :func:`rafbo`. ``linear_step`` and
             ``error_feedback`` replace the defaults. ``participants={1.0: k}`` leaves
             out all but k clients of full capacity. ``compressor="blockwise"``
             compresses both ways: ``blockwise()`` to the server, and
@@ -99,27 +87,12 @@ def rafbo_plus(
     _check.positive(lower_step, "lower_step")
     if settings.get("linear_step") is None and settings.get("estimator") != "perturbed":
         settings["linear_step"] = _scaled(_LINEAR, lower_step)
-    if labels is not None:
-        is_pair = isinstance(labels, tuple | list) and len(labels) == 2
-        _check.that(is_pair, "`labels` must be a pair: those of x, and those of y.")
     if _check.is_blockwise(settings.get("compressor")):
         settings["compressor"] = compressors.blockwise()
         settings.setdefault("downlink", compressors.per_leaf(compressors.int8()))
     given = settings.get("compressor")
     if isinstance(given, Compressor) and given.omega is None and given.delta:
         settings.setdefault("error_feedback", True)
-    chosen = labels is not None or settings.get("rule") or settings.get("keep")
-    if not chosen and np.min(capacities) < 1:
-        _warnings.warn(
-            "Without `labels`, a small client holds unrelated entries of x and y, and "
-            "computes with zeros for the others, which biases x. Give entries that "
-            'belong together one group, e.g. `labels=("unit", "unit")`, or pass '
-            "`keep=True`."
-        )
-    is_open = not (settings.get("rule") or settings.get("keep"))
-    is_open &= settings.get("rescale") is None
-    if labels and is_open and np.min(capacities) < 1:
-        settings["rescale"] = _rescales(labels)
     return rafbo(
         problem,
         capacities=capacities,
@@ -129,35 +102,6 @@ def rafbo_plus(
         bounds=bounds,
         **cast(Rabo, settings),
     )
-
-
-def _rescales(labels: tuple[Tree, Tree]) -> bool:
-    """Return the default of ``rescale``; warn unless the labels determine it."""
-    hidden = hidden_groups(labels, True)
-
-    def is_kernel(label: str) -> bool:
-        axes = parse(label)
-        return len(axes) > 1 and any(axis.group != WHOLE for axis in axes)
-
-    of_x, of_y = ([*filter(is_kernel, jax.tree.leaves(own))] for own in labels)
-    are_shared = not set(of_x).isdisjoint(of_y)
-    if not hidden:  # `rafbo` then only warns of a vector as the output layer
-        return not are_shared
-    if are_shared:
-        _warnings.warn(
-            "x and y have kernels with the same labels, so the sub-models are not "
-            "rescaled, and the whole model may overshoot. Name the variables that hold "
-            'weights: `rescale=(False, "io")` for y alone, or `rescale="io"` for both. '
-            "`rescale=False` keeps this rule."
-        )
-        return False
-    if not have_known_order(labels):
-        _warnings.warn(
-            "The sub-models are rescaled as a network whose kernels are (inputs, "
-            'outputs), which is wrong for any other order. Pass `rescale="io"` '
-            'to confirm it, `rescale="oi"` for (outputs, inputs), or `rescale=False`.'
-        )
-    return True
 
 
 def _scaled(factor: float, size: StepSize) -> StepSize:

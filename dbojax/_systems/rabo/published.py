@@ -25,7 +25,7 @@ from dbojax._systems.rabo import submodels
 from dbojax._systems.rabo.labels import rows_as_units
 from dbojax._systems.rabo.local_steps import WithLowerStep
 from dbojax._systems.rabo.on_clients import with_one_row
-from dbojax._systems.rabo.rescaling import default_rule, warn_of_vectors
+from dbojax._systems.rabo.rescaling import chosen, default_rule
 from dbojax._systems.rabo.rounds import federated
 from dbojax._systems.rabo.rules import Rule
 from dbojax._systems.rabo.settings import Rabo, Rafbo
@@ -79,14 +79,12 @@ def rafbo(
     different parts, a bias remains. It is larger if these parts never change.
 
     The bias is large if an entry of y depends on an entry of x that a client does not
-    hold, since that client computes with zero in its place. With
-    :math:`g = \|y - x\|^2`, :math:`f = \|y - 1\|^2` and capacities 1, ½ and ½, x ends
-    at 1.3 instead of 1. Give such entries one group in ``labels``, as in the example,
-    or pass ``keep=True``, which needs the whole model at each client.
+    hold, since that client computes with zero in its place. Give such entries one group
+    in ``labels``, as in the example, or pass ``keep=True``, which needs the whole model
+    at each client.
 
-    If hidden layers are cut, each sub-model learns the whole target, and the server's
-    network adds them up. Its outputs are then too large, although the clients' losses
-    look good. Pass ``rescale=True``, as :func:`rafbo_plus` does.
+    If hidden layers are cut, the sub-models are rescaled, so that the server's network
+    predicts on the right scale. See ``rescale`` of :func:`~dbojax.federated.federated`.
 
     Args:
         problem: objectives of one client; g strongly convex in y.
@@ -95,9 +93,9 @@ def rafbo(
         labels: the groups of units in x and in y, e.g. from
             :meth:`dbojax.models.Model.labels`; see
             :func:`~dbojax.federated.layout`. Clients compute on arrays of
-            their own width. Without labels, only vectors can be cut. Each entry is then
-            a unit, each vector is cut independently of the others, and clients compute
-            at full width.
+            their own width. Without labels, small clients need a ``rule`` or ``keep``,
+            and only vectors can be cut. Each entry is then a unit, each vector is cut
+            independently of the others, and clients compute at full width.
         participants: number of clients in a round; by default all.
         compressor: of the clients' messages; by default nothing is compressed. A biased
             one, e.g. ``top_k``, leaves an error in x unless ``error_feedback=True``.
@@ -160,9 +158,21 @@ def rafbo(
     if capacities is None:
         raise ValueError("The clients need `capacities`, e.g. `[1.0, 0.5, 0.25]`.")
     settings.setdefault("extracted", labels is not None)
+    if labels is not None:
+        is_pair = isinstance(labels, tuple | list) and len(labels) == 2
+        _check.that(is_pair, "`labels` must be a pair: those of x, and those of y.")
     order, aligned = settings.get("rescale"), settings.get("aligned", True)
-    if labels and isinstance(order, bool | str) and np.min(capacities) < 1:
-        warn_of_vectors(labels, order)
+    if np.min(capacities) < 1 and not settings.get("keep"):
+        _check.that(
+            labels is not None or rule is not None,
+            "Small clients need `labels`, or they compute with zeros for unrelated "
+            "entries, which biases x. Give entries that belong together one group, "
+            'e.g. `labels=("unit", "unit")` or `labels=(None, model.labels())`, or '
+            "pass `keep=True`. To cut each vector by itself, pass "
+            "`rule=dbo.federated.staggered()`.",
+        )
+        order = chosen(labels, order, rule is not None) if labels else order
+    settings["rescale"] = order or False
 
     def for_shapes(x: Tree, y: Tree) -> Algorithm:
         layout = _layout(x, y, labels, capacities)
@@ -231,8 +241,7 @@ def rabo(
     A client first takes ``inner_steps`` steps of y. Then it updates x, y and z
     together, as in :func:`rafbo`. It stores its y and z at full width; entries that it
     does not hold in a round keep their values. To train the same part of y in all
-    rounds, use ``dbo.federated.fleet(..., frozen=layout.lower_groups)``. A network of
-    full width overshoots as in :func:`rafbo`, unless you pass ``rescale``.
+    rounds, use ``dbo.federated.fleet(..., frozen=layout.lower_groups)``.
 
     Args:
         problem: objectives of one client; g strongly convex in y.

@@ -14,10 +14,10 @@ import jax
 import numpy as np
 
 from dbojax import _joined
-from dbojax._helpers import _check, _trees, _warnings
+from dbojax._helpers import _check, _trees
 from dbojax._systems.rabo import rules
-from dbojax._systems.rabo.labels import WHOLE, parse
-from dbojax._systems.rabo.submodels import Fleet, Level
+from dbojax._systems.rabo.labels import WHOLE, have_known_order, parse
+from dbojax._systems.rabo.submodels import DEFAULT_RULE, Fleet, Level
 from dbojax.base import Tree, Variables
 
 _ORDERS = "io", "oi", "i"
@@ -79,17 +79,55 @@ def hidden_groups(labels: Tree, rescale: Tree) -> set[str]:
     return {group for leaf in leaves for group in leaf.inputs} & outputs - {WHOLE}
 
 
-def warn_of_vectors(labels: Tree, order: str | bool) -> None:
-    """Warn of units that only a vector, which counts as a bias, could sum over."""
+def chosen(labels: Tree, rescale: Tree, has_rule: bool) -> Tree:
+    """Return ``rescale`` for small clients, or its default if the labels determine it.
+
+    Where they do not, the sub-models of a user's own rule stay as they are.
+    """
+    if rescale is None:
+        of_x, of_y = ({*filter(_is_kernel, jax.tree.leaves(own))} for own in labels)
+        hidden = hidden_groups(labels, True)
+        is_known = of_x.isdisjoint(of_y) and have_known_order(labels)
+        if has_rule:
+            return bool(hidden) and is_known
+        _check.that(
+            is_known or not hidden,
+            "Small clients cut hidden layers, whose sums need `rescale`, or the whole "
+            'model overshoots. Write `rescale="io"` for kernels (inputs, outputs) as '
+            'in flax, `rescale="oi"` for Equinox, `rescale=(False, "io")` if only y '
+            "holds weights, or `rescale=False` if the model divides by its width.",
+        )
+        rescale = of_x.isdisjoint(of_y)
+    if isinstance(rescale, bool | str):
+        _check_vectors(labels, rescale)
+    return rescale
+
+
+def of_fleet(fleet: Fleet, rescale: Tree) -> Tree:
+    """Like `chosen`, for the clients of a fleet, all of which may be large."""
+    if not any(level.kept for level in fleet.levels):
+        return rescale or False
+    labels = fleet.layout.x, fleet.layout.y
+    return chosen(labels, rescale, fleet.rule is not DEFAULT_RULE)
+
+
+def _is_kernel(label: str) -> bool:
+    axes = parse(label)
+    return len(axes) > 1 and any(axis.group != WHOLE for axis in axes)
+
+
+def _check_vectors(labels: Tree, order: str | bool) -> None:
+    """Reject units that only a vector, which counts as a bias, could sum over."""
     leaves = _leaves(labels, order)
     outputs = {group for leaf in leaves for group in leaf.outputs} - {WHOLE}
     vectors = {leaf.groups[0] for leaf in leaves if len(leaf.groups) == 1}
-    if unread := sorted(outputs & vectors - hidden_groups(labels, order)):
-        _warnings.warn(
-            f"No kernel sums over the units {unread}, so they are not rescaled. If a "
-            'vector does, as an output layer, give that leaf "i" in `rescale`, e.g. '
-            '`("io", "i")` if it is y. If not, pass `("io", "io")` or False.'
-        )
+    unread = sorted(outputs & vectors - hidden_groups(labels, order))
+    _check.that(
+        not unread,
+        f"No kernel sums over the units {unread}. If a vector does, as an output "
+        'layer, give that leaf "i" in `rescale`, e.g. `rescale=("io", "i")` if it is '
+        'y. If not, write `rescale=("io", "io")`, or `rescale=False`.',
+    )
 
 
 def _tempered(

@@ -305,7 +305,7 @@ def federated(
     error_feedback: bool = False,
     bounds: Bounds | None = None,
     downlink: Compressor | None = None,
-    rescale: Tree = False,
+    rescale: Tree = None,
     aligned: bool = True,
 ) -> Algorithm:
     r"""Take local steps on sub-models, and average each entry over its holders.
@@ -380,12 +380,15 @@ def federated(
             layers, so that the whole network does not overshoot. The objectives get
             each kernel divided by the held share of its inputs, or by the square root
             of that inside a deep or thin sub-model. The steps shrink to match,
-            and tiny clients count less. Leave it off for a model that divides by
+            and tiny clients count less. Pass False for a model that divides by
             its own width. The value states the order of the kernels' axes: True or
             ``"io"`` for (inputs, outputs) as in flax, ``"oi"`` for (outputs, inputs) as
             in Equinox, ``"i"`` for a vector that is an output layer, and False for what
             is no network. It may be a prefix of the labels of ``(x, y)``, such as
-            ``(False, "oi")``.
+            ``(False, "oi")``. The default is ``"io"`` for the labels of
+            :meth:`dbojax.models.Model.labels`, and False with ``keep``. If x and y have
+            the same labels, or if labels of your own cut a hidden layer, ``rescale`` is
+            required. With a rule of your own, it is then False.
         aligned: with ``rescale``, False gives all kernels the full factor. In
             :func:`~dbojax.federated.rafbo`, each layer's default window then also moves
             independently of the others. Pass it for two hidden layers if the clients of
@@ -417,6 +420,7 @@ def federated(
     if personal:
         own = rewrapped(problem.lower, lambda g: lambda x, y, b: g(x, y, unweighted(b)))
         problem = problem._replace(lower=own)
+    rescale = (rescale or False) if keep else _rescaling.of_fleet(fleet, rescale)
     is_rescaled = _rescaling.hidden_groups((fleet.layout.x, fleet.layout.y), rescale)
     _check.that(
         not (is_rescaled and keep),

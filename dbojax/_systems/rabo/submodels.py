@@ -18,6 +18,7 @@ from dbojax.base import Channel, Compressor, Tree
 
 # group -> (k,), the units that a client holds; it holds all units of missing groups
 Kept = Mapping[str, jax.Array]
+DEFAULT_RULE = rules.staggered()
 
 
 class Layout(NamedTuple):
@@ -53,7 +54,7 @@ def layout(
     A longer axis states its order as in ``dbojax._systems.rabo.labels``: ``"heads*64"``
     or ``"49*channels"``. The repeats may be left out for rows, as after a flattened
     image with channels last, and for columns if the units are the rows of some matrix,
-    as for the gates of an LSTM. A warning tells if the shapes suggest another order.
+    as for the gates of an LSTM. If the shapes suggest another order, they are required.
 
     Args:
         x: one node's upper variable, or its shapes.
@@ -94,7 +95,7 @@ def layout(
             f"axis; got lengths {lengths}."
         )
     _check_order(uses, units)
-    _warn_of_order(uses, units)
+    _check_repeats(uses, units)
     sizes = tuple(math.prod(jnp.shape(leaf)) for leaf in jax.tree.leaves((x, y)))
     return Layout(units, *labels, batch_labels, sizes)
 
@@ -140,8 +141,8 @@ def _check_order(uses: list[_Use], units: dict[str, int]) -> None:
         )
 
 
-def _warn_of_order(uses: list[_Use], units: dict[str, int]) -> None:
-    """Warn where a short label repeats units whose entries seem consecutive."""
+def _check_repeats(uses: list[_Use], units: dict[str, int]) -> None:
+    """Reject a short label that repeats units whose entries seem consecutive."""
     for long in uses:
         name, span = long.axis.group, long.axis.span
         factor = long.size // units[name]
@@ -155,10 +156,9 @@ def _warn_of_order(uses: list[_Use], units: dict[str, int]) -> None:
             ),
         }
         if factor > 1 and (hint := next(filter(hints.get, hints), None)):
-            _warnings.warn(
+            raise ValueError(
                 f'An axis labeled "{long.axis}" is {factor} times as long as its '
-                f'group, and is cut as "{factor}*{long.axis}": all units, {factor} '
-                f"times over. The shapes suggest that {hint}. If the entries of a unit "
+                f"group, and the shapes suggest that {hint}. If the entries of a unit "
                 f'are consecutive, write "{name}*{factor * span}"; if not, write '
                 f'"{factor}*{long.axis}".'
             )
@@ -364,7 +364,7 @@ def fleet(
         Our formulation of arXiv:2512.24667, with the capacity levels of HeteroFL,
         arXiv:2010.01264.
     """
-    rule = rules.staggered() if rule is None else rule
+    rule = DEFAULT_RULE if rule is None else rule
     capacities = np.asarray(capacities, float)
     if not ((capacities > 0) & (capacities <= 1)).all():
         raise ValueError(f"`capacities` must be in (0, 1]; got {capacities}.")

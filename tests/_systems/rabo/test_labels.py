@@ -72,10 +72,10 @@ def test_an_unclear_order_is_refused(label, message):
     ],
     ids=["channels first", "in one dimension", "grouped queries", "flattened heads"],
 )
-def test_shapes_that_suggest_another_order_are_reported(shapes, labels, word, stated):
+def test_shapes_that_suggest_another_order_are_refused(shapes, labels, word, stated):
     x, y = map(np.ones, shapes)
-    with pytest.warns(UserWarning, match=f'consecutive, write "{word}"'):
-        assert F.layout(x, y, labels).y == labels[1]
+    with pytest.raises(ValueError, match=f'consecutive, write "{word}"'):
+        F.layout(x, y, labels)
     F.layout(x, y, (labels[0], stated))
 
 

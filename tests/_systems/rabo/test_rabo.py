@@ -227,7 +227,12 @@ def test_separate_groups_of_x_and_y_have_the_documented_bias():
 
     def end(**options):
         method = F.rafbo(
-            problem, capacities=capacities, upper_step=0.01, lower_step=0.03, **options
+            problem,
+            capacities=capacities,
+            rule=F.staggered(),
+            upper_step=0.01,
+            lower_step=0.03,
+            **options,
         )
         state = method.init(zeros[None], zeros[None])
         return dbo.run(method, jax.random.key(0), state, jnp.ones((3, 8)), 2000)[0]
@@ -285,12 +290,13 @@ def test_error_feedback_delays_moves_and_loses_none():
     np.testing.assert_allclose(-end.x[0], [9 / 2, 14 / 2 + 4, 21 / 2])
 
 
-def test_rafbo_plus_warns_of_small_clients_without_labels(task):
+@pytest.mark.parametrize("make", [F.rabo, F.rafbo, F.rafbo_plus])
+def test_small_clients_need_labels_or_keep_or_a_rule(make, task):
     given = {"capacities": [1.0, 0.5], "upper_step": 0.1, "lower_step": 0.1}
-    with pytest.warns(UserWarning, match="Without `labels`"):
-        F.rafbo_plus(task.problem, **given)
-    F.rafbo_plus(task.problem, keep=True, **given)
-    F.rafbo_plus(task.problem, labels=("unit", "unit"), **given)
+    with pytest.raises(ValueError, match="Small clients need `labels`"):
+        make(task.problem, **given)
+    for choice in {"keep": True}, {"labels": ("unit", "unit")}, {"rule": F.static()}:
+        make(task.problem, **choice, **given)
 
 
 @pytest.mark.parametrize("name", ["upper", "lower"])

@@ -326,15 +326,74 @@ def test_layers_of_unequal_widths_have_a_few_sub_networks_that_hold_all_units(
     assert last[:count].any(0).all()
 
 
+@pytest.mark.parametrize("name", ["rafbo", "rabo", "simfbo", "fedbio", "fednest"])
+def test_the_labels_of_a_model_rescale_by_default(name, key):
+    inputs = jax.random.normal(key, (2, 3, 4))
+    model = dbo.models.from_flax(dbo.models.MLP((4,), 1), inputs[0])
+
+    def fit(x, y, rows):
+        return jnp.mean((model.apply(y, rows) - x) ** 2)
+
+    start, labels = (jnp.ones(()), model.params), (None, model.labels())
+    clients = {"capacities": [1, 0.5], "labels": labels}
+    if "ra" not in name:
+        clients = {"channel": F.channel(F.fleet(F.layout(*start, labels), [1, 0.5]))}
+
+    def program(**rescale):
+        method = getattr(F, name)(dbo.Problem(fit, fit), **clients, **STEPS, **rescale)
+        state = jax.eval_shape(method.init, *dbo.replicate(start, 1))
+        return str(jax.make_jaxpr(method.step)(key, state, inputs))
+
+    assert program() == program(rescale="io") != program(rescale=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [F.simfbo, F.fednest])
+def test_the_whole_network_of_a_baseline_fits(make, key):
+    inputs = jax.random.normal(key, (5, 64, 4))
+    data = inputs, 3 + inputs.sum(-1)
+    model = dbo.models.from_flax(dbo.models.MLP((32,), 1), inputs[0])
+
+    def fit(x, y, b):
+        return jnp.mean((model.apply(y, b[0])[..., 0] - b[1]) ** 2)
+
+    def train(x, y, b):
+        return fit(x, y, b) + 1e-3 * jnp.exp(x) * optax.tree.vdot(y, y)
+
+    start = jnp.zeros(()), model.params
+    fleet = F.fleet(F.layout(*start, (None, model.labels())), [1] + [0.5] * 4)
+
+    def error(**rescale):
+        options = {"channel": F.channel(fleet), "upper_step": 0.01, "lower_step": 0.02}
+        method = make(dbo.Problem(fit, train), **options, **rescale)
+        state, _ = dbo.run(
+            method, key, method.init(*dbo.replicate(start, 1)), data, 900
+        )
+        x, y = dbo.node_mean(method.solution(state))
+        return jax.vmap(fit, (None, None, 0))(x, y, data).mean()
+
+    assert error() < 0.1 < 0.5 < error(rescale=False)
+
+
+@pytest.mark.parametrize("make", [F.simfbo, F.fednest])
+def test_a_fleet_with_labels_of_a_user_needs_rescale(make):
+    problem = dbo.Problem(*[lambda x, y, b: optax.tree.norm((x, y))] * 2)
+    layout = F.layout(jnp.ones(()), [jnp.ones((4, 4))] * 2, (None, ["h _", "_ h"]))
+    with pytest.raises(ValueError, match='`rescale="oi"` for'):
+        make(problem, channel=F.channel(F.fleet(layout, [1, 0.5])), **STEPS)
+    make(problem, channel=F.channel(F.fleet(layout, [1, 1])), **STEPS)
+    make(problem, channel=F.channel(F.fleet(layout, [1, 0.5], F.static())), **STEPS)
+
+
 def test_what_the_labels_leave_open_is_said():
     problem = dbo.Problem(*[lambda x, y, b: optax.tree.norm((x, y))] * 2)
     build = functools.partial(F.rafbo_plus, problem, capacities=[1, 0.5], **STEPS)
     own, start = ["h _", "_ h"], (jnp.ones(1), [jnp.ones((1, 4, 4))] * 2)
-    with pytest.warns(UserWarning, match='`rescale="oi"` for'):
+    with pytest.raises(ValueError, match='`rescale="oi"` for'):
         build(labels=(None, own))
-    with pytest.warns(UserWarning, match="same labels, so the sub-models are not"):
+    with pytest.raises(ValueError, match="if only y holds weights"):
         build(labels=(own, own))
-    with pytest.warns(UserWarning, match="No kernel sums over the units"):
+    with pytest.raises(ValueError, match="No kernel sums over the units"):
         build(labels=("_ h", "h"))
     build(labels=("feature", "feature _"))
     for silent in {"rescale": False}, {"rule": F.static()}, {"capacities": [1, 1]}:

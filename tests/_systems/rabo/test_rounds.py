@@ -54,7 +54,9 @@ def fleet(participants=PARTICIPANTS, **more):
 
 def method(name="rafbo", problem=PROBLEM, channel=None, **settings):
     channel = F.channel(fleet()) if channel is None else channel
-    return getattr(F, name)(problem, channel=channel, **(STEPS | settings))
+    return getattr(F, name)(
+        problem, channel=channel, **(STEPS | {"rescale": False} | settings)
+    )
 
 
 def run(algorithm, rounds=2):
