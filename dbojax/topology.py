@@ -84,6 +84,7 @@ def torus(rows: int, columns: int, *, sparse: bool = False) -> Matrix:
         >>> torus(3, 4).sum(axis=1).tolist() == [4] * 12
         True
     """
+    _check.count(rows * columns, "rows * columns")
     grid = scipy.sparse.kronsum(ring(columns, sparse=True), ring(rows, sparse=True))
     return _graphs.result(_graphs.links(rows * columns, *grid.nonzero()), sparse)
 
@@ -160,7 +161,7 @@ def from_networkx(
 
     Args:
         graph: any networkx graph.
-        nodes: the label of each row. By default, the labels 0..n-1 are the row numbers,
+        nodes: the label of each row. By default, numbers are in ascending order,
             and other labels follow the order of ``graph.nodes``.
         weight: edge attribute that provides the entries, including those of self-loops.
             By default the matrix is boolean, and edge weights are ignored.

@@ -66,12 +66,29 @@ def test_the_advice_for_a_directed_graph_works():
         np.testing.assert_allclose(T.spectral_gap(T.metropolis(a + a.T)), 0.46, 0.01)
 
 
-def test_own_weights_are_not_replaced_in_silence():
-    w = T.metropolis(T.ring(5))
-    for graph in w, w.astype("float32"), T.ring(5) + np.eye(5):
-        dbo.recipes.beer(NEAR, graph=graph, lower_step=0.1)
-    with pytest.warns(UserWarning, match=r"pass `dbo.mixing.mixer\(w\)`"):
-        dbo.recipes.beer(NEAR, graph=T.lazy(w), lower_step=0.1)
+def test_a_mixing_matrix_keeps_its_weights():
+    ring = T.ring(5)
+    w, identity = T.metropolis(ring), jnp.eye(5)
+    for own in T.lazy(w), ring / 2, T.lazy(w).astype("float32"):
+        for form in own, scipy.sparse.csr_array(own):
+            np.testing.assert_allclose(M.of_graph(form).apply(identity), own, atol=1e-7)
+    for adjacency in ring, ring + np.eye(5), 0.3 * ring:
+        np.testing.assert_allclose(M.of_graph(adjacency).apply(identity), w)
+    assert (M.of_graph(T.ring(2)).weights == 0.5).all()
+    with pytest.raises(ValueError, match="doubly stochastic"):
+        M.of_graph((T.star(4) + np.eye(4)) / np.c_[[4, 2, 2, 2]])
+
+
+@pytest.mark.parametrize("label", [int, str])
+def test_numbered_nodes_of_networkx_are_in_ascending_order(label):
+    graph = pytest.importorskip("networkx").path_graph(map(label, [10, 1, 2]))
+    assert (T.from_networkx(graph) == T.star(3)).all()
+
+
+def test_too_many_nodes_are_refused_at_once():
+    for make in T.ring, T.star, T.complete, lambda n: T.torus(n // 10**4, 10**4):
+        with pytest.raises(ValueError, match="below 100,000,000 nodes"):
+            make(10**8)
 
 
 @pytest.mark.parametrize("on_mesh", [True, False])

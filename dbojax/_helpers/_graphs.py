@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import scipy  # loads `scipy.sparse` at its first use
 
-from dbojax._helpers import _check, _warnings
+from dbojax._helpers import _check
 
 Csr = Any  # `scipy.sparse.csr_array`, with sorted indices and no stored zeros
 Matrix = Any  # a NumPy array or a sparse array of SciPy, (n, n)
@@ -163,14 +163,8 @@ def of_networkx(graph: Any, nodes: Iterable | None, weight: str | None) -> Csr:
 
 
 def _default_order(labels: list) -> list:
-    """Return labels 0..n-1 in ascending order, and others as they are."""
+    """Return numbers in ascending order, and other labels as they are."""
     if set(labels) == set(range(len(labels))):
         return list(range(len(labels)))
     numbered = all(isinstance(a, Integral) or str(a).isdecimal() for a in labels)
-    if numbered and labels != sorted(labels, key=int):
-        _warnings.warn(
-            f"The rows follow the order of the graph's nodes, {labels[:5]} and so on. "
-            "To order them by number, write `dbo.topology.from_networkx(graph, "
-            "nodes=sorted(graph, key=int))`."
-        )
-    return labels
+    return sorted(labels, key=int) if numbered else labels

@@ -12,7 +12,7 @@ import contextvars
 import functools
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 import jax
 import jax.numpy as jnp
@@ -20,7 +20,7 @@ import numpy as np
 import optax
 from jax.core import Tracer
 
-from dbojax._helpers import _check, _trees, _warnings
+from dbojax._helpers import _check, _trees
 from dbojax.base import Participation, Tree
 from dbojax.nodes import routes
 from dbojax.nodes.flooding import Flooding
@@ -34,7 +34,7 @@ _FLOODING = contextvars.ContextVar[Flooding | None]("flooding", default=None)
 def along(axis: str | None, mesh: Any = None):
     """Set the node axis and the mesh for all code that is traced in a ``with`` block.
 
-    dbojax warns about a ``pmap`` whose axis is not ``"nodes"``. If you mean independent
+    dbojax refuses a ``pmap`` whose axis is not ``"nodes"``. If you mean independent
     runs, call it inside ``with along(None):``.
 
     Args:
@@ -93,7 +93,7 @@ def mesh_of(tree: Tree):
     meshes = (jax.typeof(leaf).sharding.mesh for leaf in jax.tree.leaves(tree))
     found = next((mesh for mesh in meshes if axis in mesh.axis_names), given)
     if found is None and axis is not None and (others := _mapped_axes()):
-        _warn_of_other_axis(axis, next(iter(others)))
+        _refuse_other_axis(axis, next(iter(others)))
     return found
 
 
@@ -103,12 +103,11 @@ def _mapped_axes() -> dict[Any, int]:
     return {name: mesh.shape[name] for name in mesh.manual_axes if mesh.shape[name] > 1}
 
 
-@functools.cache  # a single step would repeat it dozens of times
-def _warn_of_other_axis(axis: str, other: Any) -> None:
+def _refuse_other_axis(axis: str, other: Any) -> NoReturn:
     name = "no name" if str(other).startswith("_internal") else f"the name {other!r}"
-    _warnings.warn(
-        f"The axis of this `pmap` or `shard_map` has {name}, so each device solves a "
-        f"separate problem. To connect the devices' nodes, write `axis_name={axis!r}`. "
+    raise ValueError(
+        f"The axis of this `pmap` or `shard_map` has {name}, so each device would "
+        f"solve a separate problem. To connect them, write `axis_name={axis!r}`. "
         "For independent runs, call it inside `with dbo.nodes.along(None):`."
     )
 

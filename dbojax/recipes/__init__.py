@@ -5,7 +5,7 @@ A recipe takes the objectives of one node, and returns an :class:`~dbojax.Algori
 
 - ``upper_step``, ``lower_step``: the step size of x, and that of y and z. A schedule
   counts the method's steps, not their inner rounds.
-- ``graph``: an adjacency matrix, which gets Metropolis weights, or a
+- ``graph``: an adjacency matrix, which gets Metropolis weights, a mixing matrix, or a
   :class:`~dbojax.Mix`. Recipes without it use a server.
 - ``compressor``: by default, messages are dense. A bilevel recipe compresses by CHOCO
   gossip on a graph, and by EF21 with a server.

@@ -64,7 +64,6 @@ def trace(method, axis, devices=8):
 
     given = *dbo.replicate((TASK.x0, TASK.y0), 8), TASK.batch
     blocks = jax.tree.map(lambda a: a.reshape(devices, -1, *a.shape[1:]), given)
-    dbo.nodes.axis._warn_of_other_axis.cache_clear()
     jax.eval_shape(jax.pmap(step, axis), *blocks)
 
 
@@ -75,10 +74,9 @@ def trace(method, axis, devices=8):
         (METHODS["fg2u"], None),
     ],
 )
-def test_another_axis_name_gets_one_warning(method, axis):
-    with pytest.warns(UserWarning, match="separate.*axis_name='nodes'") as caught:
+def test_another_axis_name_is_refused(method, axis):
+    with pytest.raises(ValueError, match=r"separate.*axis_name='nodes'"):
         trace(method, axis)
-    assert len(caught) == 1
     with dbo.nodes.along(None):
         trace(method, axis)
 
