@@ -10,7 +10,7 @@ import optax
 
 from dbojax import nodes, oracles
 from dbojax._compose.adaptive import under_rule
-from dbojax._compose.compose import Phase, Published, clipped, inner_phase, local_update
+from dbojax._compose.compose import Phase, Published, clipped, local_update
 from dbojax._compose.settings import LocalInverse, Step
 from dbojax._compose.single_loop import Rule
 from dbojax._compose.step_rule import AdaptiveSteps
@@ -61,9 +61,8 @@ def ma_dsbo(
         oracle: local directions; by default ``dbo.oracles.soba(problem)``.
         clip: largest norm of z at a node; a longer z is scaled down.
         participants: must be None, because all nodes take part in each step.
-        inner_steps: K, the number of rounds of y per step. Wrap a sampler in
-            :func:`~dbojax.data.samplers.fresh_rounds`. Otherwise all rounds share one
-            minibatch, which biases x; over ten such rounds give a ``dbo.BiasWarning``.
+        inner_steps: K, the number of rounds of y per step. ``run`` draws a minibatch
+            for each.
         linear_steps: N, the number of rounds of z per step.
         average: theta in (0, 1].
         track_lower: use gradient tracking for y as well (the -GT variant).
@@ -92,8 +91,8 @@ def ma_dsbo(
     return compose(
         problem,
         oracles.soba(problem) if oracle is None else oracle,
-        inner_phase(inner_steps, y=y),
-        inner_phase(linear_steps, z=z, restart=not carry_linear),
+        Phase(y=y, times=inner_steps),
+        Phase(z=z, times=linear_steps, restart=not carry_linear),
         Phase(x=x),
         participants=participants,
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, cast
 
 import optax
@@ -14,6 +13,7 @@ from dbojax._compose.settings import StepSize
 from dbojax._compose.smoothness import normalized
 from dbojax._compose.step_rule import AdaptiveSteps
 from dbojax._helpers import _check
+from dbojax._helpers._lower_level import lower_level, solving
 from dbojax.base import (
     Algorithm,
     Channel,
@@ -36,4 +36,10 @@ def under_rule(
     adam = floored_adam(cast(StepSize, upper_step), rule.steps, rule.decay)
     rising = optax.scale_by_schedule(lambda done: warm_up(done, rule.steps))
     server = channel.kind == "server"
-    return optax.chain(adam, rising), partial(normalized, server=server)
+
+    def composed(*args: Any, **options: Any) -> Algorithm:
+        method = normalized(*args, server=server, **options)
+        level = lower_level(method)
+        return solving(method, level._replace(steps=rule.steps), level.problem)
+
+    return optax.chain(adam, rising), composed

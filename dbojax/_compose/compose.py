@@ -96,12 +96,6 @@ class Published(Phase):
     """A phase of a named method whose docstring states its bias, so nothing warns."""
 
 
-def inner_phase(rounds: int, **fields: Any) -> Phase:
-    """Return the inner rounds of a named method; its default ten may share a batch."""
-    _check.count(rounds, "Phase.times", "rounds")
-    return (Published if rounds <= 10 else Phase)(times=rounds, **fields)
-
-
 class Shared(NamedTuple):
     """A number on which all nodes agree, e.g. the largest smoothness of any node.
 
@@ -172,8 +166,8 @@ def compose(
     Returns:
         An algorithm on stacked trees. A batch of type ``dbo.InnerBatches`` has separate
         samples for each round of a repeated phase, or for each step of an estimator's
-        inner solver. With a server, ``step`` takes a ``dbo.Participation`` as ``mask``,
-        in place of the drawn participants.
+        inner solver; ``run`` draws those of the rounds. With a server, ``step`` takes a
+        ``dbo.Participation`` as ``mask``, in place of the drawn participants.
 
     Raises:
         ValueError: if a variable moves in no phase or in several, if a phase has less
@@ -183,7 +177,6 @@ def compose(
 
     Warns:
         BiasWarning: in ``init``, if the parts do not converge to the solution together.
-            ``run`` gives it if the rounds of a repeated phase share one minibatch.
 
     Examples:
         >>> task, s = dbo.tasks.quadratic(n=4, dx=3, dy=5), dbo.strategies
@@ -358,16 +351,12 @@ def _described(parts: _Parts, init: Callable, step: Callable) -> Algorithm:
     one_row_suffices = set(parts.replicas) == set(parts.common)
     declare(method.step, common=bool(parts.participants) and one_row_suffices)
 
-    needs_fresh_batches = any(
-        phase.times > 1 and (phase.y or phase.z) and not isinstance(phase, Published)
-        for phase in parts.phases
-    )
     fixed = [name for name in "xy" if name not in parts.strategies]
     level = LowerLevel(
         personal=functools.partial(is_silent, parts.moves["y"]),
         inner=parts.solver,
         other=f"does not move {fixed[0]}" if fixed else "",
-        rounds=max(phase.times for phase in parts.phases) if needs_fresh_batches else 1,
+        rounds=max(phase.times for phase in parts.phases),
     )
     return solving(method, level, parts.problem)
 

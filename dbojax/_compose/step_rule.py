@@ -26,7 +26,8 @@ class AdaptiveSteps:
     number in a packet. The metrics count one of each per step.
 
     Attributes:
-        steps: number of steps of the run. x does not move after them.
+        steps: number of steps of the run. x does not move after them, so ``run``
+            refuses more.
         decay: decay rate of Adam's second moment, in (0, 1).
 
     Examples:

@@ -282,13 +282,3 @@ def of_sharing(oracle: Oracle, is_sent: Callable[[str], bool]) -> str | None:
         "to different lower levels. On non-IID data, x converges to a wrong point. "
         "Give z a channel like that of y."
     )
-
-
-def of_repeated_batch(rounds: int) -> str:
-    """Describe inner rounds that get the one minibatch of their step."""
-    return (
-        f"All {rounds} inner rounds of a step get the same minibatch, so x is tuned "
-        "for a training set of that size. Draw a batch for each round with "
-        f"`dbo.data.samplers.fresh_rounds(sampler, {rounds})`, or return "
-        "`dbo.InnerBatches`."
-    )

@@ -8,6 +8,7 @@ import numpy as np
 from dbojax._checkpoint.run_identity import identity, local_sums
 from dbojax._helpers import _check
 from dbojax._runner._chunks import Steps
+from dbojax._runner.batches import Source
 from dbojax._runner.history import History
 from dbojax._tracing import callbacks as host_calls
 from dbojax._tracing import fingerprint
@@ -60,12 +61,13 @@ def check_history(earlier: History, own: History, key: jax.Array, state: State) 
     )
 
 
-def identity_of(steps: Steps, key: jax.Array, state: State, tree: State) -> dict:
+def identity_of(
+    steps: Steps, source: Source, key: jax.Array, state: State, tree: State
+) -> dict:
     """Describe a run for its checkpoints; ``tree`` is the state as users see it."""
-    source, first = steps.source, steps.source.fetch(0, 1)
-    steps.trace(key, state, first)
+    steps.trace(key, state, steps.source.fetch(0, 1))
     method = fingerprint.of_program(steps.program.content, steps.arrays)
-    data = first if source.on_host else source.data
+    data = source.fetch(0, 1) if source.on_host else source.data
     ours = identity(method, key, tree, data, source.sampler is not None)
     if host_calls.hide_results(steps.program.jaxpr):
         with _departures.exchange(_sites.spans_all(steps.replicated)):

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 
 from dbojax import _joined
-from dbojax._helpers import _trees, _warnings
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax._helpers._lower_level import lower_level
 from dbojax._runner.batches import Source
 from dbojax._runner.history import History
@@ -25,7 +25,7 @@ _FIRST = 8  # batches whose gradients are compared; a single minibatch is too no
 _LAST = 20  # batches before a failure, in which a NaN is sought
 _DETACHED = (
     "A `stop_gradient` in the field of this `equilibrium` hides part of its Jacobian, "
-    "so y converges, but x does not reach the solution. Remove it. For a TD target, "
+    "so x would not reach the solution. Remove it. For a TD target, "
     "write the field as `jax.grad(loss, 1)(x, y, y, batch)`, with a "
     "`loss(x, y, target, batch)`."
 )
@@ -46,14 +46,13 @@ class Suspects:
         self.draw = source.sampler and programs.jit(source.sampler)
 
     def check_field(self) -> None:
-        """Warn if a ``stop_gradient`` hides a part of an equilibrium's Jacobian."""
+        """Raise if a ``stop_gradient`` hides a part of an equilibrium's Jacobian."""
         if not (self.start and isinstance(self.start[0].lower, Equilibrium)):
             return
         is_found = False
         with _warnings.optional_check():
             is_found = any(map(self._examiner.is_detached, self._batches(range(1), 1)))
-        if is_found:
-            _warnings.warn(_DETACHED)
+        _check.that(not is_found, _DETACHED)
 
     def advice(self, step: int, usual: str) -> str:
         """Return the advice after a divergence in this step."""

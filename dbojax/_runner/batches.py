@@ -12,7 +12,6 @@ import numpy as np
 from jax.experimental import checkify
 
 from dbojax._helpers import _check, _trees, _warnings
-from dbojax._pairings import rules as pairings
 from dbojax._tracing import cache as programs
 from dbojax.base import InnerBatches, State, Tree
 from dbojax.data.samplers import fresh_rounds
@@ -30,10 +29,11 @@ def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
     ``run`` stacks the batches of ``every`` steps, which must fit into memory together.
 
     Args:
-        batch_at: a function of the step ``0, 1, ...`` that returns the same batch in
-            each call, since a resumed run repeats steps. The batch holds NumPy arrays,
+        batch_at: a function of the index ``0, 1, ...`` that returns the same batch in
+            each call, since a resumed run repeats steps. A step takes one index for
+            each of its local steps or inner rounds. The batch holds NumPy arrays,
             equal in all processes, or arrays on the mesh of the state. If it raises
-            ``StopIteration``, ``run`` raises a ``ValueError``.
+            ``StopIteration`` or ``IndexError``, ``run`` raises a ``ValueError``.
 
     Examples:
         >>> rows = np.arange(12.0).reshape(4, 3)
@@ -49,7 +49,7 @@ def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
 def for_local_steps(
     batches: Any, count: int | None, axis: int = 0, is_wrapped: bool = False
 ) -> Any:
-    """Let a sampler or the host give a new batch to each of ``count`` local steps.
+    """Let a sampler or the host give a new batch to ``count`` local steps or rounds.
 
     These batches are on ``axis``. A fixed batch and ``InnerBatches`` stay as they are.
     If the step ``is_wrapped``, a warning describes the new layout.
@@ -155,13 +155,6 @@ def batch_types(source: Source, key: jax.Array) -> Tree:
     return jax.tree.unflatten(jax.tree.structure(shapes), program.out_avals)
 
 
-def check_rounds(source: Source, key: jax.Array, rounds: int) -> None:
-    """Warn if the inner rounds of a step would share a minibatch."""
-    is_drawn = rounds > 1 and (source.sampler or source.on_host)
-    if is_drawn and not isinstance(batch_types(source, key), InnerBatches):
-        pairings.warn(pairings.of_repeated_batch(rounds))
-
-
 def traced_sampler(
     sampler: Callable, key: jax.Array, last: int
 ) -> tuple[programs.Program, list]:
@@ -199,10 +192,11 @@ def check_last(batch_at: Callable[..., Tree], last: int | np.integer) -> None:
 def _loaded(batch_at: Callable[..., Tree], step: int | np.integer) -> Tree:
     try:
         return batch_at(step)
-    except StopIteration as error:
+    except (StopIteration, IndexError) as error:
         raise ValueError(
             f"The loader has run out of batches at step {step}. Select the batch by "
-            "the step, e.g. `data[step % len(data)]`, since some are loaded twice."
+            "the step, e.g. `data[step % len(data)]`, since some are loaded twice, and "
+            "each local step or inner round takes its own."
         ) from error
 
 

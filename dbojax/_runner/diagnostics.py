@@ -62,7 +62,7 @@ def problems_of(history: Columns, runs: int | None) -> list[str]:
     """Return what is wrong with a run, in sentences; see :meth:`History.problems`."""
     problems = (
         _alike(history, runs),
-        _standing(history),
+        standing(history),
         _untrusted(history),
         _far(history),
         *_of_runs(history, runs),
@@ -81,9 +81,10 @@ def _alike(history: Columns, runs: int | None) -> str:
     )
 
 
-def _standing(history: Columns) -> str:
-    norm = np.nan_to_num(history.get("hypergrad_norm", np.ones(1)))
-    if len(norm) < 2 or norm.any():
+def standing(history: Columns) -> str:
+    """Say if all measured hypergradients were zero."""
+    norm = history.get("hypergrad_norm", np.ones(1))
+    if len(norm) < 2 or np.isnan(norm).all() or np.nan_to_num(norm).any():
         return ""
     return (
         "All hypergradients were zero, so x did not move. A loss must depend on x, and "

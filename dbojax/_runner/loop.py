@@ -8,23 +8,28 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 
 from dbojax import _joined
 from dbojax._checkpoint import trees
 from dbojax._checkpoint._forms import as_saved
 from dbojax._checkpoint.run_directory import opened
-from dbojax._helpers import _trees
+from dbojax._helpers import _trees, _warnings
+from dbojax._helpers._lower_level import lower_level
 from dbojax._helpers._traits import declared
 from dbojax._runner import _agreement, _inputs, _interrupts, _resuming, _suspects
 from dbojax._runner import batches as batching
 from dbojax._runner._chunks import EVERY, LONGEST, Steps
 from dbojax._runner.callbacks import Watcher, announce, call, finish, ordered
+from dbojax._runner.diagnostics import standing
 from dbojax._runner.divergence import diverged, is_stuck
 from dbojax._runner.history import History, columns_of
 from dbojax._runner.sweeps import SweepStep, batches_of
 from dbojax.base import Algorithm, State, Tree
 from dbojax.channels import _slots
 from dbojax.nodes import _departures, _sites
+
+_SHORT = 10  # steps; in fewer, a z that starts at zero may not have reached x yet
 
 
 def run(
@@ -118,9 +123,11 @@ def run(
         batches: one batch for all steps, ``dbo.from_host(batch_at)``, or a sampler
             ``(key, step) -> batch``. A sampler runs inside ``jit`` and gets the same
             key in every step: draw from ``jax.random.fold_in(key, step)``. A method
-            with K ``local_steps`` gets batches ``t K`` to ``t K + K - 1`` in step t,
-            from a sampler through ``dbo.data.samplers.fresh_rounds(sampler, K)``.
-        num_steps: number of steps, including those before a checkpoint.
+            with K local steps or inner rounds gets batches ``t K`` to ``t K + K - 1``
+            in step t, as from ``dbo.data.samplers.fresh_rounds(sampler, K)``. The
+            methods of ``dbo.federated`` draw theirs with ``sample`` instead.
+        num_steps: number of steps, including those before a checkpoint. The run must
+            end within the ``steps`` that the method was built for, if it has any.
         evaluate: function ``state -> scores``, a number or a dict, called before the
             callbacks. For a sweep it gets all runs: write ``jax.vmap(evaluate)``.
         every: steps per chunk; at least 2000 are used if there are no callbacks, no
@@ -166,6 +173,9 @@ def run(
     Returns:
         The state after the last step, and the history. ``history.problems()`` returns
         the reasons not to trust the result, in sentences.
+
+    Warns:
+        UserWarning: if all hypergradients of at least ten steps were zero.
 
     Raises:
         KeyboardInterrupt: after the running chunk, with the attributes ``state`` and
@@ -221,8 +231,10 @@ class _Run:
         self.method, self.options, seeds = method, options, options.seeds
         self.key = key = key if _trees.is_key(key) else jax.random.wrap_key_data(key)
         needs = batches_of(method)
+        # A checkpoint knows the data as given, unless local steps divide them.
+        self.given = batches if needs.fresh != needs.local_steps else None
         batches = batching.for_local_steps(
-            batches, needs.local_steps, needs.axis, needs.is_wrapped
+            batches, needs.fresh, needs.axis, needs.is_wrapped
         )
         step, batches = _inputs.step_of(method, batches)
         runs = step.runs if isinstance(step, SweepStep) else None
@@ -237,13 +249,14 @@ class _Run:
         if options.earlier is not None:
             _resuming.check_history(options.earlier, history, key, state)
             self.is_stopped = options.earlier._is_stopped
+        taken = np.max(getattr(state, "step", 0)) if needs.steps else len(history)
+        needs.check_steps(int(taken) + options.num_steps - len(history))
 
         replicated = batching.replicated_like(state)
         self.is_remote = _sites.spans_all(replicated)
         self.as_tree = _inputs.splitter(state if replicated and not seeds else None)
         self.state = _inputs.own_state(step, state, replicated, options)
         source = batching.source(batches, key, replicated, options.num_steps - 1)
-        batching.check_rounds(source, key, needs.rounds)
         self.steps = self._steps(step, source, replicated)
         self.steps.donated = jax.tree.leaves(state) if options.donate else []
         self.keys, self.state = _inputs.seeded(key, self.state, options)
@@ -279,7 +292,10 @@ class _Run:
     def restore(self, directory: Any) -> None:
         """Continue from the last checkpoint of a directory, if it has one."""
         state, tree, source = self.state, self.as_tree(self.state), self.steps.source
-        ours = _resuming.identity_of(self.steps, self.keys, state, tree)
+        if self.given is not None:
+            given = _inputs.step_of(self.method, self.given)[1]
+            source = batching.source(given, self.key, self.steps.replicated, 0)
+        ours = _resuming.identity_of(self.steps, source, self.keys, state, tree)
         self.state, fetch = None, source.fetch if source.on_host else None
         tree = directory.restore(ours, fetch, tree, self.history)
         saved = as_saved(state, [name for name, _ in trees.named(tree)])
@@ -305,8 +321,10 @@ class _Run:
         if steps.chunk is None:
             announce(self.callbacks, history)
         with _departures.exchange(self.is_remote):
-            if self.is_first and history.runs is None:
-                _slots.check_links(self.state, steps.links)
+            if self.is_first and steps.links:
+                one = _trees.first(self.state) if self.options.seeds else self.state
+                is_sweep = isinstance(steps.step, SweepStep)
+                _slots.check_links(_trees.first(one) if is_sweep else one, steps.links)
             self.is_first = False
             steps.prepare(self.state, self.keys, data)
         with _interrupts.deferred(done + length):
@@ -347,6 +365,14 @@ class _Run:
             self.history._drift = _agreement.drift(method, self.state)
         self.history._suspects = self.suspects.after(self.state)
         self.history._outliers = self.suspects.outliers()
+        level, x = lower_level(self.method), getattr(self.state, "x", ())
+        moves_x = level.problem and not level.other and _trees.size(x)
+        if (
+            moves_x
+            and len(self.history) >= _SHORT
+            and (message := standing(self.history))
+        ):
+            _warnings.warn(message)
 
     def result(self) -> State:
         """Return the state as users see it, and let the history recognize it."""

@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from dbojax import mixing
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import lower_level
 from dbojax._helpers._traits import declare, declared, facts
-from dbojax.base import Algorithm, State, Tree
+from dbojax.base import Algorithm, State, Traffic, Tree, _VaryingTraffic
 
 
 @_printing.as_call
@@ -34,6 +35,7 @@ def sweep(
         A method whose variables, state, solution and metrics have the runs on axis 0.
         Given the ``key`` of a step, run ``i`` takes it with
         ``fold_in(dbo.nodes.threefry(key), i)``. Traffic and calls are those of one run.
+        If the settings determine the graph, each run has its own traffic.
 
     Examples:
         >>> def build(rate):
@@ -63,10 +65,11 @@ def sweep(
 
 
 class Needs(NamedTuple):
-    """The minibatches that one step of a method takes."""
+    """The minibatches that one step of a method takes, and its number of steps."""
 
     local_steps: int | None
     rounds: int  # of its longest inner phase
+    steps: int | None  # after which x no longer moves
     axis: int = 0  # of these in `InnerBatches.inner`; a sweep's runs may come first
     is_wrapped: bool = False  # only `init` states them, so `step` may expect one batch
 
@@ -75,13 +78,27 @@ class Needs(NamedTuple):
         """The number of inner batches that gives each step or round its own."""
         return self.local_steps or (self.rounds if self.rounds > 1 else None)
 
+    def check_steps(self, total: int) -> None:
+        """Check that the method can take so many steps from its ``init``."""
+        _check.that(
+            self.steps is None or total <= self.steps,
+            f"The method was built with `steps={self.steps}`, after which x does not "
+            f"move, but this run ends at step {total}. Build it with `steps={total}`, "
+            "or restart a finished run from `method.init(*method.solution(state))`.",
+        )
+        _check.that(
+            total * (self.fresh or 1) < 2**31,
+            f"A run counts fewer than 2³¹ steps or inner rounds, got {total} steps.",
+        )
+
 
 def batches_of(method: Any) -> Needs:
     """Return the needs of a method, of a sweep, or of a step alone."""
     step, own = getattr(method, "step", method), facts(method)
     is_wrapped = not _states_needs(step)
     if not (runs := step if isinstance(step, SweepStep) else own.sweep):
-        return Needs(own.local_steps, lower_level(method).rounds, is_wrapped=is_wrapped)
+        level = lower_level(method)
+        return Needs(own.local_steps, level.rounds, level.steps, is_wrapped=is_wrapped)
     found, row = [], jax.tree.map(lambda a: jnp.asarray(a)[0], runs.settings)
     jax.eval_shape(lambda row: found.append(batches_of(runs.build(row))), row)
     is_wrapped |= found[0].is_wrapped
@@ -117,7 +134,40 @@ class SweepStep(NamedTuple):
 
         axes = 0, 0, 0, self.batch_axis
         numbers = jnp.arange(self.runs)
-        return jax.vmap(one, axes)(numbers, self.settings, state, batch)
+        with mixing.traced_graphs() as graphs:
+            new, metrics = jax.vmap(one, axes)(numbers, self.settings, state, batch)
+        return new, self._recounted(metrics, key, state, batch) if graphs else metrics
+
+    def _recounted(
+        self,
+        metrics: Tree,
+        key: jax.Array,
+        state: State,
+        batch: Tree,
+    ) -> Tree:
+        """Give each run the traffic of its own graph; traced weights hide the links."""
+        _check.that(
+            not _trees.is_traced(self.settings),
+            "A sweep over graphs counts the links of each, so `settings` cannot be "
+            "traced. Call `dbo.sweep` outside of `jax.jit`.",
+        )
+        given = key, _trees.first(state)
+        given += (_trees.first(batch) if self.batch_axis == 0 else batch,)
+
+        def of_run(i: int) -> Tree:
+            with jax.ensure_compile_time_eval():
+                method = self.build(jax.tree.map(lambda a: a[i], self.settings))
+            return jax.eval_shape(method.step, *given)[1]
+
+        def is_traffic(metric: Any) -> bool:
+            return isinstance(metric, Traffic)
+
+        def counted(metric: Any, *each: Any) -> Any:
+            is_own = tuple(jnp.eye(self.runs, dtype=int))
+            return _VaryingTraffic(each, is_own, None) if is_traffic(metric) else metric
+
+        runs = map(of_run, range(self.runs))
+        return jax.tree.map(counted, metrics, *runs, is_leaf=is_traffic)
 
     def solution(self, state: State) -> tuple[Tree, Tree]:
         """Return x and the estimate of y*(x) of each run."""

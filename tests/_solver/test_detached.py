@@ -184,7 +184,7 @@ def test_the_check_runs_on_a_mesh(personal):
 def test_run_checks_a_field_on_a_mesh():
     _, method, state = soba(dbo.equilibrium(jax.grad(td, 1)))
     state = method.init(*dbo.place((state.x, state.y), dbo.mesh(3)))
-    with pytest.warns(UserWarning, match="`stop_gradient` in the field"):
+    with pytest.raises(ValueError, match="`stop_gradient` in the field"):
         dbo.run(method, KEY, state, dbo.place(REWARDS, dbo.mesh(3)), 3)
 
 
@@ -207,17 +207,15 @@ def test_true_scores_are_nan_where_soba_has_stopped_at_a_wrong_x():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["one batch", "donated", "sampler", "host", "seeds"])
-def test_run_warns_once_of_a_detached_target_in_a_field(form):
+def test_run_refuses_a_detached_target_in_a_field(form):
     _, method, state = soba(dbo.equilibrium(jax.grad(td, 1)))
     batches = {
         "sampler": lambda key, step: REWARDS + jnp.cos(step),
         "host": dbo.from_host(lambda step: REWARDS),
     }.get(form, REWARDS)
     options = {"donated": {"donate": True}, "seeds": {"seeds": 2}}.get(form, {})
-    with pytest.warns(UserWarning, match="`stop_gradient` in the field") as caught:
+    with pytest.raises(ValueError, match="`stop_gradient` in the field"):
         dbo.run(method, KEY, state, batches, 9, every=3, **options)
-    assert len(caught) == 1
-    assert caught[0].filename == __file__
 
 
 def test_the_field_of_the_advice_is_right_and_silent():

@@ -51,7 +51,12 @@ SAME = {
     ),
     "rabo": (
         F.rabo,
-        {"capacities": CAPACITIES, "participants": 4, "compressor": TOP},
+        {
+            "capacities": CAPACITIES,
+            "participants": 4,
+            "compressor": TOP,
+            "rule": F.staggered(),
+        },
         {"channel": F.channel(FLEET, TOP), "extracted": False},
     ),
 }
@@ -105,12 +110,12 @@ def test_missing_and_conflicting_arguments(method, arguments, message):
 
 
 def test_matrices_need_labels():
-    method = F.rabo(TASK.problem, capacities=[1.0, 0.5], **STEPS)
+    method = F.rabo(TASK.problem, capacities=[1.0, 0.5], rule=F.static(), **STEPS)
     with pytest.raises(ValueError, match="need `labels`"):
         method.init(jnp.ones((1, 2, 2)), jnp.ones((1, 2)))
 
 
-def test_ef_soba_warns_of_compression_without_feedback():
-    with pytest.warns(UserWarning, match="without error feedback"):
+def test_ef_soba_refuses_compression_without_feedback():
+    with pytest.raises(ValueError, match="without error feedback"):
         A.ef_soba(TASK.problem, channel=C.server(RANDOM), **STEPS)
     A.ef_soba(TASK.problem, channel=C.server(), **STEPS)

@@ -15,6 +15,7 @@ from etils import epath
 
 import dbojax as dbo
 from dbojax._checkpoint import listing, loading
+from dbojax._helpers._traits import declared
 from tests.compat import (
     ends,
     frozen,
@@ -269,7 +270,6 @@ def test_a_half_finished_run_of_our_form_continues(name, tmp_path):
     table = np.genfromtxt(tmp_path / name / "history.csv", delimiter=",", names=True)
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "The optimizer sees no mesh")
-        warnings.filterwarnings("ignore", "Without `labels`")
         end, history = plus.solve(name, checkpoint=tmp_path / name)
     whole = pickle.loads((tmp_path / "whole").read_bytes())[name]
     if name not in ("c2dfb_plus", "ef_soba_plus"):
@@ -279,7 +279,15 @@ def test_a_half_finished_run_of_our_form_continues(name, tmp_path):
         assert not np.allclose(end.y, 0, atol=1e-2)
         assert history["upper"][-1] < history["upper"][plus.LAST - 1]
         method, _ = plus.FORMS[name]()
-        again, _ = dbo.run(method, jax.random.key(0), whole, plus.ROWS, plus.LAST)
+        rest = jax.random.key(0), whole, plus.ROWS, plus.LAST
+        with pytest.raises(ValueError, match="Build it with `steps=18`"):
+            dbo.run(method, *rest)
+
+        def unlimited(*given):
+            return method.step(*given)
+
+        start = declared(method.step).upgraded(whole)
+        again, _ = dbo.run(unlimited, rest[0], start, *rest[2:])
         assert again.step == plus.STEPS + plus.LAST
         np.testing.assert_allclose(again.x.mean(0), whole.x.mean(0))  # past `steps`
     # Times show which steps were not repeated.

@@ -218,24 +218,6 @@ def test_local_steps_warn_of_a_projection_that_couples_entries():
     assert not of(ball)
 
 
-def test_inner_rounds_warn_if_they_share_a_minibatch(key):
-    def sampler(key, step):
-        return jax.random.normal(jax.random.fold_in(key, step), (N, D))
-
-    phases = A.Phase(y=SHARED, z=SHARED, times=5), A.Phase(x=SHARED)
-    method = A.compose(PROBLEM, dbo.oracles.soba(PROBLEM), *phases)
-    for each, start, batches in (
-        (method, V, sampler),
-        (method, V, dbo.from_host(lambda step: V + step)),
-        (dbo.sweep(lambda _: method, [0], batch_axis=None), V[None], sampler),
-        (A.c2dfb(PROBLEM, graph=RING, inner_steps=50, **SIZES), V, sampler),
-    ):
-        with pytest.raises(dbo.BiasWarning, match=r"fresh_rounds\(sampler, 50?\)"):
-            dbo.run(each, key, each.init(start, start), batches, 1)
-    for batches in V, dbo.data.samplers.fresh_rounds(sampler, 5):
-        assert not said(dbo.run, method, key, method.init(V, V), batches, 1)
-
-
 def test_workers_of_a_benchmark_keep_the_category():
     events = []
     with serving._captured(events.append):

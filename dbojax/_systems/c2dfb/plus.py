@@ -77,9 +77,10 @@ def c2dfb_plus(
 
     Args:
         problem: objectives of one node, with y in float32 or float64.
-        steps: number of steps of the run. x does not move after them.
+        steps: number of steps of the run. x does not move after them, so ``run``
+            refuses more.
         graph: adjacency matrix of the nodes, e.g. ``dbo.topology.ring(10)``, which gets
-            Metropolis weights. For other weights, and for directed, time-varying or
+            Metropolis weights. A mixing matrix keeps its own. For time-varying or
             lossy graphs, pass a ``dbo.mixing.Mix``.
             A directed graph must not lose messages, and needs ``compressor=None``
             if it changes. Its weights must be doubly stochastic, which those of
@@ -93,7 +94,7 @@ def c2dfb_plus(
         reach: learning-rate multiplier for x, as in :func:`ef_soba_plus`. It cannot be
             combined with ``upper_step``.
         inner_steps: number of rounds of y and z per step; by default 10, or 1 with
-            ``lower_step``.
+            ``lower_step``. ``run`` draws a minibatch for each.
         bounds: ``(low, high)`` of x, as in :func:`ef_soba_plus`.
         upper_step: replaces the rule of x, as in :func:`ef_soba_plus`. Each node
             applies it to its tracker of the hypergradient. Gossip does not change a

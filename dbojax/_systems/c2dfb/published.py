@@ -11,7 +11,7 @@ import numpy as np
 
 from dbojax import channels, mixing, oracles
 from dbojax._compose.adaptive import under_rule
-from dbojax._compose.compose import Phase, clipped, inner_phase
+from dbojax._compose.compose import Phase, clipped
 from dbojax._compose.settings import Step
 from dbojax._compose.step_rule import AdaptiveSteps
 from dbojax._compose.step_sizes import as_optimizers
@@ -70,7 +70,7 @@ def c2dfb(
     Args:
         problem: objectives of one node.
         graph: adjacency matrix of the nodes, e.g. ``dbo.topology.ring(10)``, which gets
-            Metropolis weights. For other weights pass ``dbo.mixing.mixer(w)``.
+            Metropolis weights. A mixing matrix or a ``dbo.mixing.Mix`` keeps its own.
         compressor: a contraction for the inner rounds, e.g.
             ``dbo.compressors.top_k(0.3)``; by default nothing is compressed.
         gamma: consensus step of the inner rounds; by default 0.3 with a compressor and
@@ -92,9 +92,8 @@ def c2dfb(
         clip: largest norm of z at a node; a longer z is scaled down.
         participants: must be None, because all nodes take part in each step.
         penalty: lambda. The bias of the hypergradient is proportional to 1 / lambda.
-        inner_steps: K, the number of rounds of y and z per step. Wrap a sampler in
-            :func:`~dbojax.data.samplers.fresh_rounds`. Otherwise all rounds share one
-            minibatch, which biases x; over ten such rounds give a ``dbo.BiasWarning``.
+        inner_steps: K, the number of rounds of y and z per step. ``run`` draws a
+            minibatch for each.
         lower_tracker_channel: sends the trackers of y and z; by default
             ``lower_channel``.
         step_rule: :class:`AdaptiveSteps`, which changes the units of the step sizes. It
@@ -138,7 +137,7 @@ def c2dfb(
         problem,
         oracles.penalty(problem, penalty) if oracle is None else oracle,
         Phase(x=gradient_tracking(channel, x_opt)),
-        inner_phase(inner_steps, y=y, z=clipped(z, clip)),
+        Phase(y=y, z=clipped(z, clip), times=inner_steps),
         participants=participants,
     )
 

@@ -82,7 +82,8 @@ def ef_soba_plus(
         problem: objectives of one worker. Without ``lower_step``, the workers' mean of
             the lower one must be strongly convex in y; a worker's own may be singular.
             An equilibrium takes neither ``lower_step`` nor ``local_steps``.
-        steps: number of steps of the run. x does not move after them.
+        steps: number of steps of the run. x does not move after them, so ``run``
+            refuses more.
         compressor: for all messages, or None; any that :func:`~dbojax.channels.ef14`
             takes. By default they have three
             levels in blocks of 256, see :func:`~dbojax.compressors.blockwise`. Those of

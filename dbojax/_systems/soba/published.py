@@ -18,7 +18,7 @@ from dbojax import _joined, channels, compressors, oracles
 from dbojax._compose.settings import Step, Steps, WithOracle
 from dbojax._compose.single_loop import single_loop, sparkle
 from dbojax._compose.step_sizes import as_optimizer, as_optimizers
-from dbojax._helpers import _check, _printing, _trees, _warnings
+from dbojax._helpers import _check, _printing, _trees
 from dbojax.base import Algorithm, Channel, Compressor, Oracle, Problem
 from dbojax.channels.server import Compressing
 from dbojax.strategies import allreduce
@@ -312,8 +312,8 @@ def ef_soba(
             ``dbo.channels.diana(uplink, downlink)`` to compress both ways.
         lower_channel: with ``channel``, sends y and z; by default ``channel``.
 
-    Warns:
-        UserWarning: if ``channel`` compresses without error feedback.
+    Raises:
+        ValueError: if ``channel`` compresses without error feedback.
 
     References:
         Our formulation of arXiv:2405.18858. We have not checked the published listing.
@@ -322,11 +322,11 @@ def ef_soba(
         _with_feedback, compressor, lower_compressor, rounds, channel, lower_channel
     )
     _check_channels(channel, lower_channel or channel)
-    if isinstance(channel, Compressing) or isinstance(lower_channel, Compressing):
-        _warnings.warn(
-            "`ef_soba` runs without error feedback, because its channel has none. "
-            "Pass `compressor=` in place of `channel=`."
-        )
+    _check.that(
+        not any(isinstance(each, Compressing) for each in (channel, lower_channel)),
+        "`channel` compresses without error feedback, which `ef_soba` needs. Write "
+        "`compressor=uplink`, or `channel=dbo.channels.diana(uplink, downlink)`.",
+    )
     return sparkle(
         problem,
         channel=channel,

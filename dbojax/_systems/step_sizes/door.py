@@ -69,7 +69,9 @@ def method(
         local_steps=plan.local_steps,
         replicas=Variables._fields if is_common else (),
     )
-    return solving(made, LowerLevel(bounds=plan.bounds), rule.problem)
+    steps = plan.given_steps if plan.optimizer is None else None
+    level = LowerLevel(rounds=rounds, bounds=plan.bounds, steps=steps)
+    return solving(made, level, rule.problem)
 
 
 def _checked(init: Callable, state: State, memory: type | UnionType) -> State:

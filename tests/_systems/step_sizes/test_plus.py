@@ -101,7 +101,9 @@ def test_residuals_are_reported_and_more_steps_help():
 def test_steps_beyond_the_plan_are_reported_and_a_longer_plan_helps():
     def run(steps):
         method = A.ef_soba_plus(valley(1), steps, compressor=None)
-        return reported(method, 300, jnp.zeros(2))
+        # `run` would refuse the method itself.
+        hidden = (lambda *a: method.init(*a)), (lambda *a: method.step(*a))
+        return reported(dbo.Algorithm(*hidden), 300, jnp.zeros(2))
 
     (short, said, _), (whole, silence, _) = run(20), run(300)
     assert "last 280 steps, beyond the method's `steps`" in said
