@@ -89,6 +89,7 @@ def prepared(
     data = own_data(data) if own else data
     sampler = _sampler(build, data, batch_size, bool(keyed))
     needs = batches_of(method)
+    needs.check_steps(steps)
     sampler = batches.for_local_steps(sampler, needs.fresh, is_wrapped=needs.is_wrapped)
     return Method(method, state, data, sampler, own, "steps" in taken, bool(keyed))
 

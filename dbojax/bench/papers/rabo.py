@@ -39,6 +39,7 @@ _TUNED: dict[str, Any] = {
     "search": ["linear_step"],
     "grid": {"rule": ("staggered", "static")},
     "seeds": 5,
+    "keywords": {"rescale": False},  # the rescaling is ours
 }
 _FEW_SHOT = Experiment(
     title="Few-shot meta-learning",
@@ -93,7 +94,7 @@ _COMPUTATION = dataclasses.replace(
     LOSS_TUNING,
     title="Loss tuning with second-order estimators",
     methods=("rafbo", *_SECOND_ORDER),
-    keywords={"rule": "static", "linear_step": 0.1},
+    keywords={"rule": "static", "linear_step": 0.1, "rescale": False},
     evaluations=30,
     seed_offset=_ratios.NEW_SEEDS,
     controls="none",

@@ -7,21 +7,23 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from dbojax.bench.experiment import Experiment
-from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table
+from dbojax.bench.papers.paper import Claim, Figure, Measurement, Size, Table, variant
 from dbojax.bench.papers.plus import summary
 from dbojax.bench.papers.rabo import LOSS_TUNING, fleet_in_words
 
 _PART = "rafbo-loss_tuning"
+_RAFBO = variant("rafbo", rescale=False)  # the rescaling is ours
 _STEP_SIZES = {
     "rafbo_plus": (0.316, 1.0),
     "rafbo_plus_capable": (0.1, 1.0),
-    "rafbo": (0.316, 0.316),
+    _RAFBO.label: (0.316, 0.316),
     "rafbo_capable": (0.1, 0.316),
 }
 _LOSS_TUNING = dataclasses.replace(
     LOSS_TUNING,
     title="loss tuning on long-tailed MNIST",
-    methods=tuple(_STEP_SIZES),
+    methods=("rafbo_plus", "rafbo_plus_capable", _RAFBO, "rafbo_capable"),
+    keywords={},
     seeds=10,
     controls="none",
     search=(),
