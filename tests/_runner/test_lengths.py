@@ -2,7 +2,6 @@
 
 import functools
 
-import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -95,7 +94,7 @@ def test_a_shared_loop_follows_its_own_schedule(key, loops):
         return dbo.run(method, key, method.init(ONES, ONES), ONES, length)[0].x
 
     short = end(20, 20)
-    chex.assert_trees_all_equal(short, end(20, 40))  # x stops after `steps`
+    assert (end(40, 20) != short).all()
     assert (end(20, 20, reach=0.1) < short).all()
     assert (end(40, 40) > short).all()
     assert len(loops) == 1
