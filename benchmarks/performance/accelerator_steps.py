@@ -60,7 +60,8 @@ def program(name: str, changes: dict[str, Any], mesh: jax.sharding.Mesh) -> Prog
     [entry] = [each for each in entries_of(experiment) if each.name == name]
     table = Trainers(experiment)
     run = table.run(0, {})
-    task, method = run.instance.task, table[entry].program(run)._build([0.1, 0.1])
+    task = run.instance.task
+    method = table[entry].program(run, _chunks.LONGEST)._build([0.1, 0.1])
     start = dbo.replicate((task.x0, task.y0), experiment.nodes)
     state = jax.tree.map(_zeros, jax.eval_shape(method.init, *start))
     batches = entry.method.batches(task, experiment.batch_size)

@@ -37,13 +37,12 @@ WITHOUT_EFFECT = {
         "c2dfb_plus c2dfb_plus_local ef_soba_plus_tree": "lower_step",
         "ef_soba_plus ef_soba_plus_local": "chunks lower_step",
         "nested": "segments",
-        "rabo rafbo": "aligned normalise",
-        "rafbo_plus rafbo_plus_both": "normalise",
+        "rabo rafbo rafbo_plus rafbo_plus_both": "normalise",
         # These have no sub-models.
         "rabo_full rafbo_full rabo_capable rafbo_capable rafbo_plus_capable simfbo "
         "fedbio": "aligned extracted keep normalise rescale",
         "shrofbo": "aligned extracted keep rescale",
-        "fednest": "extracted",
+        "fednest": "extracted rescale",
         "cd_adam": "decoupled seed",
         "ef_sgd ef21_sgdm": "seed",
         # These are dense by default.

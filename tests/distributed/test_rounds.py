@@ -58,6 +58,7 @@ SUBMODELS = {
         PROBLEM,
         capacities=[1.0, 0.5, 0.25],
         labels=LABELS,
+        rescale=False,
         compressor=C.random_k(0.5),
         sample=dbo.data.samplers.local(2),
         local_steps=2,
@@ -253,4 +254,4 @@ def test_optimizers_that_cannot_be_split_are_refused(tx, message):
 )
 def test_methods_with_other_messages_are_refused(method, options, message):
     with pytest.raises(ValueError, match=message):
-        F.protocol(method(PROBLEM, **options, **STEPS), X, Y)
+        F.protocol(method(PROBLEM, rescale=False, **options, **STEPS), X, Y)
