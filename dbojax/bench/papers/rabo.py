@@ -148,7 +148,11 @@ def client_costs(**setting: Any) -> list[dict[str, Any]]:
     def costs(name: str, capacity: float) -> dict[str, Any]:
         fleet = federated.fleet(layout, capacities, None, {capacity: 1}, minimum=0)
         method = getattr(federated, name)(
-            task.problem, channel=federated.channel(fleet), upper_step=1, lower_step=1
+            task.problem,
+            channel=federated.channel(fleet),
+            upper_step=1,
+            lower_step=1,
+            rescale=False,
         )
         state = jax.eval_shape(method.init, *nodes.replicate((task.x0, task.y0), 1))
         sent = []
