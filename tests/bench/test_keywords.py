@@ -42,7 +42,7 @@ WITHOUT_EFFECT = {
         "rabo_full rafbo_full rabo_capable rafbo_capable rafbo_plus_capable simfbo "
         "fedbio": "aligned extracted keep normalise rescale",
         "shrofbo": "aligned extracted keep rescale",
-        "fednest": "extracted rescale",
+        "fednest": "extracted",
         "cd_adam": "decoupled seed",
         "ef_sgd ef21_sgdm": "seed",
         # These are dense by default.

@@ -61,7 +61,8 @@ def protocol(
     Examples:
         >>> f = lambda x, y, b: jnp.sum((y - b) ** 2) + jnp.sum(x**2)
         >>> method = dbo.federated.rabo(dbo.Problem(f, f), capacities=[1.0, 0.25],
-        ...                             upper_step=0.1, lower_step=0.1)
+        ...                             labels=("a", "b"), upper_step=0.1,
+        ...                             lower_step=0.1)
         >>> p, key = protocol(method, jnp.ones(8), jnp.ones(4)), jax.random.key(0)
         >>> messages = p.send(key, p.init_server(), {0: False, 1: False})
         >>> [message.submodels["x"].shape for message in messages.values()]
