@@ -82,6 +82,7 @@ class Parts:
         self.wrapped, self.fields = wrapped, fields
         self.few = {"participants": options["participants"]}
         self.local_steps = None
+        self.draws = None  # minibatches in a step, if its rounds have their own
 
     def __call__(self, kind, part):
         self.used.add(kind)
@@ -100,8 +101,12 @@ class Parts:
         return {"upper_step": step, "lower_step": 0.2}
 
     def local(self, least=None):
-        self.local_steps = self.options["local_steps"] or least
+        self.local_steps = self.draws = self.options["local_steps"] or least
         return {"local_steps": self.local_steps}
+
+    def inner(self, rounds):
+        self.draws = rounds
+        return rounds
 
     def composed(self, rule, channel, **options):
         move = self("strategy", rule(self("channel", channel), self.optimizer()))
@@ -122,6 +127,8 @@ class Parts:
 
     def plus(self, factory, **options):
         options |= {"compressor": self.compressor()} | self.local()
+        if factory is A.c2dfb_plus and not self.local_steps:
+            self.inner(10)  # its default
         return factory(PROBLEM, STEPS, **options)
 
     def one_level(self, factory, first):
@@ -133,7 +140,11 @@ METHODS = {
     "local_steps": lambda p: p.composed(S.allreduce, C.server(), **p.few, **p.local(2)),
     "exact_diffusion": lambda p: p.composed(S.exact_diffusion, C.exact(RING)),
     "c2dfb": lambda p: A.c2dfb(
-        PROBLEM, graph=RING, compressor=p.compressor(), inner_steps=2, **p.sizes()
+        PROBLEM,
+        graph=RING,
+        compressor=p.compressor(),
+        inner_steps=p.inner(2),
+        **p.sizes(),
     ),
     "ef_soba": lambda p: p.with_server(A.ef_soba),
     "rafbo": lambda p: p.on_clients(F.rafbo),
@@ -229,7 +240,7 @@ class Program:
 
     def batch(self, key, t):
         """Draw the batch of a step as the manual says."""
-        count = self.parts.local_steps
+        count = self.parts.draws
         if callable(draw := self.batches):
             return (samplers.fresh_rounds(draw, count) if count else draw)(key, t)
         if self.options["feed"] == "full":
@@ -301,7 +312,7 @@ def checkpoint(p):
 
 def wrapped_step(p):
     def run():
-        is_drawn = p.parts.local_steps and p.options["feed"] != "full"
+        is_drawn = p.parts.draws and p.options["feed"] != "full"
         warns = pytest.warns(UserWarning, match="wrapper of `step`")
         with warns if is_drawn else contextlib.nullcontext():
             return p.run(p.build(RATE, "method", [1]))
