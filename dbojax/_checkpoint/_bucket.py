@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import IO, Any
 
 from etils import epath
-from etils.epath import gpath
+from etils.epath import backend, gpath
 
 
 @contextlib.contextmanager
@@ -42,12 +42,27 @@ class Path(gpath.PosixGPath):
 
     copy = _guarded(gpath.PosixGPath.copy)
     exists = _guarded(gpath.PosixGPath.exists)
-    glob = _guarded(gpath.PosixGPath.glob)
     is_dir = _guarded(gpath.PosixGPath.is_dir)
     iterdir = _guarded(gpath.PosixGPath.iterdir)
     mkdir = _guarded(gpath.PosixGPath.mkdir)
-    rmtree = _guarded(gpath.PosixGPath.rmtree)
-    unlink = _guarded(gpath.PosixGPath.unlink)
+
+    @_guarded
+    def unlink(self, missing_ok: bool = False) -> None:
+        """Delete this object. The ``rm`` of fsspec would take run[1] for run1."""
+        with contextlib.suppress(FileNotFoundError if missing_ok else ()):
+            if self._backend is backend.fsspec_backend:
+                backend.fsspec_backend.fs(self).rm_file(os.fspath(self))
+            else:
+                super().unlink()
+
+    @_guarded
+    def rmtree(self, missing_ok: bool = False) -> None:
+        """Delete the objects below this path, which is no pattern either."""
+        if self._backend is backend.fsspec_backend:
+            for name in backend.fsspec_backend.fs(self).find(os.fspath(self)):
+                Path(f"gs://{name}").unlink(missing_ok=True)
+        else:
+            super().rmtree(missing_ok)
 
     @contextlib.contextmanager
     def open(self, *args: Any, **options: Any) -> Iterator[IO]:  # type: ignore[override]

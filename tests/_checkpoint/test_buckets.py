@@ -180,6 +180,17 @@ def saves_are_kept_set_aside_and_seen_as_on_a_disk(objects):
             assert restored() == 10
 
 
+def a_name_is_no_pattern(objects):
+    places = [f"gs://bucket/{name}" for name in ("seed0", "seed[0]", "seed*", "seed?")]
+    for last, place in enumerate(places, 2):
+        for step in range(1, last + 1):
+            dbo.save(place, step, np.array(float(step)))
+    for last, place in enumerate(places, 2):
+        assert restored(place) == last
+        parts = {n.split("/")[2] for n in objects if n.startswith(place[5:] + "/")}
+        assert parts - {""} == {f"dbojax-save-{t}-0-of-1" for t in (last - 1, last)}
+
+
 def runs_and_training_resume(objects):
     key = jax.random.key(7)
 
@@ -290,6 +301,7 @@ def no_fault_harms_a_run(objects):
     "check",
     [
         saves_are_kept_set_aside_and_seen_as_on_a_disk,
+        a_name_is_no_pattern,
         runs_and_training_resume,
         no_fault_harms_a_server,
         no_fault_harms_a_run,
