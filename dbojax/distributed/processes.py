@@ -154,7 +154,9 @@ def start(**options: Any) -> None:
     address = options.get("coordinator_address") or os.getenv("JAX_COORDINATOR_ADDRESS")
     bind = options.get("coordinator_bind_address")
     bind = bind or os.getenv("JAX_COORDINATOR_BIND_ADDRESS") or address
-    if local := _is_loopback(address) and _is_loopback(bind):
+    local = _is_loopback(address) and _is_loopback(bind)
+    # A host's name is not bound, since it may resolve to loopback at the host itself.
+    if local or re.fullmatch(r"([\d.]+|\[.+\]):\d+", bind or ""):
         options["coordinator_bind_address"] = bind  # JAX would take all interfaces
     if address and any("_proxy" in name.lower() for name in os.environ):
         # Otherwise gRPC would ask the proxy for the way to the first process.

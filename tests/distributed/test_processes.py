@@ -305,3 +305,21 @@ def test_this_jax_has_the_private_names_and_their_loss_is_reported(monkeypatch):
     monkeypatch.delattr("jax._src.xla_bridge.make_cpu_client")
     with pytest.warns(UserWarning, match="network interface.*make_cpu_client"):
         dbo.processes._listen_on_the_network()
+
+
+@pytest.mark.parametrize(
+    ("address", "is_bound"),
+    [("192.0.2.1:1234", True), ("[2001:db8::1]:1234", True), ("host.invalid:1", False)],
+)
+def test_a_numeric_address_of_the_coordinator_is_bound(address, is_bound, monkeypatch):
+    options = {}
+
+    def initialize(**given):  # nothing is contacted
+        options.update(given)
+        raise InterruptedError
+
+    monkeypatch.setattr(jax.distributed, "initialize", initialize)
+    monkeypatch.setattr(os, "environ", {"DBOJAX_PROCESS": f"{address} 2 0"})
+    with pytest.raises(InterruptedError):
+        dbo.processes.start()
+    assert options.get("coordinator_bind_address") == (address if is_bound else None)
