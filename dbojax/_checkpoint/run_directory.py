@@ -13,7 +13,7 @@ from etils import epath
 from dbojax._checkpoint import hosts, listing, loading, lock, paths, plan, trees
 from dbojax._checkpoint.history_file import HistoryFile, parse
 from dbojax._checkpoint.manifest import Entry
-from dbojax._checkpoint.run_identity import FROM_SCRATCH, Identity, check, comparable
+from dbojax._checkpoint.run_identity import FROM_SCRATCH, Identity, check
 from dbojax._helpers import _check
 from dbojax._tracing.fingerprint import digest
 from dbojax.base import State, Tree
@@ -83,8 +83,7 @@ class RunDirectory:
             nonlocal saved, content
             saved = min(save.copies, key=lambda c: c.manifest.process).manifest.notes
             ours = identity | {"last_batch": self._last_batch(save.step)}
-            theirs, ours = comparable(saved, ours, state)
-            check(self.path, theirs, ours, save.step, history.num_steps)
+            check(self.path, saved, ours, state, save.step, history.num_steps)
             content = self._history(save)
             return None if content or "history" in saved else "history.csv has changed."
 

@@ -3,18 +3,30 @@
 from __future__ import annotations
 
 import ast
-from importlib import import_module
+import os
+import re
+from importlib import import_module, metadata
 from typing import Any
 
 import jax
 import numpy as np
 
+from dbojax._checkpoint._earlier.batches import have_same_samples
 from dbojax._checkpoint._forms import Forms
-from dbojax._helpers import _trees, _warnings
+from dbojax._helpers import _check, _trees, _warnings
 from dbojax._tracing.fingerprint import digest, named
 from dbojax.base import State, Tree
+from dbojax.nodes._sites import gather
 
 FROM_SCRATCH = "Use another directory, or `resume=False` to start from scratch."
+_ON_PURPOSE = (
+    "To continue from its state on purpose, write `_, state = dbo.restore(directory, "
+    "state)`, and run that state with a new directory. With `minimize`, pass the "
+    "earlier result as `resume`"
+)
+# The leaves of a start that the user gave. A method's own depend on the environment.
+_GIVEN = re.compile(r"state(\.(x|y|params)\b|[^.]*$)")
+_LIBRARIES = "jaxlib", "optax", "flax", "equinox", "numpy", "scipy"
 Identity = dict[str, Any]  # JSON; its keys are part of the checkpoint format
 
 
@@ -32,13 +44,21 @@ def identity(
     """
     leaves = named(state).items()
     devices = max((len(leaf.sharding.device_set) for _, leaf in leaves), default=1)
+    meshes = [
+        str(a.sharding.mesh.shape) for _, a in leaves if hasattr(a.sharding, "mesh")
+    ]
+    versions = [d.version for n in _LIBRARIES for d in metadata.distributions(name=n)]
     return {
         "key": digest(key),
         "method": method,
+        # If known, the same digest without the values of its constants, and those.
+        "operations": None,
+        "numbers": [],
         "data": digest(data),
         "start": digest(state),
         "where": [jax.__version__, jax.process_count(), devices],
-        "mesh": any(isinstance(a.sharding, jax.NamedSharding) for _, a in leaves),
+        "host": [jax.devices()[0].device_kind, os.cpu_count(), *meshes[:1], *versions],
+        "mesh": bool(meshes),
         "leaves": {name: f"{leaf.dtype} {leaf.shape}" for name, leaf in leaves},
         "version": import_module("dbojax").__version__,
         "rounding": digest(jax.random.normal(jax.random.key(0), (256,))),
@@ -65,59 +85,120 @@ def local_sums(tree: Tree) -> list[float]:
         if not getattr(leaf, "is_fully_addressable", True):
             leaf = [shard.data for shard in leaf.addressable_shards]
         values = np.real(np.asarray(leaf)).astype(float).ravel()
+        values[~np.isfinite(values)] = 0  # a missing cell must not hide the others
         signs = np.resize([1.0, 0.5, -1.0, 0.25, -0.5], values.shape)
         sums += [float(abs(values).sum()), float(values @ signs)]
     return sums
 
 
-def check(where: Any, saved: Identity, ours: Identity, step: int, steps: int) -> None:
-    """Raise if a checkpoint is of another run; warn if an unfinished run has changed.
+def check(
+    where: Any, saved: Identity, ours: Identity, state: State, step: int, steps: int
+) -> None:
+    """Raise if a checkpoint is of another run. All processes call this.
 
     Args:
         where: the directory, for messages.
         saved: the notes of the checkpoint.
         ours: the identity of this run, with ``"last_batch"`` for this step.
+        state: the initial state.
         step: of the checkpoint.
         steps: of the whole run.
     """
-    changed = [n for n in ("method", "data", "start") if not _agree(saved, ours, n)]
-    if saved["last_batch"] != ours["last_batch"] and "data" not in changed:
-        changed.append("data")
-    over = step == steps or saved["stopped"]
-    moved = saved["where"] != ours["where"]  # other devices round differently
-    if jax.process_index() or (moved and not over):
-        changed = []
-    problem = None
+    own = [change for change, is_found in _changes(saved, ours).items() if is_found]
+    changed = " and ".join(gather(own)[0])  # the notes are those of process 0
+    over, problem = step == steps or saved["stopped"], None
     if saved["key"] != ours["key"]:
         problem = "belongs to a run with another `key`"
-    elif saved["leaves"] != ours["leaves"]:
-        problem = _difference(saved, ours)
+    elif difference := _difference(saved, ours, state):
+        problem = difference
     elif step > steps:
         problem = f"holds a run at step {step}, beyond num_steps={steps}"
-    elif changed and over and not moved:
-        problem = "holds a finished run of another method or other data"
-    if problem:
-        raise ValueError(f"{where} {problem}. {FROM_SCRATCH}")
-    if changed:
-        advice = (
-            "The run continues from the checkpoint's state, with the new data and "
-            f"method. {FROM_SCRATCH}"
-        )
-        if moved:
-            advice = "This may be due to other devices. If not, use another directory."
-        message = f"Changed since the checkpoint: {', '.join(changed)}. {advice}"
-        _warnings.warn(message)
-    elif over and saved["method"] != ours["method"] and not jax.process_index():
+    elif changed:
+        problem = f"holds a run with {changed}. {_ON_PURPOSE}"
+    _check.that(not problem, f"{where} {problem}. {FROM_SCRATCH}")
+    if jax.process_index():
+        return
+    outcome = "Its stored result is returned" if over else "It continues"
+    is_unknown = _differ(saved, ours, "method") and not _is_alike(saved, ours)
+    if is_unknown and (over or not _differ(saved, ours, "version", "where")):
         _warnings.warn(
-            f"{where} holds a run that another version of dbojax finished. Its result "
-            f"is returned, but may be of another method. {FROM_SCRATCH}"
+            f"{where} holds a run that another version of dbojax "
+            f"{'finished' if over else 'began'}, or other libraries or devices. "
+            f"{outcome}, but may be of another method. {FROM_SCRATCH}"
         )
-    elif not (moved or jax.process_index() or _same_first_step(saved, ours)):
-        outcome = "Its stored result is returned" if over else "It continues"
+    elif saved["where"] == ours["where"] and not _same_first_step(saved, ours):
         _warnings.warn(
             f"{where} holds a run whose first step had other results: a solver outside "
             f"JAX has changed, or lacks a fixed seed. {outcome}. {FROM_SCRATCH}"
         )
+
+
+def _differ(saved: Identity, ours: Identity, *names: str) -> bool:
+    """Return whether any of these entries differs; earlier versions lack some."""
+    return any(saved.get(name) != ours[name] for name in names)
+
+
+def _changes(saved: Identity, ours: Identity) -> dict[str, bool]:
+    """Return what differs, by more than other devices or versions explain."""
+    if not _differ(saved, ours, "version", "where", "host", "rounding"):
+        return {
+            "another method": _differ(saved, ours, "method"),
+            "other data": _differ(saved, ours, "data", "last_batch"),
+            "another start": _differ(saved, ours, "start"),
+        }
+    return {
+        "another method": _is_alike(saved, ours)
+        and not np.allclose(saved["numbers"], ours["numbers"], rtol=1e-4, atol=0),
+        "other data": _has_other_data(saved, ours),
+        "another start": _has_other_start(saved, ours),
+    }
+
+
+def _is_alike(saved: Identity, ours: Identity) -> bool:
+    """Return whether the constants of both methods are comparable.
+
+    Other devices and libraries may write the same method in other operations. Another
+    version of dbojax may also have other constants, since it corrects defaults.
+    """
+    return ours["operations"] and not _differ(saved, ours, "version", "operations")
+
+
+def _has_other_data(saved: Identity, ours: Identity) -> bool:
+    if saved["data"] == ours["data"]:
+        return _differ(saved, ours, "last_batch")
+    if "sums" not in saved or saved["where"][1] * ours["where"][1] > 1:
+        # There are only the digests of what process 0 holds.
+        is_drawn = ours["tables"] or ours["last_batch"]
+        return (
+            saved["where"][1:] == ours["where"][1:]
+            and saved.get("rounding") in (None, ours["rounding"])
+            and not (is_drawn and _differ(saved, ours, "version"))
+        )
+    before, now = (np.reshape(run["sums"]["data"], (-1, 2)) for run in (saved, ours))
+    if len(before) == len(now) and _close(before, now).all():
+        return False
+    return not (
+        _differ(saved, ours, "version")
+        and have_same_samples(_close(before[:, None], now), ours["tables"])
+    )
+
+
+def _has_other_start(saved: Identity, ours: Identity) -> bool:
+    before, now = (
+        dict(zip(run["leaves"].items(), np.reshape(sums, (-1, 2)), strict=False))
+        for run in (saved, ours)
+        for sums in [run.get("sums", {}).get("start", [])]
+    )
+    given = (leaf for leaf in before.keys() & now if _GIVEN.match(leaf[0]))
+    return not all(_close(before[leaf], now[leaf]) for leaf in given)
+
+
+def _close(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+    """Compare pairs of `local_sums` up to rounding. The second sum may cancel.
+
+    Earlier versions stored sums that are not finite, which agree with any.
+    """
+    return ~(abs(a - b) > 1e-3 * abs(a) + 1e-6 * a[..., :1]).any(-1)
 
 
 def _same_first_step(saved: Identity, ours: Identity) -> bool:
@@ -130,8 +211,8 @@ def _same_first_step(saved: Identity, ours: Identity) -> bool:
         return not (abs(a - b) > rtol * a[:, :1]).any()
 
 
-def comparable(saved: Identity, ours: Identity, state: State) -> tuple[Identity, ...]:
-    """Return both identities without the leaves that restoring ``state`` converts."""
+def _difference(saved: Identity, ours: Identity, state: State) -> str:
+    """Describe a leaf of the checkpoint that restoring ``state`` cannot convert."""
 
     def shapes(run: Identity) -> dict[str, tuple[int, ...]]:
         kinds = run["leaves"].items()
@@ -140,54 +221,15 @@ def comparable(saved: Identity, ours: Identity, state: State) -> tuple[Identity,
     forms, old, new = Forms(state), shapes(saved), shapes(ours)
     other = forms.unmatched(old, new)
     other |= {n for n in old.keys() & new if forms.differ_in_rows(n, old[n], new[n])}
-    if not other:
-        return saved, ours
-    return tuple(_with_leaves(a, a["leaves"].keys() - other) for a in (saved, ours))
-
-
-def _with_leaves(run: Identity, names: set[str]) -> Identity:
-    """Return an identity with only some leaves of the state."""
-    leaves = {n: kind for n, kind in run["leaves"].items() if n in names}
-    sums = dict(
-        zip(run["leaves"], np.reshape(run["sums"]["start"], (-1, 2)), strict=False)
-    )
-    start = [f"{a:.3g}" for name in sorted(leaves) for a in sums.get(name, ())]
-    return run | {
-        "leaves": leaves,
-        "start": start,
-        "sums": run["sums"] | {"start": start and list(map(float, start))},
-    }
-
-
-def _agree(saved: Identity, ours: Identity, name: str) -> bool:
-    """Return whether a run has the same method, data or start as its checkpoint."""
-    if saved[name] == ours[name]:
-        return True
-    if name == "method":  # other versions write its equations in another way
-        return saved.get("version") != ours["version"]
-    if name == "data" and ours["tables"] and saved.get("version") == "0.2.0":
-        return _same_samples(saved, ours)
-    if saved.get("rounding") in (None, ours["rounding"]):
-        return False
-    before, now = saved["sums"][name], ours["sums"][name]
-    return len(before) == len(now) and np.allclose(before, now, rtol=1e-3)
-
-
-def _same_samples(saved: Identity, ours: Identity) -> bool:
-    """Compare the data with those of version 0.2.0, whose samplers had other tables."""
-    before, now = (np.reshape(run["sums"]["data"], (-1, 2)) for run in (saved, ours))
-    rtol = 1e-12 if saved["rounding"] == ours["rounding"] else 1e-3
-    return all(
-        is_table or any(np.allclose(sums, old, rtol, equal_nan=True) for old in before)
-        for sums, is_table in zip(now, ours["tables"], strict=False)  # no sums on hosts
-    )
-
-
-def _difference(saved: Identity, ours: Identity) -> str:
-    """Describe how the state differs from the one in the checkpoint."""
-    if saved["mesh"] != ours["mesh"]:
+    # `loading.load` knows the conversions of earlier states, and refuses all else.
+    if _differ(saved, ours, "version") and saved["mesh"] == ours["mesh"]:
+        return ""
+    old, new = saved["leaves"], ours["leaves"]
+    names = [n for n in [*new, *old] if n not in other and old.get(n) != new.get(n)]
+    if names and saved["mesh"] != ours["mesh"]:
         given = "`dbo.place(x, dbo.mesh(n))`" if saved["mesh"] else "one device"
         return f"was written {'on' if saved['mesh'] else 'without'} a mesh: use {given}"
-    old, new = saved["leaves"], ours["leaves"]
-    name = next(name for name in [*new, *old] if old.get(name) != new.get(name))
-    return f"holds `{name}` as {old.get(name)}, but this run has {new.get(name)}"
+    return next(
+        (f"holds `{n}` as {old.get(n)}, but this run has {new.get(n)}" for n in names),
+        "",
+    )

@@ -8,6 +8,8 @@ import sys
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+import optax
 import pytest
 
 import dbojax as dbo
@@ -112,7 +114,7 @@ def test_a_stopped_run_stays_stopped_unless_its_callbacks_have_changed(key, tmp_
     assert [go(20), go(20), go(40)] == [80, 80, 100]
 
 
-def test_what_differs_from_the_folder_is_told(key, tmp_path, monkeypatch):
+def test_what_differs_from_the_folder_is_refused(key, tmp_path):
     def method(rate):
         return lambda key, state, batch: (state - rate * (state - batch), {})
 
@@ -120,24 +122,13 @@ def test_what_differs_from_the_folder_is_told(key, tmp_path, monkeypatch):
         given = {"every": 5, "checkpoint": tmp_path, **more}
         return dbo.run(method(rate), key, state, batch, steps, **given)
 
-    go(5, jnp.asarray(0.5))
-    for steps, change, message in (
-        (
-            10,
-            dict(rate=jnp.asarray(0.4)),
-            "checkpoint: method\\. .*new data and method",
-        ),
-        (15, dict(rate=0.4), "checkpoint: method\\."),
-        (20, dict(rate=0.4, batch=2.0), "checkpoint: data\\."),
-        (25, dict(rate=0.4, batch=2.0, state=1.0), "checkpoint: start\\."),
-    ):
-        with pytest.warns(UserWarning, match=message) as told:
-            go(steps, **change)
-        assert len(told) == 1
     last = dict(rate=0.4, batch=2.0, state=1.0)
     assert len(go(25, **last)[1]) == 25
     for steps, change, message in (
-        (25, dict(rate=0.3), "finished run of another method or other data"),
+        (25, dict(rate=0.3), "a run with another method"),
+        (30, dict(rate=0.3), r"another method\. .*dbo\.restore.*`resume=False`"),
+        (30, dict(batch=1.0), r"a run with other data\."),
+        (30, dict(state=0.0), r"a run with another start\."),
         (20, {}, "at step 25, beyond num_steps=20"),
         (30, dict(key=jax.random.key(0)), "another `key`"),
         (
@@ -153,12 +144,6 @@ def test_what_differs_from_the_folder_is_told(key, tmp_path, monkeypatch):
     ):
         with pytest.raises(ValueError, match=message):
             go(steps, **last | change)
-    with monkeypatch.context() as patch:
-        patch.setattr(jax, "__version__", "another")
-        with pytest.warns(
-            UserWarning, match="method. This may be due to other devices"
-        ):
-            go(25, **last | {"rate": 0.3})
     mesh = jax.make_mesh((1,), ("nodes",), (jax.sharding.AxisType.Auto,))
     placed = jax.device_put(jnp.zeros(2), jax.NamedSharding(mesh, jax.P()))
     with pytest.raises(ValueError, match="written without a mesh"):
@@ -167,6 +152,97 @@ def test_what_differs_from_the_folder_is_told(key, tmp_path, monkeypatch):
         go(30, **last, evaluate=lambda state: go(30, **last))
     assert len(go(5, resume=False)[1]) == 5
     assert len((tmp_path / "history.csv").read_text().splitlines()) == 6
+
+
+def descent(directory, steps, rate=0.1, target=5.0, first=1.0, scale=1.0):
+    """Return x after steps towards the mean of data that have a missing cell."""
+
+    def step(key, x, batch):
+        return x - rate * scale * (x - jnp.nanmean(batch)), {}
+
+    given = jnp.full(2, first), jnp.array([target - 1, jnp.nan, target + 1]), steps
+    return dbo.run(step, jax.random.key(0), *given, every=2, checkpoint=directory)[0]
+
+
+@pytest.mark.parametrize("library", [None, jax, dbo])
+def test_after_an_upgrade_only_the_same_run_resumes(library, tmp_path, monkeypatch):
+    stored = descent(tmp_path / "old", 4)
+    if library:
+        monkeypatch.setattr(library, "__version__", "99.0.0")
+    changes = {"other data": {"target": -3.0}, "another start": {"first": 2.0}}
+    if library is not dbo:  # which may have corrected a default
+        changes["another method"] = {"rate": 0.2}
+    for message, change in changes.items():
+        with pytest.raises(ValueError, match=f"holds a run with {message}"):
+            descent(tmp_path / "old", 8, **change)
+    step, state = dbo.restore(tmp_path / "old", jnp.zeros(2))
+    assert (step, state.tolist()) == (4, stored.tolist())
+    on_purpose = descent(tmp_path / "new", 4, target=-5.0, first=float(state[0]))
+    np.testing.assert_allclose(on_purpose, -5 + (10 - 4 * 0.9**4) * 0.9**4)
+    rounding = 1 + 1e-9 * bool(library)
+    end = descent(tmp_path / "old", 8, target=5 * rounding, scale=rounding)
+    np.testing.assert_allclose(end, 5 - 4 * 0.9**8)
+
+
+def test_a_loader_resumes_if_a_later_version_gives_its_rounds_fresh_batches(
+    key, tmp_path, monkeypatch
+):
+    def rows(t):
+        return np.cos(np.arange(3.0) + t)
+
+    def fresh(t, shift=0):
+        inner = np.stack([rows(2 * t + k + shift) for k in range(2)])
+        return dbo.InnerBatches(inner[0], inner)
+
+    def go(load, steps):
+        given = halving, key, jnp.ones(2), dbo.from_host(load), steps
+        return dbo.run(*given, every=2, checkpoint=tmp_path)[0]
+
+    go(rows, 4)
+    monkeypatch.setattr(dbo, "__version__", "99.0.0")
+    with pytest.raises(ValueError, match="other data"):
+        go(lambda t: fresh(t, 5), 6)
+    assert go(fresh, 6).tolist() == [0.5**6] * 2
+
+
+@pytest.mark.parametrize(
+    "name", ["soba", pytest.param("cd_adam_plus", marks=pytest.mark.slow)]
+)
+def test_a_killed_run_resumes_on_other_devices_but_not_on_other_data(
+    name, key, tmp_path
+):
+    problem = dbo.Problem(
+        lambda x, y, rows: jnp.sum((y - rows.mean(0)) ** 2),
+        lambda x, y, rows: jnp.sum((y - x - rows.mean(0)) ** 2),
+    )
+
+    def kill(state, history):
+        if len(history) == 6:
+            raise InterruptedError
+
+    def go(devices, shift=0.0, **options):
+        mesh = dbo.mesh(4, devices=jax.devices()[:devices])
+        if name == "soba":
+            sizes = {"upper_step": 0.05, "lower_step": 0.2}
+            method = dbo.algorithms.soba(
+                problem, channel=dbo.channels.server(), **sizes
+            )
+        else:
+            tx = dbo.optim.cd_adam_plus(optax.sgd(0.1), nodes=4)
+            method = dbo.algorithms.single_level(problem, tx)
+        state = dbo.start(method, jnp.ones(3), jnp.zeros(3), mesh, n=4)
+        data = dbo.place(DATA[:4] + shift, mesh)
+        batches = dbo.data.samplers.minibatches(data, 3)
+        return dbo.run(method, key, state, batches, 8, every=2, **options)
+
+    with pytest.raises(InterruptedError):
+        go(4, checkpoint=tmp_path, callbacks=kill)
+    table = np.genfromtxt(tmp_path / "history.csv", delimiter=",", names=True)
+    with pytest.raises(ValueError, match=r"a run with other data\."):
+        go(2, 0.1, checkpoint=tmp_path)
+    state, history = go(2, checkpoint=tmp_path)
+    assert history["seconds"][:4].tolist() == table["seconds"].tolist()
+    np.testing.assert_allclose(state.y, go(2)[0].y, atol=1e-6)
 
 
 def halving(key, state, batch):
@@ -186,7 +262,7 @@ def test_a_folder_opens_on_a_processor_that_rounds_differently(
     monkeypatch.setattr(_resuming, "identity", elsewhere)
     rounded = start * (1 + 1e-15)
     assert len(dbo.run(halving, key, rounded, None, 10, **given)[1]) == 10
-    with pytest.raises(ValueError, match="another method or other data"):
+    with pytest.raises(ValueError, match="another start"):
         dbo.run(halving, key, 2 * start, None, 10, **given)
 
 

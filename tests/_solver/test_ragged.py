@@ -106,6 +106,6 @@ def test_iterates_of_other_data_are_not_selected(tmp_path):
     first = solve(old, method=SOBA, steps=100, checkpoint=tmp_path)
     again = functools.partial(solve, new, method=SOBA, steps=200)
     assert again(resume=first).x > 9
-    advice = r"Changed since the checkpoint.*checkpoint's state.*`resume=False`"
-    with pytest.warns(UserWarning, match=advice):
-        assert again(checkpoint=tmp_path).x > 9
+    with pytest.raises(ValueError, match=r"holds a run with .*result as `resume`"):
+        again(checkpoint=tmp_path)
+    assert solve(old, method=SOBA, steps=100, checkpoint=tmp_path).x == first.x
