@@ -112,10 +112,7 @@ def test_copies_of_other_neighbors_are_refused(on_mesh, key, tmp_path):
     for method in new, beer(T.star(6)):
         with pytest.raises(ValueError, match="neighbors of another graph"):
             dbo.run(method, key, state, data, 20)
-    with (
-        pytest.warns(UserWarning, match="Changed since the checkpoint"),
-        pytest.raises(ValueError, match="neighbors of another graph"),
-    ):
+    with pytest.raises(ValueError, match="holds a run with another method"):
         dbo.run(new, key, first, data, 40, checkpoint=tmp_path)
     for method, start in (old, state), (new, new.init(*old.solution(state))):
         end, _ = dbo.run(method, key, start, data, 1000)

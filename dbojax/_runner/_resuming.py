@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import jax
 import numpy as np
 
@@ -69,6 +71,10 @@ def identity_of(
     method = fingerprint.of_program(steps.program.content, steps.arrays)
     data = source.fetch(0, 1) if source.on_host else source.data
     ours = identity(method, key, tree, data, source.sampler is not None)
+    if jax.process_count() == 1:
+        numbers, content = Counter[float](), steps.program.content
+        ours["operations"] = fingerprint.of_program(content, steps.arrays, numbers)
+        ours["numbers"] = list(numbers)
     if host_calls.hide_results(steps.program.jaxpr):
         with _departures.exchange(_sites.spans_all(steps.replicated)):
             ours["first_step"] = local_sums(steps.trial(state, key))

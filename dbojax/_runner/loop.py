@@ -89,13 +89,14 @@ def run(
 
     A chunk costs about a millisecond, so raise ``every`` if a step takes microseconds.
 
-    **Resuming a changed method.** An unfinished run warns and continues with the new
-    method, and a finished run raises an error. Changes are detected only within one
-    version of dbojax. A solver outside JAX is compared by repeating the first step,
-    which misses an edit that affects only later steps. That comparison is skipped if
-    the step has an ``io_callback`` or a ``jax.debug.callback``, which must not run
-    twice. A run that another version has finished returns its stored result, with a
-    warning if the method may differ.
+    **Resuming another run.** A checkpoint of another method, start or data is a
+    ``ValueError``. To continue from its state on purpose, read it with :func:`restore`,
+    and run it with a new directory. Another method goes unnoticed after an upgrade of
+    dbojax, on other devices, or if an upgrade of JAX changes its operations; a finished
+    run then warns. Other data go unnoticed if the number of processes changes. A solver
+    outside JAX is compared by repeating the first step, and only warns, since it may be
+    random. That comparison is skipped if the step has an ``io_callback`` or a
+    ``jax.debug.callback``, which must not run twice.
 
     **Broken nodes.** Errors and ``history.problems()`` name a node whose batch, loss or
     gradient is not finite. Given three nodes with data, they also name one whose

@@ -222,9 +222,9 @@ def test_batches_of_the_host_may_reuse_their_memory(key, tmp_path):
     first, other = (dbo.from_host(lambda t, s=s: fill(t, s)) for s in (1.0, 2.0))
     dbo.run(step, key, 0.0, first, 9, checkpoint=tmp_path)
     dbo.run(step, key, 0.0, first, 9, checkpoint=tmp_path)
-    with pytest.raises(ValueError, match="finished run of another method or other d"):
+    with pytest.raises(ValueError, match="a run with other data"):
         dbo.run(step, key, 0.0, other, 9, checkpoint=tmp_path)
-    with pytest.warns(UserWarning, match="checkpoint: data"):
+    with pytest.raises(ValueError, match="a run with other data"):
         dbo.run(step, key, 0.0, other, 12, checkpoint=tmp_path)
     stream = map(fill, range(99))
     with pytest.raises(ValueError, match=r"`batch_at\(0\)` gave another batch"):

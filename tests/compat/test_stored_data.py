@@ -95,8 +95,6 @@ def test_a_folder_of_a_run_continues(name, folders):
     folder, (state, columns) = folders[0] / name, folders[1][name]
     before = np.genfromtxt(folder / "history.csv", delimiter=",", names=True)["seconds"]
     with warnings.catch_warnings():
-        if jax.__version__ != WRITTEN_WITH:
-            warnings.filterwarnings("ignore", "Changed since the checkpoint: method")
         warnings.filterwarnings("ignore", FINISHED)
         found, history = runs.solve(name, checkpoint=folder)
     assert_agrees(found, state)

@@ -105,7 +105,7 @@ def test_a_checkpoint_tells_two_step_sizes_apart(tmp_path):
     build, numbers = CELLS["c2dfb"]
     first = cell(build, numbers, checkpoint=tmp_path)
     assert cell(build, numbers, checkpoint=tmp_path) == first
-    with pytest.raises(ValueError, match="finished run of another method"):
+    with pytest.raises(ValueError, match="a run with another method"):
         cell(build, numbers | {"lower_step": 0.04}, checkpoint=tmp_path)
 
 
