@@ -49,9 +49,9 @@ def protocol(
             server stores each view. Leaves of up to 64 entries travel exactly.
 
     Returns:
-        A protocol whose ``model`` returns ``Variables(x, y, z)``. If y and z are
-        personal, they are None there. Read the result of a run with
-        :func:`dbojax.distributed.rounds.solution`.
+        A protocol whose ``model`` returns ``Variables(x, y, z)``, with the y of
+        ``method.solution``. If y and z are personal, they are None there, and
+        :func:`dbojax.distributed.rounds.solution` reads a client's own y.
 
     Raises:
         ValueError: if the method needs full-width messages: with ``keep=True``, or with

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from dbojax._helpers import _trees
 from dbojax._rounds.protocols import require_values
@@ -93,6 +94,13 @@ def functions(common: Messages) -> dict[str, Any]:
     def norms(key, state: _Server, answers: Mapping[int, Payload]) -> jax.Array:
         return norms_of_rows(key, state, stacked(key, state, answers))
 
+    def rehearse_server() -> Any:
+        shared = optax.tree.zeros_like(jax.eval_shape(init_server).shared)
+        return [
+            tx.update(shared.values[name], shared.optimizers[name], shared.values[name])
+            for name, tx in stages.optimizers.items()
+        ]
+
     def model(state: _Server) -> Variables:
         return Variables(*map(state.shared.values.get, Variables._fields))
 
@@ -102,4 +110,5 @@ def functions(common: Messages) -> dict[str, Any]:
         "aggregate": aggregate,
         "norms": norms,
         "model": model,
+        "rehearse_server": rehearse_server,
     }
