@@ -44,6 +44,13 @@ def of(protocol: RoundProtocol) -> dict[str, str]:
     return details | {"digest": checksum(repr(details).encode())[:16]}
 
 
+@functools.lru_cache(8)
+def of_run(protocol: RoundProtocol) -> dict[str, str]:
+    """Return the entries of `of` for both sides, as a checkpoint records them."""
+    sides = list(filter(None, (protocol.rehearse, protocol.rehearse_server)))
+    return _traced(protocol._replace(rehearse=lambda: [side() for side in sides]))
+
+
 def brief(digest: str) -> dict[str, str]:
     """Return the entries that stand for a client's, once the server knows those."""
     return version() | {"digest": digest}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 from collections.abc import Iterable, Sequence
 
@@ -10,24 +11,30 @@ import jax
 import numpy as np
 from etils import epath
 
-from dbojax._checkpoint import listing, loading, save, trees
+from dbojax._checkpoint import listing, loading, plan, trees
 from dbojax._checkpoint._pool import Pool
 from dbojax._checkpoint.manifest import Leaf
 from dbojax._helpers import _check, _warnings
 from dbojax._rounds.replicas import for_sampling
 from dbojax._rounds.views import views_of
 from dbojax.base import RoundProtocol
-from dbojax.distributed import _replay, _tagged
+from dbojax.distributed import _identity, _replay, _tagged
 from dbojax.distributed._ledger import Ledger, begun
 
 
-def write(place: epath.Path, pool: Pool, step: int, ledger: Ledger, keep: int) -> None:
-    """Save a ledger, with only those variates and views that have changed."""
+def write(
+    place: epath.Path, pool: Pool, step: int, ledger: Ledger, keep: int, method: dict
+) -> None:
+    """Save a ledger, with only those variates and views that have changed.
+
+    The notes of the save are the identity of its ``method``.
+    """
     lists: list[list] = [list(map(ledger.shares.variates.get, range(len(ledger.tags))))]
     if views := views_of(ledger.state):
         lists.append(views)
     index = pool.write(lists)
-    save(place, step, _with_index(ledger, index), keep=keep)
+    manifest, arrays = trees.snapshot(_with_index(ledger, index), step)
+    listing.add(place, "save", manifest._replace(notes=method), arrays, keep)
     # An unread save may need any file. The next one cleans up instead.
     with contextlib.suppress(OSError):
         pool.keep_only([index, *(own for _, own in _tagged.saves(place, ".index"))])
@@ -46,11 +53,12 @@ def first_ledger(protocol: RoundProtocol, key: jax.Array) -> Ledger:
 
 
 def restored(
-    place: epath.Path, protocol: RoundProtocol, key: jax.Array
+    place: epath.Path, protocol: RoundProtocol, key: jax.Array, method: dict
 ) -> tuple[RoundProtocol, int, Ledger]:
     """Return the latest usable save, still with its index; else the first ledger.
 
     The protocol is the given one, or its form for sampling if the run has used that.
+    ``method`` is the identity that the save must have; it is empty to accept any.
     """
     used, n = protocol, protocol.clients
     first = plain = first_ledger(protocol, key)
@@ -89,7 +97,9 @@ def restored(
             shares=first.shares._replace(variates=variates),
         )
 
-    found = loading.load(place, listing.entries(place), first, template=template)
+    check = functools.partial(_check_method, place, method)
+    entries = listing.entries(place)
+    found = loading.load(place, entries, first, template=template, damage=check)
     step, ledger = found or (0, first)
     if not ledger.log:
         ledger = ledger._replace(
@@ -102,6 +112,20 @@ def restored(
         attendance = ledger.attendance._replace(longest=first.attendance.longest)
         ledger = ledger._replace(attendance=attendance)
     return used, step, ledger
+
+
+def _check_method(place: epath.Path, ours: dict, save: plan.Save) -> None:
+    """Refuse another method. Another version of dbojax may have other defaults."""
+    saved = save.copies[0].manifest.notes
+    if ours and saved.get("version") == ours["version"]:
+        try:
+            _identity.check(saved, ours)
+        except ValueError as error:
+            raise ValueError(
+                f"{place} holds a run with another method. Use another directory. To "
+                "continue from its model on purpose, build the new protocol with the "
+                "start `rounds.solution(protocol, directory)`."
+            ) from error
 
 
 def _variates_in(names: Iterable[str]) -> int:

@@ -144,7 +144,7 @@ def test_fifty_rounds_equal_the_simulation(name, tmp_path):
         else:
             assert traffic == (max(up), sum(up) + sum(down), 2, max(down))
         last[list(report.counted)] = t
-        expected = jax.tree.map(lambda a: a[0], (state.x, state.y, state.z))
+        expected = jax.tree.map(lambda a: a[0], (*method.solution(state), state.z))
         errors.append(distance(tuple(server.model), expected))
         moves.append(distance(server.model.x, X))
         if t == 20:

@@ -184,8 +184,9 @@ def test_an_answer_that_would_break_the_model_is_left_out_with_the_reason(tmp_pa
     tx = [dbo.communicate(dbo.channels.server(), nodes=3), optax.sgd(0.1)]
     protocol = dbo.optim.protocol(tx, loss, ZEROS)
     server = rounds.Server(protocol, tmp_path / "server")
-    with pytest.warns(UserWarning, match="holds no round, so the model is untrained"):
-        np.testing.assert_array_equal(server.model, ZEROS)
+    with pytest.raises(ValueError, match="holds no round, so the model is untrained"):
+        _ = server.model
+    np.testing.assert_array_equal(protocol.model(protocol.init_server()), ZEROS)
     report = one_round(
         server, with_fault("huge"), home=tmp_path
     )  # the model would be 1e199
