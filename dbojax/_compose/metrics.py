@@ -73,9 +73,7 @@ def measured(
     named, loss = point._asdict(), nodes.vmap(problem[level])
 
     def evaluated(_: State, named: dict[str, Tree], samples: Tree) -> tuple:
-        names = sorted({"y", solution})
-        pairs = {name: _joined.split((named["x"], named[name])) for name in names}
-        return {name: loss(*pair, samples) for name, pair in pairs.items()}, ()
+        return loss(*_joined.split((named["x"], named[solution])), samples), ()
 
     losses, _ = _participants.at_present(evaluated, only, (), named, samples)
     unsent = {} if sketches else named
@@ -89,14 +87,12 @@ def measured(
     losses = counted_mean(losses, present)
     consensus = Variables(*map(nodes.consensus_error, sketches or values))
     if level:
-        return LowerMetrics(losses[solution], consensus, traffic, calls)
+        return LowerMetrics(losses, consensus, traffic, calls)
     norm = _trees.norm(counted_mean(direction, present))
     if only is not None:
         share = jnp.asarray(only.mask, float).mean()
         losses, norm = _trees.scaled(1 / share, (losses, norm))
-    metrics = Metrics(
-        losses["y"], norm, consensus, traffic, calls, hyperobjective=losses[solution]
-    )
+    metrics = Metrics(losses, norm, consensus, traffic, calls, hyperobjective=losses)
     if trust is None:
         return metrics
     error, distance, ok = trust

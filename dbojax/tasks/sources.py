@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +16,7 @@ from dbojax.data import samplers
 from dbojax.data.padding import shards
 from dbojax.nodes import node_mean
 from dbojax.nodes._padded import Shard
-from dbojax.tasks.task import Task
+from dbojax.tasks.task import Task, x_and_y
 
 
 def source_weights(
@@ -56,9 +57,7 @@ def source_weights(
 
     Returns:
         A task whose x are the logits of the weights. ``evaluate`` returns
-        ``validation_loss`` and ``test_loss`` of the state's y. With the penalty oracle
-        y also trains on the validation sample; evaluate
-        ``state._replace(y=method.solution(state)[1])``.
+        ``validation_loss`` and ``test_loss`` of ``method.solution(state)``.
 
     Examples:
         >>> def losses(mean, rows):
@@ -110,8 +109,8 @@ def source_weights(
         sets = {"validation_loss": validation, "test_loss": test}
         return {name: mean_loss(y, s) for name, s in sets.items() if s is not None}
 
-    def evaluate(state) -> dict[str, jax.Array]:
-        return score(None, node_mean(state.y), batch, test)
+    def evaluate(solution: Any) -> dict[str, jax.Array]:
+        return score(None, node_mean(x_and_y(solution)[1]), batch, test)
 
     def sampler(batch_size: int) -> samplers.Sampler:
         return samplers.minibatches(batch, batch_size)

@@ -38,7 +38,7 @@ class Task(NamedTuple):
     y0: Tree
     batch: Batch  # all data, node axis first
     sampler: Callable[[int], Sampler]  # batch_size -> sampler(key, step) -> Batch
-    evaluate: Callable[[Any], dict[str, jax.Array]]  # of a state with stacked x and y
+    evaluate: Callable[[Any], dict[str, jax.Array]]  # of `method.solution(state)`
     n: int  # number of nodes
     exact: ClosedForm | None = None
     # (x, y, batch, test) -> scores of one value of x and y. Unlike `evaluate` it takes
@@ -164,20 +164,20 @@ def _like(upper: Tree, test: Tree) -> Tree:
 
 
 def at_mean(measure: Callable[[Tree, Tree], dict]) -> Callable[[Any], dict]:
-    """Evaluate a state at the node means of its ``x`` and ``y``.
+    """Evaluate a solution at the node means of its x and y.
 
     Args:
         measure: ``(x, y) -> dict`` of scalars, for one value of each variable.
 
     Returns:
-        ``evaluate(state) -> dict``, compiled once. Use ``jax.vmap`` for a state with a
-        leading axis of seeds.
+        A function from ``method.solution(state)`` to the scores, compiled once. It also
+        takes a state that has x and y, but no z. Use ``jax.vmap`` for a leading axis of
+        seeds.
 
     Examples:
         >>> evaluate = at_mean(lambda x, y: {"x": x, "y": y})
-        >>> from types import SimpleNamespace
-        >>> state = SimpleNamespace(x=jnp.array([0.0, 2.0]), y=jnp.array([1.0, 5.0]))
-        >>> {name: float(value) for name, value in evaluate(state).items()}
+        >>> solution = jnp.array([0.0, 2.0]), jnp.array([1.0, 5.0])
+        >>> {name: float(value) for name, value in evaluate(solution).items()}
         {'x': 1.0, 'y': 3.0}
     """
 
@@ -185,4 +185,14 @@ def at_mean(measure: Callable[[Tree, Tree], dict]) -> Callable[[Any], dict]:
     def measured(x, y):
         return measure(node_mean(x), node_mean(y))
 
-    return lambda state: measured(state.x, state.y)
+    return lambda solution: measured(*x_and_y(solution))
+
+
+def x_and_y(solution: Any) -> tuple[Tree, Tree]:
+    """Return the stacked x and y of a pair, or of a state that has no other model."""
+    _check.that(
+        not jax.tree.leaves(getattr(solution, "z", None)),
+        "The state does not say whether its y or its z is the trained model. Write "
+        "`task.evaluate(method.solution(state))`.",
+    )
+    return (solution.x, solution.y) if hasattr(solution, "y") else solution

@@ -322,3 +322,20 @@ def test_a_random_head_fills_pytorchs_interval_and_follows_the_seed():
     assert -(D**-0.5) <= first.min() < -0.3 < 0.3 < first.max() <= D**-0.5
     assert (first == again).all()
     assert (first != other).all()
+
+
+def test_scores_and_logged_losses_are_those_of_the_solution(key):
+    """x stays 0, so y*(x) is 0. The y of a penalty method is pulled to the target."""
+    problem = dbo.Problem(lambda x, y, t: (y - t) ** 2, lambda x, y, t: (y - x) ** 2)
+    task = dbo.tasks.from_problem(problem, 0.0, 1.0, jnp.full(2, 3.0))
+    sizes = {"upper_step": 1e-12, "lower_step": 0.1, "penalty": 1.0}
+    method = dbo.algorithms.c2dfb(problem, graph=dbo.topology.ring(2), **sizes)
+    state = method.init(*dbo.replicate((task.x0, task.y0), 2))
+    state, history = dbo.run(method, key, state, task.batch, 20)
+    assert state.y[0] == pytest.approx(1.5, abs=0.01)
+    scores = task.evaluate(method.solution(state))
+    np.testing.assert_allclose(
+        [scores["validation_loss"], history["upper"][-1]], 9, 1e-3
+    )
+    with pytest.raises(ValueError, match=r"task\.evaluate\(method\.solution\(state"):
+        task.evaluate(state)
