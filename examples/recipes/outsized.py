@@ -54,7 +54,7 @@ def accuracy(channel, change, seed):
         start = method.init(*dbo.replicate((task.x0, task.y0), n))
         given = method, jax.random.key(seed), start, batch, STEPS
         state, _ = dbo.run(*given, measure=STEPS, stop_on_nonfinite=False)
-        scores.append(task.evaluate(state))
+        scores.append(task.evaluate(method.solution(state)))
     best = min(scores, key=lambda s: jnp.nan_to_num(s["validation_loss"], nan=jnp.inf))
     return 100 * best["test_accuracy"]
 

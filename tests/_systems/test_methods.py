@@ -86,7 +86,7 @@ def test_penalty_methods_report_a_loss_that_can_be_compared():
     state, metrics = toys.run(method, task, 5)
     true = task.exact.value(state.x[0])
     np.testing.assert_allclose(metrics.hyperobjective[-1], true, rtol=1e-2)
-    assert metrics.upper[-1] < 0.8 * true
+    np.testing.assert_array_equal(metrics.upper, metrics.hyperobjective)
     soba = A.soba(task.problem, channel=C.server(), **steps)
     _, metrics = toys.run(soba, task, 5)
     np.testing.assert_array_equal(metrics.hyperobjective, metrics.upper)

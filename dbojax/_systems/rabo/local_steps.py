@@ -61,8 +61,7 @@ class LocalResult(NamedTuple):
 
     moves: Variables  # first values minus last values
     last: Variables  # last values
-    upper: jax.Array  # f at (x, y) on the last batch
-    hyperobjective: jax.Array  # f at x and the estimate of y*(x), on the last batch
+    upper: jax.Array  # f at x and the estimate of y*(x), on the last batch
     quality: Quality | None  # None for oracles without estimates
 
 
@@ -113,14 +112,12 @@ def take_local_steps(
     last = point_of(end)
     samples, _ = by_level(batch_of(settings.inner_steps + count - 1))
     point = _joined.split(last)
-    upper = hyperobjective = client.problem.upper(point.x, point.y, samples)
-    if oracle.solution == "z":
-        hyperobjective = client.problem.upper(point.x, point.z, samples)
+    upper = client.problem.upper(point.x, getattr(point, oracle.solution), samples)
     scale = settings.scales[client.level]
     moves = jax.tree.map(lambda a: _trees.times(scale, a), _trees.difference(wide, end))
     moves = _by_name(client.part, optax.tree.cast_like(moves, first))
     last = _by_name(client.part, last)
-    return LocalResult(moves, last, upper, hyperobjective, quality)
+    return LocalResult(moves, last, upper, quality)
 
 
 def _by_name(function: Callable, values: Variables) -> Variables:

@@ -495,17 +495,14 @@ def federated(
     def step(key, state, batch, mask=None):
         round_ = begin_round(channel, local, key, state, batch, personal)
         state, counted, answers, move_x, up = _simulate(method, round_, state, mask)
-        upper, hyperobjective = (
-            mean_loss(round_, [getattr(a, name) for a in answers], mask and counted)
-            for name in ("upper", "hyperobjective")
-        )
+        upper = mean_loss(round_, [a.upper for a in answers], mask and counted)
         # A move is the sum of the directions in all local steps, times the step size.
         length = size_at(settings.step_sizes.x, round_.number) * mean_steps
         hypergrad_norm = _trees.norm(move_x) / jnp.where(length == 0, 1, length)
         down = np.sum([part_bytes(round_, n, True, downlink) for n in sent], axis=0)
         metrics = report(counted, upper, hypergrad_norm, up, down, 2, calls)
         quality = _trust(round_, answers)
-        return state, metrics._replace(hyperobjective=hyperobjective, **quality)
+        return state, metrics._replace(**quality)
 
     made = Algorithm(init, step)
     if not isinstance(channel.uplink, Channel) or _joined.accepted(channel.uplink):

@@ -78,7 +78,6 @@ class Answer(NamedTuple):
     payloads: dict[str, Payload]  # moves of the shared variables
     own: Tree  # personal y and z at full width, or ()
     upper: jax.Array
-    hyperobjective: jax.Array
     quality: Quality | None
     unsent: dict[str, Tree] | None  # error-feedback buffers, at full width
 
@@ -198,7 +197,6 @@ def answer(
         payloads,
         own,
         result.upper,
-        result.hyperobjective,
         result.quality,
         unsent=unsent and buffers,
     )

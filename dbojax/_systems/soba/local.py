@@ -275,7 +275,7 @@ class LocalSteps(NamedTuple):
             self.plan, monitor, origin, x, spread, done, bend=jnp.zeros(())
         )
         return Metrics(
-            mean.values.upper,
+            mean.hyperobjective,
             _trees.norm(direction),
             consensus,
             traffic,

@@ -130,7 +130,7 @@ def main(flags: argparse.Namespace) -> int:
                 checkpoint=checkpoints[name],
                 callbacks=[runner.progress()],
             )
-        before = task.evaluate(SimpleNamespace(y=nodes.replicate(task.y0, 1)))
+        before = task.evaluate(nodes.replicate((task.x0, task.y0), 1))
         cells = [_losses(before, results), _weights(list(texts), results)]
         _write(claimed, list(texts), results, cells)
     print(*map(formats.as_text, cells), sep="\n\n")

@@ -195,14 +195,14 @@ def train(
     options = {"callbacks": callbacks, "checkpoint": checkpoint, "resume": resume}
     key, every = jax.random.key(seed), _trees.ceil_div(rounds, _CHUNKS)
     state, history = run(step, key, state, batches, rounds, every=every, **options)
-    state = state._replace(y=getattr(state, recipe.model))
+    solution = state.x, getattr(state, recipe.model)
     link_bytes = history["message_bytes"][-1]
     if history["down_bytes"][-1]:  # an all-reduce, spread evenly over the links
         link_bytes = history["total_bytes"][-1] / flooding(training.graph).links.nnz
     return Trained(
-        nodes.node_mean(state.y),
+        nodes.node_mean(solution[1]),
         local_steps * np.arange(rounds + 1),
         np.vstack([jax.nn.softmax(task.x0), history["weights"]]),
         float(link_bytes),
-        {name: float(value) for name, value in task.evaluate(state).items()},
+        {name: float(value) for name, value in task.evaluate(solution).items()},
     )
