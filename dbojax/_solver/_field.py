@@ -18,13 +18,15 @@ from dbojax._joined import _derivatives
 from dbojax._solver import _lower, _messages
 from dbojax._solver._lbfgs import dot
 from dbojax._solver._node import Node, Values, Vector, matrix
-from dbojax._solver._questions import QUESTIONS, Nodes, Question
+from dbojax._solver._questions import QUESTIONS, Nodes, Question, held
 from dbojax.base import Equilibrium, Traffic, Tree, by_level
 from dbojax.hypergradients import _roots
 
 _PROBES = 8  # combinations of the rows of J, which estimate the norms of its columns
 _ROOT = 1e-3  # largest entry of r at a root, relative to its terms in y
 _ROUNDINGS = 2  # an entry of r within this many rounding errors of its terms is zero
+# Questions without a round of `images`. For "adjoint", the server has computed J z.
+_DIRECT = {"adjoint": "hypergradient", "both": "both"}
 
 
 class FieldNode(Node):
@@ -65,19 +67,23 @@ class FieldNode(Node):
         """Return the products of J with some vectors, without forward mode."""
         return jax.vjp(lambda *v: self.products(batch, x, y, *v), *vectors)[1](vectors)
 
+    def both(self, batch: Tree, x: Vector, y: Vector, v: Vector) -> tuple:
+        """Return the products of a vector with J and with its transpose."""
+        return *self.images(batch, x, y, v), *self.products(batch, x, y, v)
+
 
 class FieldNodes(Nodes):
     """Stacked nodes whose lower level is an equilibrium."""
 
-    questions = *QUESTIONS, "images"
+    questions = *QUESTIONS, "images", "both"
 
     def ask(
         self, question: Question, last: Question | None = None
     ) -> tuple[Any, Traffic]:
         """Return the answer after one round with all of J, or after two by products."""
         name, x, y, vectors, _ = question
-        if name == "adjoint":  # the server has multiplied z by J
-            return super().ask(question._replace(name="hypergradient"), last)
+        if name in _DIRECT:
+            return super().ask(question._replace(name=_DIRECT[name]), last)
         if name != "values":
             images, first = super().ask(Question("images", x, y, vectors), last)
             answer, second = super().ask(Question(name, x, y, images), question)
@@ -94,8 +100,12 @@ class FieldNodes(Nodes):
 
 
 def flaw(end: Any, settings: _lower.Settings, ask: Callable) -> str:
-    """Say why the root of a finished solve does not give F and its gradient, if so."""
-    if is_examined(end.y, settings):
+    """Say why the root of a finished solve does not give F and its gradient, if so.
+
+    The answer is `_roots.NOT_EXAMINED` if only its stability is in doubt.
+    """
+    is_whole = settings.hessian or end.y.size <= _roots.SMALL
+    if is_whole:
         both, size = ask(Question("values", end.x, end.y)).curvature, abs(end.y)
         # In the norm of r, entries with large units hide the others.
         if (abs(both[-1]) > _ROOT * abs(both[:-1]) @ (size + size.mean())).any():
@@ -103,10 +113,12 @@ def flaw(end: Any, settings: _lower.Settings, ask: Callable) -> str:
         if found := _roots.flaw(both[:-1], settings.eps):
             return found
     # Products have the rounding errors of J'J, which the residual does not show.
-    is_solved = end.residual <= _lower.RESIDUAL and end.curvature > 10 * settings.eps
-    return "" if is_solved else _messages.SINGULAR_FIELD
-
-
-def is_examined(y: Vector, settings: _lower.Settings) -> bool:
-    """Return whether `flaw` sees all of J."""
-    return settings.hessian or y.size <= _roots.SMALL
+    if not (end.residual <= _lower.RESIDUAL and end.curvature > 10 * settings.eps):
+        return _messages.SINGULAR_FIELD
+    if is_whole:
+        return ""
+    return _roots.flaw_by_products(
+        lambda v: ask(Question("both", end.x, end.y, (held(v),))),
+        end.y.size,
+        settings.eps,
+    )

@@ -33,10 +33,6 @@ FIELD = (
     "is ill-conditioned, use float64, and `hessian=True` for a large y. If it has "
     "kinks, try another `y0`, or the other value of `hessian`."
 )
-NOT_EXAMINED = (
-    "The stability of the root and the condition number of its Jacobian were not "
-    "checked, since y has over 256 entries. `hessian=True` checks them, up to 4096."
-)
 DETACHED_FIELD = (
     "a `stop_gradient` in the field hides part of its Jacobian from the hypergradient. "
     "Remove it. For a TD target, write the field as "

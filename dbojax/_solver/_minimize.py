@@ -92,10 +92,10 @@ def minimize(
     -0.001 abs(λ), or if J is singular where f changes. So it is if J, with normalized
     columns, has a condition number above 1 / (100 eps): 8e4 in float32, at most 1e7.
     Products square the condition, and end near 1e3, or earlier for a large y. If y has
-    over 256 entries, the eigenvalues and the condition are checked only with
-    ``hessian=True``. The check does not look for other roots. It judges a method's y
-    by its relative distance and by its effect on f, so large entries can hide an error
-    in small ones that f ignores.
+    over 256 entries and ``hessian`` is not set, Arnoldi's method checks its stability
+    in up to 1600 rounds, or else the status is ``"unchecked"``. The check
+    does not look for other roots. It judges a method's y by its relative distance and
+    by its effect on f, so large entries can hide an error in small ones that f ignores.
 
     After any method, a check solves the lower level at x and at x0, and probes its
     curvature. It then descends from a perturbed x, and takes long steps across
@@ -200,7 +200,7 @@ def minimize(
             ``dbo.Stop``, after each iteration of Newton's method or every 50 steps.
         progress: show a progress bar.
         checkpoint: directory that is written as often as callbacks are called. The same
-            call resumes from it.
+            call resumes from it, and another one is refused, as in :func:`run`.
         resume: a result of the same call, to continue after a spent budget, a callback
             or Ctrl-C. ``max_rounds`` and ``steps`` include its rounds and steps. False
             overwrites the run in ``checkpoint``. A result cannot be combined with

@@ -20,6 +20,7 @@ from dbojax._solver._questions import Absent, Nodes, Question, flat
 from dbojax._solver._search import ROUNDINGS, OutOfRounds, Search, Tolerance
 from dbojax._solver._solution import End, Run
 from dbojax.base import Traffic
+from dbojax.hypergradients._roots import NOT_EXAMINED
 
 SUCCESS = "success"
 BUDGET = "budget spent"
@@ -126,8 +127,9 @@ class Check:
         tolerance = self._tolerance(settings, point, end, first - end.value)
         if end.value - first > tolerance.near + ROUNDINGS * rounding:
             return WORSE, ""
+        doubt = ""
         if isinstance(end, Lower) and settings.lower.is_field:
-            self._check_root(end, first - end.value)
+            doubt = self._check_root(end, first - end.value)
         else:
             self._check_curvature(end)
         wrong_y = self._error_of_y(y, end, abs(seen - end.value), tolerance.near)
@@ -143,9 +145,7 @@ class Check:
         if wrong_y:
             return LOWER, wrong_y
         active = _messages.active_bounds(settings, x, self.like)
-        is_blind = settings.lower.is_field and not _field.is_examined(y, settings.lower)
-        limit = _messages.NOT_EXAMINED if is_blind else ""
-        return SUCCESS, "", active, self._run_off(search), limit
+        return UNCHECKED if doubt else SUCCESS, doubt, active, self._run_off(search)
 
     def _run_off(self, search: Search) -> str:
         """Say if F has its infimum at infinity, provided that rounds are left."""
@@ -288,10 +288,13 @@ class Check:
             cause = f"At x, g is singular in y: {measured(end.curvature)}"
             raise _Decided(LOWER, f"{cause} in a direction in which f changes.")
 
-    def _check_root(self, end: Lower, decrease: float) -> None:
-        """Require a stable root, at which the rounding of the field does not hide F."""
+    def _check_root(self, end: Lower, decrease: float) -> str:
+        """Require a stable root, at which the rounding of the field does not hide F.
+
+        Return a sentence if its stability is unknown.
+        """
         lower = self.settings.lower
-        if flaw := _field.flaw(end, lower, self._ask):
+        if (flaw := _field.flaw(end, lower, self._ask)) not in ("", NOT_EXAMINED):
             raise _Decided(LOWER, f"At x, {flaw}", _messages.FIELD)
         # The tolerance excuses rounding errors, but these grow with the condition.
         rounding = lower.eps * norm(end.y / end.linear.scale)  # of r
@@ -300,6 +303,7 @@ class Check:
         if noise > max(plain, self.rtol * decrease):
             cause = f"At x, rounding the field can change F by {noise:.2g}."
             raise _Decided(LOWER, cause, _messages.FIELD)
+        return flaw
 
     def _error_of_y(self, y: Vector, end: Solve, error: float, tolerance: float) -> str:
         """Describe the error of y, if it is large or matters for f."""

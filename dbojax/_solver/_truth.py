@@ -21,6 +21,7 @@ from dbojax._tracing import cache, fingerprint
 from dbojax.base import Algorithm, Problem, State, Tree, has_lower
 from dbojax.hypergradients._bounds import Bounds, as_pair, blocked, box
 from dbojax.hypergradients._broken import Examiner
+from dbojax.hypergradients._roots import NOT_EXAMINED
 from dbojax.nodes import vmap
 from dbojax.nodes._summaries import common_mean
 
@@ -144,7 +145,8 @@ class Truth:
         if not math.isfinite(end.error):
             return "y is so large that the solver overflows."
         if self.settings.lower.is_field:
-            return _field.flaw(end, self.settings.lower, self._ask)
+            flaw = _field.flaw(end, self.settings.lower, self._ask)
+            return "" if flaw == NOT_EXAMINED else flaw  # the scores certify nothing
         if end.least_curvature(self.settings.lower, self._ask) < _lower.SADDLE:
             return "g has a saddle point in y."
         if not end.residual < _lower.RESIDUAL:
@@ -193,8 +195,8 @@ def true_scores(
         problem: objectives of one node; the lower one is strongly convex in y, which
             has no constraints. A detached TD target gives NaN, like any
             ``stop_gradient`` that changes the gradient of g in y. An
-            :func:`equilibrium` needs a shared y. An unstable root gives NaN if y has
-            at most 256 entries; beyond that, its stability is not checked.
+            :func:`equilibrium` needs a shared y. A root that is found unstable gives
+            NaN.
         method: reads x and y from a state, and knows whether each node has its own y.
         data: all data, stacked over the nodes, also if the run takes minibatches.
         bounds: ``(low, high)`` of x; by default those that the method's factory got.

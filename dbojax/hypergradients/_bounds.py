@@ -10,36 +10,35 @@ import numpy as np
 from jax.core import Tracer
 
 from dbojax import _joined
-from dbojax._helpers import _check, _trees, _warnings
+from dbojax._helpers import _check, _trees
 from dbojax.base import Tree
 
 Bounds = tuple[Any, Any]  # (low, high), each None, a number, or a tree or prefix like x
 
 
 def as_pair(bounds: Any, x: Tree) -> Bounds | None:
-    """Convert a ``scipy.optimize.Bounds``; warn of what may be SciPy's pairs."""
+    """Convert a ``scipy.optimize.Bounds`` to (low, high)."""
     if hasattr(bounds, "lb") and hasattr(bounds, "ub"):
         size, sides = _trees.size(x), [np.ravel(bounds.lb), np.ravel(bounds.ub)]
         message = f"`bounds` must have 1 or {size} entries, got {sides[0].size}."
         _check.that({side.size for side in sides} <= {1, size}, message)
         low, high = (_trees.unravel(jnp.broadcast_to(side, size), x) for side in sides)
         return low, high
-    if _is_ambiguous(bounds, x):
-        (a, b), (c, d) = bounds
-        _warnings.warn(
-            f"`bounds` is read as (low, high), so `x[0]` lies in {a, c} and `x[1]` in "
-            f"{b, d}. Pass a `scipy.optimize.Bounds(low, high)` to be explicit."
-        )
     return bounds
 
 
-def _is_ambiguous(bounds: Any, x: Tree) -> bool:
-    """Return whether an interval for each of two variables is another valid reading."""
+def _check_unambiguous(bounds: Any, x: Tree) -> None:
+    """Refuse bounds that are also valid as SciPy's intervals for two variables."""
     match x, bounds:
-        case (_, _), tuple(((a, b), (c, d))):
-            if all(n is None or np.isscalar(n) for n in (a, b, c, d)):
-                return b != c and all(None in p or p[0] < p[1] for p in bounds)
-    return False
+        case (_, _), ((a, b), (c, d)) if all(
+            n is None or np.isscalar(n) for n in (a, b, c, d)
+        ):
+            _check.that(
+                b == c or not all(None in p or p[0] < p[1] for p in bounds),
+                f"`bounds` is (low, high), so `x[0]` would lie in {a, c}, and not in "
+                f"{a, b} as with SciPy's pairs. Order it by (low, high), and confirm "
+                "that with `bounds=jax.tree.map(np.asarray, bounds)`.",
+            )
 
 
 def clip(bounds: Bounds | None, x: Tree) -> Tree:
@@ -63,6 +62,7 @@ def box(bounds: Bounds | None, x: Tree, inward: bool = False) -> tuple[Tree, Tre
     """
     bounds = (None, None) if bounds is None else bounds
     check_pair(bounds)
+    _check_unambiguous(bounds, x)
     low, high = _like(x, bounds[0], -np.inf), _like(x, bounds[1], np.inf)
     pairs = zip(jax.tree.leaves_with_path(low), jax.tree.leaves(high), strict=True)
     for (path, a), b in pairs:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Callable
+
 import numpy as np
+from scipy.sparse import linalg
 
 from dbojax.hypergradients._local import SADDLE
 
@@ -10,6 +14,14 @@ SMALL = 256  # entries of y up to which a whole matrix is formed by default
 # Singular values count as zero up to 10 eps, and as known above 100 eps, relative to
 # the largest. Products with J'J in float64 limit that eps.
 _ZERO, _KNOWN, _FINEST = 10, 100, 1e-9
+# Up to 800 products. All processes must ask for the same; SciPy 1.17 needs a seed.
+_ARNOLDI: dict = {"ncv": 40, "maxiter": 20, "tol": 0.1} | (
+    {"rng": 0} if "rng" in inspect.signature(linalg.eigs).parameters else {}
+)
+NOT_EXAMINED = (
+    "Arnoldi's method could not tell whether the root of the field is stable. "
+    "`hessian=True` examines the whole Jacobian, for up to 4096 entries."
+)
 
 
 def decomposed(jacobian: np.ndarray, eps: float) -> tuple[np.ndarray, ...]:
@@ -38,7 +50,37 @@ def flaw(jacobian: np.ndarray, eps: float) -> str:
             "which is too large for this precision."
         )
     rates = np.linalg.eigvals(jacobian)
-    rates = rates[np.argsort(-abs(rates))[: values.size]]
+    return _instability(rates[np.argsort(-abs(rates))[: values.size]])
+
+
+def flaw_by_products(products: Callable, size: int, eps: float) -> str:
+    """Like `flaw`, given a function from v to J v and J'v; it may be `NOT_EXAMINED`.
+
+    The root is stable if J + J' is positive definite, or else if the leftmost
+    eigenvalue of J is positive. Arnoldi's method can miss that one among eigenvalues
+    with large imaginary parts, so finding one of those proves nothing.
+    """
+    start = np.random.default_rng(0).normal(size=size)
+    gain = np.linalg.norm(products(start)[0]) / np.linalg.norm(start)
+    noise, rate = _KNOWN * max(eps, _FINEST) * gain, np.nan
+    for product in (lambda v: np.mean(products(v), 0), lambda v: products(v)[0]):
+        rate = _leftmost(product, start)
+        if rate.real > max(abs(rate.imag), noise):
+            return ""
+    return (abs(rate) > noise and _instability(np.array([rate]))) or NOT_EXAMINED
+
+
+def _leftmost(product: Callable, start: np.ndarray) -> complex:
+    """Return the eigenvalue with the least real part; NaN if it is not found."""
+    operator = linalg.LinearOperator(start.shape * 2, product, dtype=float)
+    try:
+        return linalg.eigs(operator, 1, which="SR", v0=start, **_ARNOLDI)[0][0]
+    except linalg.ArpackError:
+        return np.nan
+
+
+def _instability(rates: np.ndarray) -> str:
+    """Describe the eigenvalues of J along which y leaves the root, if there are any."""
     if (growing := rates.real < SADDLE * abs(rates)).any():
         return (
             "the root of the field is unstable: its Jacobian has an eigenvalue with "

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from scipy import sparse
 
 import dbojax as dbo
 from benchmarks.common.report import ROOT
@@ -17,6 +18,7 @@ from benchmarks.equilibria.__main__ import constrained
 from dbojax import cli
 from dbojax._solver._questions import Nodes, Remote
 from dbojax.base import Variables
+from dbojax.hypergradients import _roots
 from tests._solver.calls import minimize
 
 pytestmark = pytest.mark.usefixtures("float32")
@@ -109,7 +111,6 @@ def test_the_solution_is_certified_and_no_planted_error(hessian):
     assert GAME.share(result.x) > 0.9999
     np.testing.assert_allclose(result.y, GAME.root(result.x), atol=1e-4)
     assert result.loss == pytest.approx(GAME.value(best), rel=1e-4)
-    assert "not checked" not in result.message
 
     def status(x, y):
         return GAME.minimize(hessian=hessian, **ending_at(x, y)).status
@@ -203,14 +204,73 @@ def test_logits_may_be_singular_and_terms_may_cancel_at_zero():
 
 
 @pytest.mark.slow
-def test_the_message_says_what_a_large_y_leaves_unchecked():
+@pytest.mark.parametrize("hessian", [None, True])
+def test_a_large_root_is_examined(hessian):
     game, unstable = Linear(2, 0.5, size=260), Linear(2, 0.5, size=260, shift=-3)
-    result = game.minimize()
+    result = game.minimize(hessian=hessian)
     assert result.success
     assert game.share(result.x) > 0.999
-    assert re.search("stability .* not checked.*`hessian=True`", result.message)
-    assert "not checked" not in game.minimize(hessian=True).message
-    assert "unstable" in unstable.minimize(hessian=True).message
+    assert "unstable" in unstable.minimize(hessian=hessian).message
+
+
+def following(x, y, strength):
+    """Each of many players follows the others; above 1, the root 0 is unstable."""
+    return y - jnp.tanh(strength * y.mean() + x)
+
+
+HERD = dbo.Problem(lambda x, y, _: y.mean() ** 2 + x**2, dbo.equilibrium(following))
+
+
+@pytest.mark.slow
+def test_a_large_root_is_a_success_only_if_it_is_found_stable(monkeypatch):
+    def verdicts(strength):
+        given = 0.0, np.zeros(300), np.full(2, strength)
+        return minimize(*HERD, *given).status, bool(dbo.optimality(HERD, *given, 1).ok)
+
+    assert verdicts(0.5) == ("success", True)
+    assert verdicts(2.0) == ("lower level", False)
+    monkeypatch.setattr(_roots, "_leftmost", lambda *_: np.nan)
+    assert verdicts(0.5) == ("unchecked", False)
+
+
+def test_arnoldis_method_calls_no_unstable_matrix_stable():
+    size, eps = 400, np.finfo("f4").eps
+    turn = sparse.random(size, size, 0.02, random_state=0)
+    identity, cycle = sparse.eye(size), sparse.csr_array(np.roll(np.eye(size), 1, 0))
+    scales = sparse.diags(np.geomspace(1, 30, size))
+
+    def flaw(j):
+        j = j.tocsr()
+        return _roots.flaw_by_products(lambda v: (j @ v, j.T @ v), j.shape[0], eps)
+
+    for stable in (
+        identity,
+        identity - 0.99 * cycle,
+        scales @ (identity - 0.9 * sparse.diags(1 / np.ravel(turn.sum(1) + 1)) @ turn),
+        scales + 10 * (turn - turn.T),  # its leftmost eigenvalues are not the smallest
+    ):
+        assert not flaw(stable)
+        assert "unstable" in flaw(sparse.block_diag([stable, [[-30.0]]]))
+        assert flaw(sparse.block_diag([stable, [[-0.05]]]))
+
+
+def test_optimality_certifies_no_detached_target():
+    def ok(target):
+        field = dbo.equilibrium(lambda x, y, reward: y - target(0.9 * y) - reward - x)
+        problem = dbo.Problem(lambda x, y, _: (y - 1) ** 2 + 100 * x**2, field)
+        return dbo.optimality(problem, 1 / 110, 1 / 11, np.zeros(2)).ok
+
+    assert ok(lambda y: y)
+    assert not ok(jax.lax.stop_gradient)
+
+
+@pytest.mark.slow
+def test_optimality_holds_one_backward_pass_at_a_time():
+    rows, field = 10_000, lambda x, y, i: jax.grad(lambda y: jnp.sum(y[i] ** 4))(y) - x
+    problem = dbo.Problem(lambda x, y, _: y @ y, dbo.equilibrium(field))
+    measure = jax.jit(lambda i: dbo.optimality(problem, 1.0, jnp.ones(256), i, 1))
+    compiled = measure.lower(np.arange(rows)[None] % 256).compile()
+    assert compiled.memory_analysis().temp_size_in_bytes < 100 * 4 * rows
 
 
 @pytest.mark.slow

@@ -55,8 +55,14 @@ def test_bounds_of_scipy_work_and_its_pairs_warn():
     )
     assert solve(bounds=scipy.optimize.Bounds([3, 0], [4, 1])).x == (3, 1)
     assert solve(bounds=((0, 0), (0.5, 1))).x == (0.5, 1)
-    with pytest.warns(UserWarning, match=r"`bounds`.*`x\[0\]` lies in \(0, 0\)"):
-        assert solve(bounds=((0, None), (0, None))).x[0] == 0
+    pairs = (0, None), (0, None)
+    method = dbo.algorithms.ef_soba_plus(dbo.Problem(upper, g), 5, bounds=pairs)
+    message = r"`bounds`.*`x\[0\]` would lie in \(0, 0\)"
+    with pytest.raises(ValueError, match=message):
+        solve(bounds=pairs)
+    with pytest.raises(ValueError, match=message):
+        method.init(*dbo.replicate(((1.0, 1.0), ZERO), 2))
+    assert solve(bounds=jax.tree.map(np.asarray, pairs)).x[0] == 0
 
 
 def test_no_data_are_one_node():
