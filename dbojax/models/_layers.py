@@ -40,7 +40,10 @@ class Adapter(NamedTuple):
 
     params: dict[str, Any]
     run: Callable[[Tree, tuple, jax.Array | None, Intercept], Tree]  # of inputs, a key
-    merge: Callable[[Tree], Any]
+    merge: Callable[[Tree, Tree], Any]  # of batch statistics; None for the stored ones
+    # (params, inputs) -> the statistics of batch normalization on these inputs; None if
+    # the model normalizes by no batch.
+    statistics: Callable[[Tree, tuple], Tree]
     # The paths of each shared layer or parameter, of which `params` has only one.
     shared: Sequence[Sequence[Path]] = ()
 

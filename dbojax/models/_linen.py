@@ -49,7 +49,15 @@ def adapter(
     _check.that("params" in state, f"The model has no `params`, only {list(state)}.")
     full = state.pop("params")
 
-    def run(params: Tree, inputs: tuple, key: jax.Array | None, intercept: Intercept):
+    def forward(
+        params: Tree,
+        inputs: tuple,
+        key: jax.Array | None = None,
+        intercept: Intercept = _layers.unchanged,
+    ) -> tuple[Tree, Tree]:
+        """Return the outputs, and the batch statistics if a layer has computed any."""
+        in_training = []
+
         def interceptor(method, args, kwargs, context):
             layer, compute = context.module, functools.partial(method, *args, **kwargs)
             if context.method_name == "setup":
@@ -60,21 +68,29 @@ def adapter(
                 return _layers.first_input(args, kwargs)
             if key is None and isinstance(layer, nn.MultiHeadDotProductAttention):
                 _set(layer, dropout_rate=0.0)
+            if isinstance(layer, nn.BatchNorm):
+                _set(layer, momentum=0.0)
+                in_training.append(
+                    not _layers.uses_running_average(layer, args, kwargs)
+                )
             call = _fitted(layer, _layers.at(full, layer.path), args, kwargs)
             return compute() if call is None else intercept(call, compute)
 
         # Every stream of random numbers falls back to "params".
         rngs = None if key is None else {"params": key}
         with nn.intercept_methods(interceptor):
-            outputs, _ = module.apply(
+            outputs, updated = module.apply(
                 merge(params), *inputs, rngs=rngs, mutable=list(state), **kwargs
             )
-        return outputs
+        return outputs, updated.get("batch_stats") if any(in_training) else None
 
-    def merge(params: Tree) -> dict[str, Any]:
-        return {"params": params, **state}
+    def merge(params: Tree, statistics: Tree = None) -> dict[str, Any]:
+        given = {} if statistics is None else {"batch_stats": statistics}
+        return {"params": params, **state, **given}
 
-    return Adapter(full, run, merge)
+    return Adapter(
+        full, lambda *args: forward(*args)[0], merge, lambda *args: forward(*args)[1]
+    )
 
 
 def _set(layer: nn.Module, **fields: Any) -> None:
@@ -122,7 +138,7 @@ def _fitted(layer: Any, full: Tree, args: tuple, kwargs: Mapping) -> Call | None
     if kind is nn.BatchNorm and layer.axis == -1:
         if _layers.uses_running_average(layer, args, kwargs):
             return None  # the stored statistics are those of all channels
-        for name in ("mean", "var"):  # only written, and then discarded
+        for name in ("mean", "var"):  # they may have the width of another model
             layer.put_variable("batch_stats", name, jnp.zeros(inputs.shape[-1]))
         return _layers.normalization(path, inputs)
     return None

@@ -30,27 +30,48 @@ def adapter(module: Any, kwargs: Mapping[str, Any]) -> Adapter:
         raise TypeError(f"`module` must be a linen or an nnx module, got {got}.")
     graph, trained, others = nnx.split(nnx.clone(module), nnx.Param, ...)
 
-    def merge(params: Tree) -> Any:
+    def merge(params: Tree, statistics: Tree = None) -> Any:
         state = jax.tree.map(lambda leaf: leaf, trained)  # new variables
         nnx.replace_by_pure_dict(state, params)
-        return nnx.merge(graph, state, others, copy=True)
+        model = nnx.merge(graph, state, others, copy=True)
+        nnx.update(model, statistics or {})
+        return model
 
-    def run(params: Tree, inputs: tuple, key: jax.Array | None, intercept: Intercept):
-        model = merge(params)
+    def forward(
+        params: Tree,
+        inputs: tuple,
+        key: jax.Array | None = None,
+        intercept: Intercept = _layers.unchanged,
+    ) -> tuple[Tree, Tree]:
+        """Return the outputs, and the batch statistics if a layer has computed any."""
+        model, in_training = merge(params), []
         for number, (path, node) in enumerate(list(nnx.iter_graph(model))):
             if key is None:
                 _disable_dropout(node)
             elif isinstance(node, nnx.RngKey):
                 keys = jax.random.split(jax.random.fold_in(key, number), node.shape)
                 node.set_value(keys)
+            if isinstance(node, nnx.BatchNorm):
+                node.momentum = 0.0
+                is_own = type(node) is not nnx.BatchNorm  # its calls are not seen
+                in_training.append(is_own and not node.use_running_average)
             if type(node) in _CELLS and (cell := _layers.at(params, path)):
                 node.hidden_features = len(_layers.state_kernel(cell))
             if type(node) in _LAYERS:
-                node.intercept = functools.partial(_call, type(node), path, intercept)
+                node.intercept = functools.partial(
+                    _call, type(node), path, intercept, in_training
+                )
                 node.__class__ = _intercepted(type(node))
-        return model(*inputs, **kwargs)
+        outputs = model(*inputs, **kwargs)
+        return outputs, nnx.state(model, nnx.BatchStat) if any(in_training) else None
 
-    return Adapter(nnx.to_pure_dict(trained), run, merge, nnx.find_duplicates(module))
+    return Adapter(
+        nnx.to_pure_dict(trained),
+        lambda *args: forward(*args)[0],
+        merge,
+        lambda *args: forward(*args)[1],
+        nnx.find_duplicates(module),
+    )
 
 
 def _disable_dropout(node: Any) -> None:
@@ -77,8 +98,16 @@ def _intercepted(kind: type) -> type:
 
 
 def _call(
-    kind: Any, path: Path, intercept: Intercept, layer: Any, args: tuple, kwargs: dict
+    kind: Any,
+    path: Path,
+    intercept: Intercept,
+    in_training: list[bool],
+    layer: Any,
+    args: tuple,
+    kwargs: dict,
 ) -> jax.Array:
+    if kind is nnx.BatchNorm:
+        in_training.append(not _layers.uses_running_average(layer, args, kwargs))
     call = _fitted(layer, kind, path, args, kwargs)
     compute = functools.partial(kind.__call__, layer, *args, **kwargs)
     return compute() if call is None else intercept(call, compute)
@@ -121,7 +150,7 @@ def _fitted(
     if kind is nnx.BatchNorm and layer.axis == -1:
         if _layers.uses_running_average(layer, args, kwargs):
             return None  # the stored statistics are those of all channels
-        for average in (layer.mean, layer.var):  # only written, and then discarded
+        for average in (layer.mean, layer.var):  # they may have another model's width
             average.set_value(jnp.zeros(inputs.shape[-1]))
         return _layers.normalization(path, inputs)
     return None

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from dbojax._helpers import _check, _warnings
+from dbojax._helpers import _check
 from dbojax.models._layers import Adapter, Path, at
 
 
@@ -63,18 +63,19 @@ def restricted(adapter: Adapter, names: Sequence[str]) -> Adapter:
     """Return a model of the named parameters, which closes over the others."""
     frozen, params = partition(adapter.params, names)
     for paths in adapter.shared:
-        _warn_if_frozen(paths, frozen, names)
+        _check_shared(paths, frozen, names)
     frozen = jax.tree.map(jnp.asarray, frozen)  # `run` copies NumPy arrays repeatedly
     return Adapter(
         params,
         lambda params, *others: adapter.run(joined(frozen, params), *others),
-        lambda params: adapter.merge(joined(frozen, params)),
+        lambda params, stats: adapter.merge(joined(frozen, params), stats),
+        lambda params, inputs: adapter.statistics(joined(frozen, params), inputs),
         adapter.shared,
     )
 
 
-def _warn_if_frozen(paths: Sequence[Path], frozen: dict, names: Sequence[str]) -> None:
-    """Warn if the names select a shared parameter by a path that `params` lacks."""
+def _check_shared(paths: Sequence[Path], frozen: dict, names: Sequence[str]) -> None:
+    """Refuse names that select a shared parameter by a path that `params` lacks."""
     for stored, other in itertools.permutations(paths, 2):
         if (tree := at(frozen, stored)) is None:
             continue
@@ -82,5 +83,7 @@ def _warn_if_frozen(paths: Sequence[Path], frozen: dict, names: Sequence[str]) -
             tree = {key: tree}
         if _divided(tree, names)[1]:
             a, b = ("/".join(map(str, path)) for path in (other, stored))
-            message = f"`{a}` stays frozen, since it is shared with `{b}`."
-            _warnings.warn(f"{message} To train both, name `{b}`.")
+            raise ValueError(
+                f"`{a}` is shared with `{b}`, which would stay frozen. To train both, "
+                f"name `{b}`. To train neither, let no name match `{a}`."
+            )

@@ -42,8 +42,7 @@ class Model:
 
         The others are frozen: they are no part of ``params``, so no method stores,
         differentiates or sends them. :meth:`merge` includes them. Name a shared
-        parameter by its path in ``params``; under another path, it stays frozen with a
-        warning.
+        parameter by its path in ``params``.
 
         Args:
             names: paths of layers or parameters as in :func:`split`, e.g. ``"*lora*"``.
@@ -94,9 +93,31 @@ class Model:
         """
         return self._derive(cut_outputs=True)
 
-    def merge(self, params: Tree) -> Any:
-        """Return trained parameters to flax: linen variables, or a new nnx module."""
-        return self._adapter.merge(self._whole(params))
+    def merge(self, params: Tree, *inputs: Tree, statistics: Tree = None) -> Any:
+        """Return trained parameters to flax: linen variables, or a new nnx module.
+
+        Training keeps no running averages, so a model with batch normalization in
+        training mode needs either ``inputs`` or ``statistics``.
+
+        Args:
+            params: as for :meth:`apply`.
+            inputs: positional arguments of the module for one large batch of training
+                data, without padding. Its statistics become the running averages.
+            statistics: the collection ``batch_stats`` of linen, or the ``BatchStat``
+                state of nnx.
+        """
+        params, measure = self._whole(params), self._adapter.statistics
+        if inputs:
+            _check.that(statistics is None, "Pass `inputs` or `statistics`, not both.")
+            statistics = measure(params, inputs)
+        elif statistics is None:
+            _check.that(
+                jax.eval_shape(lambda: measure(self.params, self._example)) is None,
+                "The running averages of batch normalization are untrained. Write "
+                "`model.merge(params, inputs)` with a large batch of training data, or "
+                "pass `statistics`.",
+            )
+        return self._adapter.merge(params, statistics)
 
     def _derive(self, cut_outputs: bool) -> tuple[Tree, str]:
         from dbojax.models._labels import derive
@@ -126,9 +147,9 @@ def from_flax(
 
     Only parameters are trained and sent. All other state is constant, and updates to it
     are discarded. So batch normalization in training mode uses the statistics of each
-    batch and keeps no running averages; in inference mode it uses the stored ones.
-    Dropout is active only in calls of :meth:`Model.apply` with a ``key``. To train
-    some of the parameters, e.g. adapters, call :meth:`Model.only`.
+    batch, and :meth:`Model.merge` computes its running averages. In inference mode it
+    uses the stored ones. Dropout is active only in calls of :meth:`Model.apply` with a
+    ``key``. To train some of the parameters, e.g. adapters, call :meth:`Model.only`.
 
     Args:
         module: a ``flax.linen.Module`` or a ``flax.nnx.Module``; it is not modified.

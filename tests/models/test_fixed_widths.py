@@ -41,6 +41,8 @@ def test_only_warns_of_a_shared_kernel():
     first, second = (nnx.Linear(4, 4, rngs=nnx.Rngs(0)) for _ in "12")
     second.kernel = first.kernel
     model = dbo.models.from_flax(nnx.Sequential(first, second), jnp.ones((1, 4)))
-    with pytest.warns(UserWarning, match="shared with `layers/0/kernel`"):
+    with pytest.raises(
+        ValueError, match="`layers/1/kernel` is shared with `layers/0/k"
+    ):
         model.only("layers/1")
     assert "kernel" in model.only("layers/1", "layers/0/kernel").params["layers"][0]

@@ -5,7 +5,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from flax import nnx
+from flax import linen, nnx
 
 import dbojax as dbo
 from tests.models import zoo
@@ -57,6 +57,48 @@ def test_batch_normalization_follows_the_mode_and_merge_returns_to_flax(kind):
         assert type(merged.stem) is nnx.Conv
         by_flax = merged(zoo.IMAGES)
     np.testing.assert_allclose(by_flax[0], stored, rtol=1e-5)
+
+
+@KINDS
+def test_merge_needs_data_or_statistics_for_batch_normalization(kind):
+    inputs = np.random.default_rng(0).normal(3, 2, (50, 2))
+    if kind == "linen":
+        module = linen.Sequential([linen.Dense(3), linen.BatchNorm(False)])
+    else:
+        rngs = nnx.Rngs(0)
+        module = nnx.Sequential(
+            nnx.Linear(2, 3, rngs=rngs), nnx.BatchNorm(3, rngs=rngs)
+        )
+    model = dbo.models.from_flax(module, inputs[:2]).only("*kernel")
+    params = jax.tree.map(lambda leaf: leaf + 1, model.params)
+    hidden = inputs @ jax.tree.leaves(params)[0]
+
+    def statistics(merged):
+        is_linen = kind == "linen"
+        return merged["batch_stats"] if is_linen else nnx.state(merged, nnx.BatchStat)
+
+    with pytest.raises(ValueError, match=r"untrained.*`model\.merge\(params, inputs"):
+        model.merge(params)
+    found = statistics(model.merge(params, inputs))
+    wanted = hidden.mean(0), hidden.var(0)
+    np.testing.assert_allclose(jax.tree.leaves(found), wanted, rtol=1e-4)
+    chex.assert_trees_all_equal(
+        statistics(model.merge(params, statistics=found)), found
+    )
+    with pytest.raises(ValueError, match="not both"):
+        model.merge(params, inputs, statistics=found)
+
+
+def test_stored_statistics_inside_of_a_transform_need_no_data():
+    class Block(nnx.Module):
+        def __init__(self):
+            self.norm = nnx.BatchNorm(2, use_running_average=True, rngs=nnx.Rngs(0))
+
+        def __call__(self, h):
+            return nnx.remat(lambda norm, h: norm(h))(self.norm, h)
+
+    model = dbo.models.from_flax(Block(), jnp.ones((3, 2)))
+    assert model.merge(model.params).norm.momentum == 0.99
 
 
 def test_the_module_is_not_modified_and_tied_weights_stay_tied():
