@@ -91,6 +91,10 @@ def test_a_system_resumes(name, recorded):
         # basis: one ulp in x moves the end by 1e-5. The next test has full rank.
         tolerances = 1e-4, 1e-4
     assert_agrees(systems.arrays(end), without_restarts(whole), *tolerances)
+    # The release logged `upper` at y, also where the solution is z.
+    if name == "c2dfb":
+        upper_loss = columns["upper"][:step], columns["hyperobjective"][step:]
+        columns = columns | {"upper": np.concatenate(upper_loss)}
     assert_agrees(dict(history), columns | {"seconds": None}, *tolerances)
 
 
