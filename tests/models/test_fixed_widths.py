@@ -37,7 +37,7 @@ def test_the_parameters_in_the_way_are_named():
             model.labels()
 
 
-def test_only_warns_of_a_shared_kernel():
+def test_only_refuses_half_of_a_shared_kernel():
     first, second = (nnx.Linear(4, 4, rngs=nnx.Rngs(0)) for _ in "12")
     second.kernel = first.kernel
     model = dbo.models.from_flax(nnx.Sequential(first, second), jnp.ones((1, 4)))
