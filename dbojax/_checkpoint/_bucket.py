@@ -49,7 +49,7 @@ class Path(gpath.PosixGPath):
     @_guarded
     def unlink(self, missing_ok: bool = False) -> None:
         """Delete this object. The ``rm`` of fsspec would take run[1] for run1."""
-        with contextlib.suppress(FileNotFoundError if missing_ok else ()):
+        with contextlib.suppress(*[FileNotFoundError] * missing_ok):
             if self._backend is backend.fsspec_backend:
                 backend.fsspec_backend.fs(self).rm_file(os.fspath(self))
             else:

@@ -193,7 +193,7 @@ def _has_other_start(saved: Identity, ours: Identity) -> bool:
     return not all(_close(before[leaf], now[leaf]) for leaf in given)
 
 
-def _close(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+def _close(a: np.ndarray, b: np.ndarray) -> Any:
     """Compare pairs of `local_sums` up to rounding. The second sum may cancel.
 
     Earlier versions stored sums that are not finite, which agree with any.

@@ -124,7 +124,7 @@ def _check_method(place: epath.Path, ours: dict, save: plan.Save) -> None:
             raise ValueError(
                 f"{place} holds a run with another method. Use another directory. To "
                 "continue from its model on purpose, build the new protocol with the "
-                "start `rounds.solution(protocol, directory)`."
+                "start `rounds.solution(old_protocol, directory)`."
             ) from error
 
 

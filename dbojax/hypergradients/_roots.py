@@ -67,12 +67,12 @@ def flaw_by_products(products: Callable, size: int, eps: float) -> str:
         rate = _leftmost(product, start)
         if rate.real > max(abs(rate.imag), noise):
             return ""
-    return (abs(rate) > noise and _instability(np.array([rate]))) or NOT_EXAMINED
+    return _instability(np.array([rate] if abs(rate) > noise else [])) or NOT_EXAMINED
 
 
 def _leftmost(product: Callable, start: np.ndarray) -> complex:
     """Return the eigenvalue with the least real part; NaN if it is not found."""
-    operator = linalg.LinearOperator(start.shape * 2, product, dtype=float)
+    operator = linalg.LinearOperator(start.shape * 2, product, dtype=float)  # type: ignore[call-arg]
     try:
         return linalg.eigs(operator, 1, which="SR", v0=start, **_ARNOLDI)[0][0]
     except linalg.ArpackError:
@@ -81,10 +81,10 @@ def _leftmost(product: Callable, start: np.ndarray) -> complex:
 
 def _instability(rates: np.ndarray) -> str:
     """Describe the eigenvalues of J along which y leaves the root, if there are any."""
-    if (growing := rates.real < SADDLE * abs(rates)).any():
+    if (growing := np.real(rates) < SADDLE * abs(rates)).any():
         return (
             "the root of the field is unstable: its Jacobian has an eigenvalue with "
-            f"the real part {rates.real[growing].min():.2g}. Check the field's sign, "
-            "since y moves along -r, or try another `y0`."
+            f"the real part {np.real(rates)[growing].min():.2g}. Check the field's "
+            "sign, since y moves along -r, or try another `y0`."
         )
     return ""

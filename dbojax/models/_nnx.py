@@ -51,10 +51,6 @@ def adapter(module: Any, kwargs: Mapping[str, Any]) -> Adapter:
             elif isinstance(node, nnx.RngKey):
                 keys = jax.random.split(jax.random.fold_in(key, number), node.shape)
                 node.set_value(keys)
-            if isinstance(node, nnx.BatchNorm):
-                node.momentum = 0.0
-                is_own = type(node) is not nnx.BatchNorm  # its calls are not seen
-                in_training.append(is_own and not node.use_running_average)
             if type(node) in _CELLS and (cell := _layers.at(params, path)):
                 node.hidden_features = len(_layers.state_kernel(cell))
             if type(node) in _LAYERS:
@@ -62,6 +58,10 @@ def adapter(module: Any, kwargs: Mapping[str, Any]) -> Adapter:
                     _call, type(node), path, intercept, in_training
                 )
                 node.__class__ = _intercepted(type(node))
+            if isinstance(node, nnx.BatchNorm):
+                node.momentum = 0.0
+                is_own = not hasattr(node, "intercept")  # its calls are not seen
+                in_training.append(is_own and not node.use_running_average)
         outputs = model(*inputs, **kwargs)
         return outputs, nnx.state(model, nnx.BatchStat) if any(in_training) else None
 

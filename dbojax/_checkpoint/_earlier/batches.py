@@ -16,4 +16,4 @@ def have_same_samples(equal: np.ndarray, tables: list[bool] | None) -> bool:
         tables: which of today's arrays are a sampler's tables; None without a sampler.
     """
     has_grown = 0 < len(equal) < equal.shape[1] and equal.any(1).all()
-    return bool(has_grown or (tables and (equal.any(0) | tables).all()))
+    return bool(has_grown or (tables and np.logical_or(equal.any(0), tables).all()))
