@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import re
 from collections.abc import Iterable, Sequence
 
@@ -97,9 +96,11 @@ def restored(
             shares=first.shares._replace(variates=variates),
         )
 
-    check = functools.partial(_check_method, place, method)
+    tried: list[plan.Save] = []
     entries = listing.entries(place)
-    found = loading.load(place, entries, first, template=template, damage=check)
+    found = loading.load(place, entries, first, template=template, damage=tried.append)
+    if found and method:  # only now, since `template` has more specific errors
+        _check_method(place, tried[-1].copies[0].manifest.notes, method)
     step, ledger = found or (0, first)
     if not ledger.log:
         ledger = ledger._replace(
@@ -114,10 +115,9 @@ def restored(
     return used, step, ledger
 
 
-def _check_method(place: epath.Path, ours: dict, save: plan.Save) -> None:
+def _check_method(place: epath.Path, saved: dict, ours: dict) -> None:
     """Refuse another method. Another version of dbojax may have other defaults."""
-    saved = save.copies[0].manifest.notes
-    if ours and saved.get("version") == ours["version"]:
+    if saved.get("version") == ours["version"]:
         try:
             _identity.check(saved, ours)
         except ValueError as error:
