@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 
 import numpy as np
-from scipy.sparse import linalg
+import scipy  # loads `scipy.sparse` at its first use
 
 from dbojax.hypergradients._local import SADDLE
 
@@ -14,10 +14,7 @@ SMALL = 256  # entries of y up to which a whole matrix is formed by default
 # Singular values count as zero up to 10 eps, and as known above 100 eps, relative to
 # the largest. Products with J'J in float64 limit that eps.
 _ZERO, _KNOWN, _FINEST = 10, 100, 1e-9
-# Up to 800 products. All processes must ask for the same; SciPy 1.17 needs a seed.
-_ARNOLDI: dict = {"ncv": 40, "maxiter": 20, "tol": 0.1} | (
-    {"rng": 0} if "rng" in inspect.signature(linalg.eigs).parameters else {}
-)
+_ARNOLDI: dict = {"ncv": 40, "maxiter": 20, "tol": 0.1}  # up to 800 products
 NOT_EXAMINED = (
     "Arnoldi's method could not tell whether the root of the field is stable. "
     "`hessian=True` examines the whole Jacobian, for up to 4096 entries."
@@ -72,9 +69,13 @@ def flaw_by_products(products: Callable, size: int, eps: float) -> str:
 
 def _leftmost(product: Callable, start: np.ndarray) -> complex:
     """Return the eigenvalue with the least real part; NaN if it is not found."""
+    linalg = scipy.sparse.linalg
+    # All processes must ask for the same products, for which SciPy 1.17 needs a seed.
+    has_seed = "rng" in inspect.signature(linalg.eigs).parameters
+    options = _ARNOLDI | ({"rng": 0} if has_seed else {})
     operator = linalg.LinearOperator(start.shape * 2, product, dtype=float)  # type: ignore[call-arg]
     try:
-        return linalg.eigs(operator, 1, which="SR", v0=start, **_ARNOLDI)[0][0]
+        return linalg.eigs(operator, 1, which="SR", v0=start, **options)[0][0]
     except linalg.ArpackError:
         return np.nan
 

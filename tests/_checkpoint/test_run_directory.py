@@ -184,27 +184,6 @@ def test_after_an_upgrade_only_the_same_run_resumes(library, tmp_path, monkeypat
     np.testing.assert_allclose(end, 5 - 4 * 0.9**8)
 
 
-def test_a_loader_resumes_if_a_later_version_gives_its_rounds_fresh_batches(
-    key, tmp_path, monkeypatch
-):
-    def rows(t):
-        return np.cos(np.arange(3.0) + t)
-
-    def fresh(t, shift=0):
-        inner = np.stack([rows(2 * t + k + shift) for k in range(2)])
-        return dbo.InnerBatches(inner[0], inner)
-
-    def go(load, steps):
-        given = halving, key, jnp.ones(2), dbo.from_host(load), steps
-        return dbo.run(*given, every=2, checkpoint=tmp_path)[0]
-
-    go(rows, 4)
-    monkeypatch.setattr(dbo, "__version__", "99.0.0")
-    with pytest.raises(ValueError, match="other data"):
-        go(lambda t: fresh(t, 5), 6)
-    assert go(fresh, 6).tolist() == [0.5**6] * 2
-
-
 @pytest.mark.parametrize(
     "name", ["soba", pytest.param("cd_adam_plus", marks=pytest.mark.slow)]
 )

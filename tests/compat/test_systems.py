@@ -15,6 +15,7 @@ import pytest
 from etils import epath
 
 from dbojax._checkpoint import listing, loading
+from dbojax._runner.history import _UNUSED
 from dbojax._systems.step_sizes import automatic, upper
 from tests.compat import resumed, systems
 from tests.compat.test_stored_data import assert_agrees
@@ -95,6 +96,9 @@ def test_a_system_resumes(name, recorded):
     if name == "c2dfb":
         upper_loss = columns["upper"][:step], columns["hyperobjective"][step:]
         columns = columns | {"upper": np.concatenate(upper_loss)}
+    # The columns of zeros keep their stored rows, and get no new ones.
+    for zeros in _UNUSED & columns.keys():
+        assert (history[zeros][:step] == columns.pop(zeros)[:step]).all()
     assert_agrees(dict(history), columns | {"seconds": None}, *tolerances)
 
 

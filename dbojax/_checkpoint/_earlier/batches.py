@@ -1,4 +1,4 @@
-"""The data of stored runs, whose samplers and loaders had other arrays."""
+"""The data of stored runs, whose samplers had other arrays."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ import numpy as np
 def have_same_samples(equal: np.ndarray, tables: list[bool] | None) -> bool:
     """Return whether a stored run had today's data, in an earlier arrangement.
 
-    The samplers of 0.2 had other tables of rows. Up to 0.14, a loader gave inner rounds
-    one batch, which is now the first of several.
+    The samplers of 0.2 had other tables of rows.
 
     Args:
         equal: (stored arrays, today's arrays), whether the sums of two arrays agree.
         tables: which of today's arrays are a sampler's tables; None without a sampler.
     """
-    has_grown = 0 < len(equal) < equal.shape[1] and equal.any(1).all()
-    return bool(has_grown or (tables and np.logical_or(equal.any(0), tables).all()))
+    return bool(tables and np.logical_or(equal.any(0), tables).all())
