@@ -8,7 +8,7 @@ import jax
 import optax
 
 from dbojax import _joined
-from dbojax._helpers import _check, _printing, _warnings
+from dbojax._helpers import _check, _printing
 from dbojax._helpers._staging import Stages
 from dbojax._rounds.ends import server_params
 from dbojax._systems.cd_adam import in_chunks as _in_chunks
@@ -21,7 +21,10 @@ from dbojax.channels._links import Links
 from dbojax.channels._serving import check_compressors
 from dbojax.channels._wires import Turnout
 from dbojax.compressors import blockwise, identity
-from dbojax.compressors._balanced import balanced
+from dbojax.compressors._balanced import balanced, by_leaf
+from dbojax.compressors._blockwise import keeping_zeros
+from dbojax.compressors._chunking import chunking_of
+from dbojax.compressors.direct import in_feedback
 
 _OMITTED: Any = ...
 _RATE = 0.1  # of the control variates; a larger one fills them with sampling noise
@@ -32,9 +35,10 @@ def links_of(up: Compressor, down: Compressor) -> Links:
 
     The uplink's control variate m is h, and the downlink's error is -e.
     """
+    scaled = by_leaf if chunking_of(down) else balanced
     return Links.of(
         Link(up if up is identity() else balanced(up), lambda size: _RATE, gain=1.0),
-        Link(down, residual=True),
+        Link(scaled(in_feedback(down)), residual=True),
     )
 
 
@@ -107,7 +111,8 @@ def cd_adam_plus(
     Both compressors are unbiased. The server keeps the optimizer and sends its updates,
     so the noise of the downlink stays out of the moments. Before C, a worker divides
     the rows and columns of each leaf by their magnitudes, which it sends in a byte
-    each. Then small gradients get small errors.
+    each. Then small gradients get small errors. Before C', the server scales each leaf
+    in the same way, so a leaf with a small learning rate gets little noise.
 
     The optimizer sees x + e, the parameters without the error of the downlink. So
     ``optax.keep_params_nonnegative`` constrains x + e. To constrain x in every step,
@@ -117,14 +122,12 @@ def cd_adam_plus(
     gradients on each worker first: ``optax.MultiSteps(optimizer, k)`` inside sends k
     times the bytes, and so does the baseline that :func:`sent` then reports.
 
-    The rotation in C gives an entry without a gradient the noise of its neighbors, and
-    Adam scales that noise to full steps. Unused rows of an embedding with fewer than 16
-    columns, biases and idle experts then drift. For such models, pass
-    ``compressor=dbo.compressors.int8()``, which keeps zeros and sends a byte per entry.
+    Entries without a gradient, such as unused rows of an embedding, do not drift: the
+    default C keeps zeros, and e returns the noise of C' in the next step.
 
-    The downlink adds a small noise to all entries. A leaf stays fixed if ``optimizer``
-    freezes it, as ``optax.selective_transform``, ``optax.freeze`` and
-    ``optax.set_to_zero`` do: neither its gradient nor its value may reach its update.
+    A leaf stays exactly fixed if ``optimizer`` freezes it, as ``optax.freeze``,
+    ``optax.selective_transform`` and ``optax.set_to_zero`` do: neither its gradient nor
+    its value may reach its update.
     That excludes masks of single entries, and freezing inside ``optax.apply_if_finite``
     or between two clips by the global norm. Nothing is frozen if the optimizer's
     ``init`` needs values, as with NumPy. A frozen leaf is still sent. To save those
@@ -154,10 +157,10 @@ def cd_adam_plus(
             It also gets the further keywords of ``update``. Its state, e.g. for
             ``schedule_free_eval_params``, is ``optax.tree.get(state, "optimizer")``.
         compressor: C; by default, or with ``"blockwise"``, it is
-            ``dbo.compressors.blockwise(4, 128, unbiased=True)``.
-            ``dbo.compressors.identity()`` sends everything. None is the default with a
-            warning, since it means no compression in the other methods.
-        downlink: C'; by default ``dbo.compressors.blockwise(2, unbiased=True)``.
+            ``dbo.compressors.blockwise(4, 128, unbiased=True)`` in a form that keeps
+            zeros exact. None sends the gradients uncompressed.
+        downlink: C'; by default ``dbo.compressors.blockwise(2, unbiased=True)``, or no
+            compression if ``compressor`` is None. None sends the updates uncompressed.
             Blocks of at most 7 entries have too few rotations to keep e bounded, and
             use the scale of the contraction ``blockwise(2)``.
         chunks: serve chunks on a mesh within one process, too, as in
@@ -183,23 +186,44 @@ def cd_adam_plus(
         The uplink is DIANA, Mishchenko et al. (2019), arXiv:1901.09269. The downlink is
         EF21-P, Gruntkowska, Tyurin and Richtárik (2022), arXiv:2209.15218.
     """
-    optimizer = _check.optimizer(optimizer)
+    optimizer = optax.with_extra_args_support(_check.optimizer(optimizer))
     _check.keywords(place, communicate)
-    up = _compressor(compressor, "compressor", blockwise(4, 128, unbiased=True))
+    up = _compressor(compressor, "compressor", keeping_zeros())
+    downlink = None if compressor is None and downlink is _OMITTED else downlink
     down = _compressor(downlink, "downlink", blockwise(2, unbiased=True))
     if chunks:
         check_compressors(up, down)
-    optimizer = optax.with_extra_args_support(optimizer)
-    return _served.transform(step, links_of(up, down), optimizer, chunks, place)
+    return _served.transform(
+        step, links_of(up, down), _for_means(optimizer), chunks, place
+    )
+
+
+def _for_means(
+    optimizer: optax.GradientTransformationExtraArgs,
+) -> optax.GradientTransformationExtraArgs:
+    """Refuse DP-SGD, which would take the rows of each leaf for examples."""
+
+    def is_private(state: Any) -> bool:
+        return isinstance(state, optax.contrib.DifferentiallyPrivateAggregateState)
+
+    def init(params: Tree) -> State:
+        state = optimizer.init(params)
+        _check.that(
+            not any(map(is_private, jax.tree.leaves(state, is_private))),
+            "DP-SGD needs a gradient for each example, but the server has only their "
+            "mean. Write `optax.chain(dbo.per_node(optax.contrib."
+            "differentially_private_aggregate(...), nodes=n), cd_adam_plus(optax.sgd("
+            "rate), nodes=n))`, and pass gradients of the shape (n, examples, ...).",
+        )
+        return state
+
+    return optimizer._replace(init=_joined.marked(init, optimizer.init))
 
 
 def _compressor(given: Any, name: str, default: Compressor) -> Compressor:
     if given is None:
-        _warnings.warn(
-            f"`cd_adam_plus({name}=None)` compresses with the default. To send "
-            "everything, pass `dbo.compressors.identity()`; otherwise omit it."
-        )
-    if given is None or given is _OMITTED or _check.is_blockwise(given, name):
+        return identity()
+    if given is _OMITTED or _check.is_blockwise(given, name):
         return default
     _check.kind(given, Compressor, name, "dbo.compressors.blockwise(unbiased=True)")
     return given

@@ -29,6 +29,7 @@ from dbojax.base import (
     Tree,
     has_lower,
 )
+from dbojax.channels._links import with_leaves_apart
 from dbojax.channels.server import Compressing, ErrorFeedback
 from dbojax.hypergradients._bounds import Bounds, check_pair, clip
 from dbojax.hypergradients._solved import solved
@@ -81,11 +82,11 @@ def personal(
             The others keep their y, and the losses are those of the participants. The
             ``upper_rule`` must be ``allreduce``, since the other rules need all nodes.
         compressor: instead of ``channel``. ``"blockwise"`` compresses both ways, by
-            :func:`dbojax.optim.cd_adam_plus` around ``upper_step``. Its noise reaches
-            all entries, so keep frozen parameters out of x. A ``Compressor`` applies
-            only to the messages to the server, with :func:`~dbojax.channels.ef14` if it
-            is a biased contraction. Passing ``channel`` as well is an error, and
-            ``"blockwise"`` needs ``allreduce`` as the ``upper_rule``.
+            :func:`dbojax.optim.cd_adam_plus` around ``upper_step``. A ``Compressor``
+            applies only to the messages to the server, with
+            :func:`~dbojax.channels.ef14` if it is a biased contraction. Passing
+            ``channel`` as well is an error, and ``"blockwise"`` needs ``allreduce`` as
+            the ``upper_rule``.
 
     Returns:
         An algorithm whose ``y`` has a row for each node. That belongs to the x and the
@@ -131,7 +132,10 @@ def personal(
             hyper is None or participants is not None or _compresses(channel)
         )
         upper_rule = strategies.allreduce if averages else strategies.gradient_tracking
-    x, project = upper_rule(channel, optimizer), functools.partial(clip, bounds)
+    x, project = (
+        upper_rule(with_leaves_apart(channel), optimizer),
+        functools.partial(clip, bounds),
+    )
     _check.that(
         not both_ways or has_replicas(x),
         "This `compressor` needs `dbo.strategies.allreduce`. Omit `upper_rule`.",
