@@ -10,7 +10,6 @@ from dbojax._helpers._traits import declare, declared
 from dbojax.base import Channel, Compressor
 from dbojax.channels.server import ef14, server
 from dbojax.mixing import Mix
-from dbojax.nodes._summaries import is_remote
 from dbojax.nodes.axis import forwarding
 from dbojax.nodes.flooding import Flooding
 
@@ -59,9 +58,9 @@ def relay(
     def init(known):
         _check.stacked(known, "v")
         plan.check(nodes.count(known))
-        if not is_remote(known) or declared(uplink.exchange).shares_state:
+        if declared(uplink.exchange).shares_state:
             return uplink.init(known)
-        with forwarding(plan):  # so that the uplink advises no chunks
+        with forwarding(plan):  # so that the uplink takes no chunks
             return uplink.init(known)
 
     def exchange(key, v, state, mask=None):

@@ -3,6 +3,7 @@
 import chex
 import jax
 import numpy as np
+import optax
 import pytest
 
 import dbojax as dbo
@@ -41,18 +42,29 @@ def test_gathered_submodels_equal_one_device():
     assert sum(dbo.testing.wire(program).values()) < dense / 5
 
 
-def test_a_channel_says_once_that_chunks_would_pay():
-    c, v = C.blockwise(), dbo.place(np.zeros((8, 8192)), dbo.mesh(8))
-    CH.ef14(c, c).init(v)  # within one process
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [CH.ef14, CH.ef21])
+def test_between_processes_a_channel_sends_about_what_it_counts(kind):
+    channel, v = kind(C.blockwise(), C.blockwise()), jax.random.normal(KEY, (8, 2**15))
+    *wanted, traffic = jax.jit(channel.send)(KEY, v, channel.init(0 * v))
     with as_processes():
-        for channel in CH.ef14(c, c), CH.ef21(c, c):
-            with pytest.warns(UserWarning, match="Pass `chunks=True`"):
-                jax.eval_shape(channel.init, v)
-            jax.eval_shape(lambda v, init=channel.init: init(v), v)
-        for silent in (
-            CH.ef14(c, c, chunks=True),
-            CH.ef14(c),
-            CH.ef21(C.top_k(0.1), C.top_k(0.1)),
-            CH.relay(dbo.topology.ring(8), CH.ef14(c, c)),
-        ):
-            chex.assert_tree_all_finite(jax.jit(silent.init)(v))
+        v = dbo.place(np.asarray(v), dbo.mesh(8))
+        given = KEY, v, jax.jit(channel.init)(0 * v)
+        program = jax.jit(channel.send).lower(*given).compile()
+    np.testing.assert_allclose(program(*given)[0], wanted[0], atol=1e-12)
+    assert sum(dbo.testing.wire(program).values()) < 1.1 * traffic.total
+
+
+def test_a_server_stays_whole_within_a_process_and_where_workers_may_be_lost():
+    mesh, channel = dbo.mesh(8), CH.ef14(C.blockwise(), C.blockwise())
+    v, sgd = dbo.place(np.ones((8, 8192)), mesh), optax.sgd(1.0)
+    assert channel.init(v).down.shape == (8192,)
+    with as_processes():
+        assert jax.eval_shape(channel.init, v).down.shape == v.shape
+        relay = CH.relay(dbo.topology.ring(8), channel)
+        assert jax.eval_shape(relay.init, v).down.shape == (8192,)
+        [memory] = (
+            dbo.optim.local_updates(sgd, sgd, channel, 2, mesh=mesh).init(v).channel
+        )
+    assert memory.down.shape == (8192,)
+    assert memory.workers.sharding.is_equivalent_to(v.sharding, 2)

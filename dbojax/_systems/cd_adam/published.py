@@ -48,8 +48,6 @@ def cd_adam(
     leaf separately (``layerwise``), pass ``dbo.compressors.per_leaf(compressor)``.
 
     This is the published form. :func:`cd_adam_plus` loses less to compression.
-    Switch to it if a warning advises ``chunks=True``, because ``cd_adam`` builds its
-    own channel and has no such option.
 
     With one-bit messages, use a decaying learning rate: at a constant one, the error
     stops decreasing. For T steps the authors use
