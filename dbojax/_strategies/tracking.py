@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax import _joined, mixing, nodes
-from dbojax._helpers import _check, _printing
+from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._memory import settled
 from dbojax._helpers._staging import staged, stages, together
 from dbojax._pairings import rules as pairings
@@ -51,8 +51,7 @@ def gradient_tracking(
     over compressed gossip. So the nodes converge to the optimum of their mean
     objective. That fails over a server that compresses, which needs :func:`allreduce`.
 
-    Keep V in float32, and cast it to bfloat16 only inside the loss. T has the dtype of
-    V, and its mean keeps every rounding error, which biases the solution.
+    T is stored and sent in at least float32, since its mean keeps every rounding error.
 
     Args:
         channel: sends V.
@@ -108,10 +107,9 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
     _check.kind(tracker_channel, Channel, "tracker_channel", "dbo.channels.exact(mix)")
 
     def init(v):
-        # Separate zeros, because a state that is donated must not hold an array twice.
-        tracker, direction = nodes.zeros(v), nodes.zeros(v)
+        tracker, direction = nodes.zeros(_trees.widened(v)), nodes.zeros(v)
         memory_v = channel.init(v)
-        memory_t = tracker_channel.init(direction)
+        memory_t = tracker_channel.init(nodes.zeros(tracker))
         return _Tracking(
             tracker, direction, memory_v, memory_t, optimizer_states(optimizer, v)
         )
@@ -119,13 +117,14 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
     @staged
     def update(key, v, direction, state, **extra):  # stacked, for the optimizer
         key_v, key_t = jax.random.split(key)
-        change = optax.tree.sub(direction, state.direction)
-        t = added(state.tracker, change) if combine_last else state.tracker
+        t, now, last = _trees.widened((state.tracker, direction, state.direction))
+        change = optax.tree.sub(now, last)
+        t = added(t, change) if combine_last else t
         of_t = stages(tracker_channel.send, key_t, t, state.tracker_channel)
         if combine_last:
             t, memory_t, traffic_t = yield from of_t
             step, optimizer_state = local_step(
-                optimizer, t, state.optimizer, v, **extra
+                optimizer, optax.tree.cast_like(t, v), state.optimizer, v, **extra
             )
             of_v = stages(channel.send, key_v, added(v, step), state.channel)
             v, memory_v, traffic_v = yield from of_v
@@ -136,7 +135,8 @@ def _tracking(channel, optimizer, tracker_channel, combine_last):
             (t, memory_t, traffic_t), (mixed, memory_v, traffic_v) = both
             t = added(t, change)
             t, before = settled(nodes.one(v), (t, state.optimizer))
-            step, optimizer_state = local_step(optimizer, t, before, v, **extra)
+            mean = optax.tree.cast_like(t, v)
+            step, optimizer_state = local_step(optimizer, mean, before, v, **extra)
             v, traffic = added(mixed, step), traffic_t | traffic_v
         state = _Tracking(t, direction, memory_v, memory_t, optimizer_state)
         return v, state, traffic
@@ -204,16 +204,16 @@ def gradient_push(mix: Mix, optimizer: optax.GradientTransformation) -> Strategy
     def init(v):
         leaf = jax.tree.leaves(v)[0]
         weight = jnp.ones(len(leaf), jnp.promote_types(leaf.dtype, jnp.float32))
-        # Separate zeros, because a state that is donated must not hold an array twice.
-        tracker, direction = nodes.zeros(v), nodes.zeros(v)
+        tracker, direction = nodes.zeros(_trees.widened(v)), nodes.zeros(v)
         exchanges = jnp.zeros((), jnp.int32)
         return _PushSum(
             weight, tracker, direction, exchanges, optimizer_states(optimizer, v)
         )
 
     def update(key, v, direction, state):
-        tracker = added(state.tracker, optax.tree.sub(direction, state.direction))
-        mean = nodes.scale(1 / state.weight, tracker)
+        t, now, last = _trees.widened((state.tracker, direction, state.direction))
+        tracker = added(t, optax.tree.sub(now, last))
+        mean = optax.tree.cast_like(nodes.scale(1 / state.weight, tracker), v)
         step, optimizer_state = local_step(optimizer, mean, state.optimizer, v)
         u = nodes.scale(state.weight, added(v, step))
         packet = u, state.weight, tracker
