@@ -128,7 +128,7 @@ def one_bit_adam(
             on_traffic(dense, state.warmup_traffic, state.traffic)
         mu, nu, memory = jax.lax.cond(dense, warm, compressed, state.channel)
         updates = jax.tree.map(scaled, rows, mu, nu)
-        finite = _trees.finite((mu, nu))  # false if all workers are skipped
+        finite = _trees.finite((mu, nu))  # otherwise the step is void
         new = optax.safe_increment(state.steps), mu, nu
         steps, mu, nu = jax.tree.map(partial(jnp.where, finite), new, state[:3])
         return updates, state._replace(steps=steps, mu=mu, nu=nu, channel=memory)

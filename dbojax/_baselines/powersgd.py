@@ -142,10 +142,10 @@ def low_rank_updates(
             product = _product(p, r.mT)
             results.append(_product(p, unit.mT) if orthonormal else product)
             left = m - (1 - keep) * product[None]
-            residual.append(_trees.where(present, left, state.residual[i]))
+            is_sound = jnp.isfinite(norms).all()  # otherwise the step is void
+            residual.append(_trees.where(present & is_sound, left, state.residual[i]))
             next_q = _without_zeros(unit, norms, keys[i])
-            # The norms are NaN if no update is finite.
-            q.append(jnp.where(jnp.isfinite(norms).all(), next_q, state.q[i]))
+            q.append(jnp.where(is_sound, next_q, state.q[i]))
         state = state._replace(steps=steps, residual=tuple(residual), q=tuple(q))
         return _joined(results, others, rows, layouts), state
 

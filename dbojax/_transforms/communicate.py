@@ -26,7 +26,10 @@ from dbojax._transforms.places import (
     find_mesh,
     is_apart,
     leave_out,
+    numbers,
     own_key,
+    unless_copied,
+    with_departed,
 )
 from dbojax._transforms.sides import Sides, with_sides
 from dbojax._transforms.states import (
@@ -53,8 +56,20 @@ class _CommunicateState(NamedTuple):
 
     key: jax.Array  # (2,) uint32, data of the random key for the next exchange
     channel: State
-    skipped: jax.Array  # (n,) int32, number of updates per worker that were not finite
+    # (n,) int32, number of updates per worker that were not finite. It is negative
+    # while a mask leaves out a worker with a control variate; see `with_departed`.
+    skipped: jax.Array
     traffic: Traffic  # static; one exchange of all workers
+
+
+class _MappedState(NamedTuple):
+    """`_CommunicateState` of one device under ``pmap``."""
+
+    key: jax.Array
+    channel: State
+    skipped: jax.Array
+    traffic: Traffic
+    worker: jax.Array  # (1,) int32; see `unless_copied`
 
 
 @_printing.as_call
@@ -84,10 +99,11 @@ def communicate(
     transforms that follow in :func:`per_node`. Nothing mixes the parameters, so on
     non-IID data they drift apart, and ``init`` gives a ``dbo.BiasWarning``.
 
-    An update that is not finite is excluded from the mean, and ``skipped`` in the state
-    counts it. The states of its worker do not change. If no update is finite, the
-    mean is NaN: wrap the transforms that follow in ``optax.apply_if_finite`` to ignore
-    such steps. Over a graph, and with a strategy, such an update counts as zero.
+    If one update is not finite, the mean is NaN, and ``skipped`` in the state counts
+    it for that worker. The channel's state stays finite, so ``optax.apply_if_finite``
+    around the transforms that follow can ignore such steps. Over a gossip channel, only
+    that node's result is NaN. With a strategy, such an update counts as zero;
+    ``skipped`` counts those in a row, and after ten the parameters become NaN.
 
     Biased compressors, e.g. ``top_k`` and ``sign``, need error feedback: use the
     channels ``ef14`` or ``ef21``. Without it, ``init`` gives a ``dbo.BiasWarning``.
@@ -121,15 +137,15 @@ def communicate(
             Inside your own ``jax.shard_map`` over this axis, pass the updates of one
             worker, ``(...)``, and set ``check_vma=False``. :func:`dbojax.optim.specs`
             returns the partition specs of the state. Inside ``jax.pmap``, also call
-            ``init`` there, and save the states of all devices: with copies of one, a
-            server's mean no longer matches its workers' memories, and training
-            converges to a wrong point without a warning.
+            ``init`` there. If you restore copies of one device's state, the memories
+            of the channel restart; four bytes in each step tell the devices that.
         place: dictionary with ``nodes``, ``mesh``, ``seed`` and ``axis_name``; used by
             ``optax.inject_hyperparams``.
 
     Returns:
         An optax transform. ``update`` also takes ``key=``, a random key for this
-        exchange, and with a server channel ``mask=dbo.participation(...)``.
+        exchange, and with a server channel ``mask=dbo.participation(...)``. With
+        ``mask=dbo.Participation(None, n)``, the mean is over the finite updates.
 
     Examples:
         >>> channel = dbo.channels.ef21(dbo.compressors.top_k(1))
@@ -164,14 +180,19 @@ def communicate(
     def step(rows, state, finite, mask, key=None, serve=None, **extra):
         del extra
         key, state = next_key(state, key)
-        rows, mask = leave_out(rows, finite, mask, shared)
-        options: dict[str, Any] = {"mask": mask} if shared else {}
+        options: dict[str, Any] = {}
         if shared:
             _check.takes_mask(channel, "communicate")
+            rows, options["mask"] = leave_out(rows, finite, mask)
+        else:  # the copies of gossip must stay finite
+            _check.that(mask is None, "Only channels with a server take a `mask`.")
+            rows = _trees.where(finite, rows, optax.tree.zeros_like(rows))
         if serve is not None:  # see `over_server`
             options["serve"] = _joined.on_trees(serve)
         received, memory, _ = channel.send(key, rows, state.channel, **options)
-        received = _trees.first(received) if shared else received
+        received = (
+            _trees.first(received) if shared else leave_out(received, finite, None)[0]
+        )
         return received, state._replace(channel=memory)
 
     rule = functools.partial(pairings.of_updates, channel)
@@ -193,9 +214,9 @@ class Door(NamedTuple):
     """What a transform does around its step: checks, the mesh, and joined vectors."""
 
     init: Callable[[Tree], Any]
-    # `with opened(updates, state, params) as (rows, finite, state)` checks and joins
-    # the arguments, and sets the mesh. With `as_trees=True`, a large model and its
-    # state stay trees. See `leave_out` for `finite`.
+    # `with opened(updates, state, params, mask) as (rows, finite, mask, state)` checks
+    # and joins the arguments, and sets the mesh. With `as_trees=True`, a large model
+    # and its state stay trees. See `counted` for `finite` and `mask`.
     opened: Callable[..., contextlib.AbstractContextManager]
     # Puts `step(rows, state, finite, mask, **extra) -> (updates, state)` into that
     # block. The outermost transform still needs `for_users`.
@@ -275,7 +296,7 @@ def over_workers(
         start: ``(key, zeros) -> state``, with zeros like the stacked updates. The state
             is a named tuple with a field ``skipped``, which is set here.
         step: ``(rows, state, mask, **extra) -> (updates, state)``. Rows of workers that
-            are left out are NaN; over a graph they are zero.
+            are left out are NaN.
         like: ``placeholder -> state``, for ``optax.tree.map_params``; see
             :func:`state_like`.
         shared: whether the workers share their parameters.
@@ -287,7 +308,7 @@ def over_workers(
     """
 
     def of_present(rows, state, finite, mask, **extra):
-        rows, present = leave_out(rows, finite, mask, shared)
+        rows, present = leave_out(rows, finite, mask)
         return step(rows, state, present, **extra)
 
     if place is None:
@@ -334,12 +355,16 @@ def _door(
             # Computed from `zeros`, the counter lies on the mesh. A constant would not,
             # and `update` would be compiled a second time.
             finite = node_axis.vmap(_trees.finite)(zeros)
-            return state._replace(skipped=jnp.int32(~finite))
+            state = state._replace(skipped=jnp.int32(~finite))
+            may_copy = apart and shared and isinstance(state, _CommunicateState)
+            if may_copy and jax.tree.leaves(state.channel):
+                return _MappedState(**state._asdict(), worker=numbers(finite))
+            return state
 
     @contextlib.contextmanager
     def opened(
-        updates: Tree, state: State, params: Tree, as_trees: bool = False
-    ) -> Iterator[tuple[Tree, jax.Array, State]]:
+        updates: Tree, state: State, params: Tree, mask: Any, as_trees: bool = False
+    ) -> Iterator[tuple[Tree, jax.Array, Any, State]]:
         updates, params = jax.tree.map(jnp.asarray, (updates, params))
         apart = is_apart(axis_name)
         _check_updates(updates, params, state, shared, apart)
@@ -349,19 +374,26 @@ def _door(
             trees = _trees.as_row(trees) if apart else trees
             rows = joined(trees, 1)
             form = _fitting(state, start, rows, updates)
+            if isinstance(state, _MappedState):
+                first = functools.partial(_without_variates, state.channel)
+                worker, memory = unless_copied(
+                    state.worker, axis_name, state.channel, first
+                )
+                state = state._replace(worker=worker, channel=memory)
             if not as_trees or rows is trees or not needs_buckets(node_axis.one(rows)):
                 finite = node_axis.vmap(_trees.finite)(rows)
                 state = _joined.like(form, state)
             else:
                 finite, rows = node_axis.vmap(_is_finite)(trees), trees
-            yield rows, finite, state._replace(skipped=state.skipped + ~finite)
+            rows, finite, mask, skipped = with_departed(rows, finite, mask, state)
+            yield rows, finite, mask, state._replace(skipped=skipped)
 
     def transform(step: Callable) -> optax.GradientTransformationExtraArgs:
         def update(updates, state, params=None, *, mask=None, **extra) -> Any:
             updates, apart = jax.tree.map(jnp.asarray, updates), is_apart(axis_name)
             if not state and not _trees.size(updates):
                 return _trees.first(updates) if shared and not apart else updates, state
-            with opened(updates, state, params) as (rows, finite, state):
+            with opened(updates, state, params, mask) as (rows, finite, mask, state):
                 out, state = step(rows, state, finite, mask, **extra)
                 out = _trees.first(out) if apart and not shared else out
                 return _joined.split((out, state))
@@ -369,6 +401,19 @@ def _door(
         return optax.GradientTransformationExtraArgs(init, update)
 
     return Door(init, opened, transform)
+
+
+def _without_variates(memory: State) -> State:
+    """Return a server channel's state with its first control variates and residuals."""
+
+    def is_server(node: Any) -> bool:
+        return isinstance(node, ServerState)
+
+    return jax.tree.map(
+        lambda a: optax.tree.zeros_like(a) if is_server(a) else a,
+        memory,
+        is_leaf=is_server,
+    )
 
 
 def _is_finite(update: Tree) -> jax.Array:
@@ -423,6 +468,8 @@ def _fitting(state, start, rows, updates):
     """Return the shapes of a state in the form of the rows, if it fits them."""
     wanted = jax.eval_shape(start, jax.random.key(0), rows)
     wanted = wanted._replace(skipped=state.skipped)
+    if isinstance(state, _MappedState):
+        wanted = _MappedState(*wanted, worker=state.worker)
     same = _own_shapes(_joined.split(wanted)) == _own_shapes(state)
     advice = _misfit(state, updates)
     if same and getattr(state, "traffic", None) != getattr(wanted, "traffic", None):

@@ -166,11 +166,10 @@ def row_specs(
     )
     with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
         one_worker = jax.eval_shape(start_alone, shapes)
-    leaves, structure = jax.tree.flatten(state)
-    # The structures differ in the traffic, which depends on the number of workers.
-    pairs = zip(leaves, jax.tree.leaves(one_worker), strict=True)
-    return structure.unflatten(
-        jax.P() if a.shape == b.shape else jax.P(axis) for a, b in pairs
+    # The structures differ, e.g. in the traffic, which depends on the workers' number.
+    own = dict(jax.tree.leaves_with_path(one_worker))
+    return jax.tree.map_with_path(
+        lambda path, a: jax.P() if a.shape == own[path].shape else jax.P(axis), state
     )
 
 

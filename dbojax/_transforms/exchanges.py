@@ -12,7 +12,7 @@ import optax
 
 from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
-from dbojax._transforms.places import counted, dense_mean, leave_out
+from dbojax._transforms.places import PATIENCE, counted, dense_mean, leave_out
 from dbojax._transforms.workers import map_workers
 from dbojax.base import Channel, Tree
 from dbojax.channels import _corrections
@@ -86,15 +86,17 @@ def _joined(parts):
 def outer_step(rule, parts, state, params, updates, mask, sync):
     """Send the fragments that are due, and use the results that are due."""
     updates = optax.tree.cast_like(updates, _trees.wide_shapes(params))
-    done = []
+    done, surplus = [], state.surplus
     for i, part in enumerate(parts):
         values, change = part.take(params), part.take(updates)
         held = _Outer(part.take(state.anchor), state.outer[i], state.channel[i])
         send_now = _is_due(rule, part, state.step, sync)
         key = exchange_key(jax.random.wrap_key_data(state.key), state.step, i)
-        exchange = functools.partial(_exchange, rule, key, mask)
+        exchange = functools.partial(_exchange, rule, key, mask, state.failures)
         held = _when(send_now, exchange, held, optax.apply_updates(values, change))
         held = _keep_placed(rule, held, len(state.skipped))
+        beyond = jnp.float32(send_now) - (state.step % state.every == 0)
+        surplus += beyond * (_trees.size(values) / _trees.size(params))
         sent = jnp.where(send_now, state.step, state.sent[i])
         use_now = sent + rule.delay == state.step if rule.delay else send_now
         use = functools.partial(_use, rule)
@@ -106,7 +108,11 @@ def outer_step(rule, parts, state, params, updates, mask, sync):
         done.append((change, *held, sent))
     updates, anchor, outer, memory, sent = zip(*done, strict=True)
     return _joined(updates), state._replace(
-        anchor=_joined(anchor), outer=outer, channel=memory, sent=jnp.stack(sent)
+        anchor=_joined(anchor),
+        outer=outer,
+        channel=memory,
+        sent=jnp.stack(sent),
+        surplus=surplus,
     )
 
 
@@ -157,16 +163,19 @@ def _keep_placed(rule, held, n):
     )
 
 
-def _exchange(rule, key, mask, held, params):
+def _exchange(rule, key, mask, failures, held, params):
     """Exchange the changes of the parameters, and apply ``outer`` to the anchor."""
     anchor, outer, memory = held
     wide = optax.tree.cast_like(params, _trees.wide_shapes(params))
+    # A worker that has stopped learning must not pass for one that has converged.
+    weighs = True if rule.samples is None else own_samples(rule, params) > 0
+    wide, _ = leave_out(wide, ~(weighs & (failures > PATIENCE)), None)
     if rule.channel.kind == "server":
         change = _trees.difference(as_held(anchor, params), wide)
         finite = node_axis.vmap(_trees.finite)(change)
         mean_of = functools.partial(_server_mean, rule, key, finite, mask)
         if rule.corrects:
-            present, _ = counted(finite, mask, shared=True)
+            present, _ = counted(finite, mask)
             message = _corrections.message(memory, change, rule.unforced(params))
             sums, kept = mean_of(message, memory.channel)
             gradient, memory = _corrections.received(
@@ -176,9 +185,6 @@ def _exchange(rule, key, mask, held, params):
             gradient, memory = mean_of(change, memory)
     else:
         _check.that(mask is None, "Only channels with a server take a `mask`.")
-        # Neighbors get the anchor in place of parameters that are not finite.
-        present = node_axis.vmap(_trees.stays_finite)(anchor, wide)
-        wide = _trees.where(present, wide, anchor)
         mixed, memory, _ = rule.channel.send(key, wide, memory)
         gradient = _trees.difference(anchor, mixed)
     updates, outer = rule.outer.update(gradient, outer, anchor)
@@ -190,10 +196,10 @@ def _server_mean(
 ) -> tuple[Tree, Any]:
     """Return the weighted mean of the workers that count, and the channel's state."""
     if rule.samples is None:
-        rows, present = leave_out(rows, finite, mask, shared=True)
+        rows, present = leave_out(rows, finite, mask)
     else:
         both = rows, own_samples(rule, rows)
-        (rows, own), present = leave_out(both, finite, mask, shared=True)
+        (rows, own), present = leave_out(both, finite, mask)
         # With control variates, a weight must not depend on who else is present.
         usual = rule.samples.mean() if rule.corrects else dense_mean(own, present)[0]
         # If only workers without samples take part, their mean change is zero.

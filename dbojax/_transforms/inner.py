@@ -16,6 +16,7 @@ from dbojax._helpers import _trees
 from dbojax._strategies.parts import split_extra
 from dbojax._tracing.in_place import if_likely, if_unlikely
 from dbojax._transforms.per_node import repeat_numbers
+from dbojax._transforms.places import numbers
 from dbojax.base import Tree
 
 
@@ -31,6 +32,8 @@ def inner_steps(
     update, rows = split_extra(inner.update, extra, n)
     guarded = node_axis.vmap(functools.partial(inner_step, update))
     before = repeat_numbers(state.inner, len(state.skipped))
+    # A worker may be the copy of another one, as after `resize`.
+    before = jax.vmap(_trees.reseed)(before, numbers(params))
     step = functools.partial(_fast_steps, update, guarded)
     if extra or not isinstance(jax.tree.leaves(params)[0], Tracer):
         step = guarded  # outside `jit`, loops would be compiled in every step
@@ -39,6 +42,7 @@ def inner_steps(
         step=optax.safe_increment(state.step),
         inner=after,
         skipped=state.skipped + ~finite,
+        failures=jnp.where(finite, 0, state.failures + 1),
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -23,7 +24,15 @@ from dbojax._transforms.conventions import as_in_optax
 from dbojax._transforms.corrections import like_params, unforced
 from dbojax._transforms.inner import inner_step, inner_steps
 from dbojax._transforms.per_node import per_node
-from dbojax._transforms.places import check_copies, dense_mean, find_mesh, is_apart
+from dbojax._transforms.places import (
+    PATIENCE,
+    check_copies,
+    dense_mean,
+    find_mesh,
+    is_apart,
+    numbers,
+    unless_copied,
+)
 from dbojax._transforms.sides import Sides, with_sides
 from dbojax._transforms.states import (
     is_placeholder,
@@ -34,7 +43,10 @@ from dbojax._transforms.states import (
 from dbojax._transforms.workers import _LocalState
 from dbojax.base import BiasWarning, Channel, Traffic, Tree
 from dbojax.channels import _corrections, _momentum
+from dbojax.channels._links import with_leaves_apart
 from dbojax.channels.server import ErrorFeedback
+from dbojax.nodes._summaries import is_remote
+from dbojax.nodes.axis import is_mapped
 
 # Without error feedback, messages this many times shorter than the changes lose much:
 # those of one bit per number, and the largest few percent of the entries.
@@ -82,7 +94,9 @@ def local_updates(
     would take the difference for progress, and ``outer`` would move the model by it.
 
     A worker skips steps in which its gradient is not finite; ``skipped`` in the state
-    counts them.
+    counts them. After more than ten in a row, the next exchange gives NaN, unless a
+    ``mask`` leaves that worker out. A real client is then absent, as it is after a
+    round without any finite gradient.
 
     An ``inner`` Adam or Muon erases a weight in a worker's loss. Weight the workers
     with ``samples``, or learn weights with :func:`dbojax.algorithms.source_weighting`.
@@ -204,6 +218,7 @@ def local_updates(
     outer = optax.with_extra_args_support(outer)
     if channel.kind != "server":
         outer = per_node(outer)
+    channel = with_leaves_apart(channel)
     rule = _exchanges.Rule(channel, outer, every, delay, keep, keep_unsent, samples)
     if control_variates:
         rule = rule._replace(
@@ -241,6 +256,8 @@ def local_updates(
     def update(updates, state, params=None, *, mask=None, sync=None, **extra) -> Any:
         _check.that(params is not None, "Write `tx.update(gradients, state, params)`.")
         with along(params, updates, state):
+            if state.every is None:  # an earlier pickle
+                state = state._replace(**_counters(every, state.skipped))
             params, gradients = rows(params), rows(updates)
             check_copies(_NAME, (params, gradients), len(state.skipped))
             # Inside `shard_map`, the extra arguments are those of one worker.
@@ -254,12 +271,36 @@ def local_updates(
             changes, state = _exchanges.outer_step(
                 rule._replace(unforced=idle), parts, state, params, changes, mask, sync
             )
-            return _trees.first(changes) if is_apart(axis_name) else changes, state
+            if not is_apart(axis_name):
+                return changes, state
+            # Error feedback forgets copied residuals, but control variates do not.
+            forgets = isinstance(channel, ErrorFeedback) and not rule.corrects
+            if sync is not False and not forgets and jax.tree.leaves(state.channel):
+                moved = optax.tree.add(params, changes)
+                state = _after_exchange(rule, axis_name, parts, state, moved)
+            return _trees.first(changes), state
 
     unchecked = optax.GradientTransformation(lambda params: begin(params), update)
     tx = as_in_optax(unchecked, axis_name, mesh, stacked=True)
     sides = functools.partial(_sides, inner, rule, fragments, nodes, seed)
     return with_sides(tx._replace(init=init), sides)
+
+
+def _after_exchange(
+    rule: _exchanges.Rule, axis: Any, parts: list, state: _LocalState, params: Tree
+) -> _LocalState:
+    """Apply `unless_copied`, but only in a step that communicates anyway."""
+
+    def start() -> tuple:
+        return _start(optax.identity(), rule, jax.random.key(0), parts, params).channel
+
+    own = state.worker, state.channel
+    worker, memory = jax.lax.cond(
+        state.sent.max() == state.step,
+        lambda: unless_copied(state.worker, axis, state.channel, start),
+        lambda: own,
+    )
+    return state._replace(worker=worker, channel=memory)
 
 
 def _corrected(
@@ -293,21 +334,26 @@ def _sides(inner, rule, fragments, nodes, seed) -> Sides:
 
     def work(gradient, like, anchor, state, channel_state):
         def step(number, carry):
-            params, state = carry
-            updates, state, _ = inner_step(
+            params, state, failures = carry
+            updates, state, finite = inner_step(
                 update, (), gradient(number, params), state, params
             )
-            return optax.apply_updates(params, updates), state
+            failures = jnp.where(finite, 0, failures + 1)
+            return optax.apply_updates(params, updates), state, failures
 
         params = anchor
         if rule.keep_unsent:
             params = _exchanges.with_unsent(rule, anchor, channel_state)
             channel_state = jax.tree.map(jnp.zeros_like, channel_state)
         params = optax.tree.cast_like(params, like)
-        params, state = jax.lax.fori_loop(0, rule.every, step, (params, state))
+        params, state, failures = jax.lax.fori_loop(
+            0, rule.every, step, (params, state, 0)
+        )
         change = _trees.difference(
             _exchanges.as_held(anchor, params), _trees.widened(params)
         )
+        is_stuck = failures >= min(rule.every, PATIENCE + 1)
+        change = jax.tree.map(lambda a: jnp.where(is_stuck, jnp.nan, a), change)
         return change, state, channel_state
 
     def init(params):
@@ -324,11 +370,14 @@ def _start(inner, rule, key, parts, params):
     # their neighbors they send parameters.
     known = node_axis.zeros(wide) if shared else wide
     memories, traffic = [], Traffic()
+    keeps_whole = shared and is_remote(wide) and not (rule.corrects or is_mapped())
     for part in parts:
         values = part.take(known)
         corrections = _corrections.first(values) if rule.corrects else None
         values = _corrections.message(corrections, values) if corrections else values
-        memory = _momentum.refuse(rule.channel.init(values), "`local_updates`")
+        # A worker may be lost, so none holds only a chunk of the server's state.
+        with node_axis.along(None) if keeps_whole else contextlib.nullcontext():
+            memory = _momentum.refuse(rule.channel.init(values), "`local_updates`")
         sent = jax.eval_shape(rule.channel.exchange, key, values, memory)[2]
         _warn_of_losses(rule.channel, values, memory, sent)
         memories.append(corrections._replace(channel=memory) if corrections else memory)
@@ -347,7 +396,18 @@ def _start(inner, rule, key, parts, params):
         key=jax.random.key_data(key),
         skipped=jnp.int32(~finite),
         traffic=traffic,
+        **_counters(rule.every, jnp.int32(~finite)),
     )
+
+
+def _counters(every: int, skipped: jax.Array) -> dict[str, jax.Array]:
+    """Return the first values of the last fields of the state."""
+    return {
+        "failures": node_axis.zeros(skipped),
+        "worker": numbers(skipped),
+        "every": jnp.int32(every),
+        "surplus": jnp.float32(0),
+    }
 
 
 def _warn_of_losses(channel, values, memory, traffic):

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Never
 
 import jax
 import optax
 from jax.core import Tracer
 
-from dbojax._helpers import _check, _trees, _warnings
+from dbojax._helpers import _check, _trees
 from dbojax._transforms.local_updates import _LocalState
-from dbojax._transforms.strategy import _StrategyState
+from dbojax._transforms.strategy import _MappedStrategyState, _StrategyState
 from dbojax.base import Tree
 
-_Stacked = _LocalState | _StrategyState  # each worker has its own parameters
+# Each worker has its own parameters.
+_Stacked = _LocalState | _StrategyState | _MappedStrategyState
 
 
 class Sent(NamedTuple):
@@ -28,16 +29,16 @@ class Sent(NamedTuple):
 def sent(
     state: Any,
     params: Tree,
-    every: int | None = None,
+    *others: Never,
     link: float = 50.0,
-    *,
     steps: int | jax.Array | None = None,
 ) -> Sent:
     """Return the megabytes and minutes of an optimizer's exchanges so far.
 
     Data-parallel training sends a gradient and receives the mean in every step. Only
     the time on the link counts, not that of the computation. The figures are those of
-    a worker that takes part in every exchange, also if you pass a ``mask``.
+    a worker that takes part in every exchange, also if you pass a ``mask``. The state
+    of :func:`local_updates` counts its exchanges, including those that ``sync`` forces.
 
     Args:
         state: state of an optimizer with a server, of :func:`local_updates` or of a
@@ -46,8 +47,7 @@ def sent(
             your ``shard_map``.
         params: the parameters, as ``update`` gets them. After ``jax.pmap``, pass those
             of one device, or a server's baseline counts every copy.
-        every: steps from one exchange to the next. The state of :func:`local_updates`
-            does not hold it, so omitting it there gives a warning.
+        others: are refused, so that no period passes for ``link``.
         link: megabits per second, in each direction.
         steps: number of steps so far. By default it is the step of
             :func:`local_updates` or of a strategy, or else the optimizer's ``count``,
@@ -58,7 +58,7 @@ def sent(
         ...     optax.adam(0.1), optax.sgd(1.0), dbo.channels.server(), every=100)
         >>> params = jnp.ones((4, 1_000_000), jnp.float32)
         >>> state = tx.init(params)._replace(step=jnp.int32(1000))
-        >>> used = sent(state, params, every=100)
+        >>> used = sent(state, params)
         >>> used.megabytes, used.megabytes_parallel
         (80.0, 8000.0)
 
@@ -68,19 +68,17 @@ def sent(
         >>> params = jnp.ones((4, 31_250), jnp.float32)
         >>> def step(key, state, batch):
         ...     updates, state = tx.update(params, state, params)
-        ...     return state, {"megabytes": sent(state, params, every=100).megabytes}
+        ...     return state, {"megabytes": sent(state, params).megabytes}
         >>> _, history = dbo.run(step, jax.random.key(0), tx.init(params), None, 200)
         >>> history["megabytes"][[98, 99, 199]].tolist()
         [0.0, 0.25, 0.5]
     """
+    _check.that(
+        not others,
+        "`sent` needs no `every`, since the state counts its exchanges. Write "
+        "`dbo.optim.sent(state, params)`, and pass `link` by keyword.",
+    )
     states = _trees.senders(state)
-    if every is None and any(isinstance(each, _LocalState) for each in states):
-        _warnings.warn(
-            "`sent` counts an exchange in each step, since the state of "
-            "`local_updates` does not hold `every`. Pass the same `every` to `sent`."
-        )
-    every = 1 if every is None else every
-    _check.count(every, "every", "steps")
     _check.positive(link, "link")
     _check.that(states, "`state` must be that of an optimizer of `dbo.optim`.")
     _check.that(
@@ -89,20 +87,22 @@ def sent(
     )
     steps = _steps(state, states[0]) if steps is None else steps
     steps = steps if isinstance(steps, Tracer) else int(steps)
-    exchanges = steps // every
     # Megabytes, since a number of bytes soon exceeds the integers of JAX.
     n = states[0].skipped.size
     has_rows = all(a.shape[:1] == (n,) for a in jax.tree.leaves(params))
     rows = n if has_rows and is_stacked(state) else 1
     own = _trees.nbytes(params) / rows / 1e6
-    up = sum(each.traffic.message for each in states) / 1e6
-    down = sum(each.traffic.down for each in states) / 1e6
-    if not down and is_stacked(state):  # the average node receives as much as it sends
-        up = down = sum(each.traffic.total for each in states) / n / 1e6
+    up = down = 0.0
+    for each in states:
+        count, traffic = _exchanges(each, steps), each.traffic
+        # On a graph, the average node receives as much as it sends.
+        mean = traffic.total / n if not traffic.down and is_stacked(state) else None
+        up += count * ((traffic.message if mean is None else mean) / 1e6)
+        down += count * ((traffic.down if mean is None else mean) / 1e6)
     speed = link / 8 * 60  # megabytes per minute
     return Sent(
-        megabytes=exchanges * (up + down),
-        minutes=exchanges * max(up, down) / speed,
+        megabytes=up + down,
+        minutes=(up + down + abs(up - down)) / 2 / speed,  # the larger, traced or not
         megabytes_parallel=steps * 2 * own,
         minutes_parallel=steps * own / speed,
     )
@@ -111,6 +111,17 @@ def sent(
 def is_stacked(state: Any) -> bool:
     """Return whether an optimizer's state is one of parameters with a worker axis."""
     return any(isinstance(own, _Stacked) for own in _trees.senders(state))
+
+
+def _exchanges(sender: Any, steps: Any) -> Any:
+    """Return the number of exchanges in so many steps."""
+    if not isinstance(sender, _LocalState):
+        return steps
+    _check.that(sender.every is not None, "Call `dbo.migrate` on this earlier state.")
+    fields = sender.step, sender.every, sender.surplus
+    step, every, surplus = (jax.tree.leaves(a)[0].max() for a in fields)
+    count = step // every + surplus
+    return count if isinstance(count, Tracer) else float(count)
 
 
 def _steps(state: Any, sender: Any) -> jax.Array:

@@ -2,28 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 from zlib import crc32
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from dbojax import _joined
 from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax._transforms.conventions import differentiated
-from dbojax.base import Participation, Traffic, Tree
+from dbojax.base import Participation, State, Traffic, Tree
 from dbojax.channels import server
+from dbojax.channels._codec import ServerState
 from dbojax.nodes.placing import automatic
 
 ONE_PER_DEVICE = (
     "Inside `jax.shard_map`, each device must hold one worker, and get the specs "
     "`dbo.optim.specs(tx, params, axis_name)` for the state. With `jax.pmap`, call "
-    "`init` inside it. Its state differs between devices, so map it in and out, and "
-    "save that of all devices."
+    "`init` inside it. Its state differs between devices, so map it in and out."
 )
+PATIENCE = 10  # steps in a row whose gradient is not finite, as in `guarded`
+_GONE_AFTER = 10  # usual waits, as at a server of real clients
 
 
 def find_mesh(
@@ -93,28 +96,85 @@ def is_apart(axis: str | None) -> bool:
     return True
 
 
-def counted(finite: jax.Array, mask: Any, shared: bool) -> tuple[jax.Array, int]:
-    """Return whether each worker's update counts, and how many workers are selected.
+def counted(finite: jax.Array, mask: Any) -> tuple[jax.Array, Participation]:
+    """Return whether each worker's update counts, and the mask for the channel.
 
     Args:
         finite: stacked, whether the update of each worker is finite.
         mask: a `Participation`, the workers that the user selects; None selects all.
-        shared: whether the channel has a server.
+            The exchange is void unless all of them count.
     """
     if mask is None:
-        return finite, node_axis.count(finite)
+        n = node_axis.count(finite)
+        return finite, Participation(np.ones(n, bool), n)  # pyright: ignore
     _check.kind(mask, Participation, "mask", "dbo.participation(key, n, count)")
-    _check.that(shared, "Only channels with a server take a `mask`.")
-    return finite & node_axis.present(mask.mask, finite), mask.count
+    chosen = True if mask.mask is None else node_axis.present(mask.mask, finite)
+    return finite & chosen, Participation(mask.mask, mask.count)
 
 
-def leave_out(
-    rows: Tree, finite: jax.Array, mask: Any, shared: bool
-) -> tuple[Tree, Participation]:
-    """Overwrite the rows that are not `counted`: with NaN, over a graph with zeros."""
-    present, count = counted(finite, mask, shared)
-    absent = optax.tree.full_like(rows, jnp.nan if shared else 0)
-    return _trees.where(present, rows, absent), Participation(None, count)
+def leave_out(rows: Tree, finite: jax.Array, mask: Any) -> tuple[Tree, Participation]:
+    """Overwrite the rows that are not `counted` with NaN."""
+    present, mask = counted(finite, mask)
+    return _trees.where(present, rows, optax.tree.full_like(rows, jnp.nan)), mask
+
+
+def with_departed(
+    rows: Tree, finite: jax.Array, mask: Any, state: Any
+) -> tuple[Tree, jax.Array, Any, jax.Array]:
+    """Return the first three arguments with stand-ins for workers that have left.
+
+    A stand-in sends the mean of the control variates. Its own variate then tends to
+    that of the others, and no longer moves the solution. The fourth result is the new
+    ``skipped``, which counts the steps of an absence downward from zero.
+    """
+    skipped = jnp.maximum(state.skipped, 0) + ~finite
+    parts = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, ServerState))
+    mean = next((a.server for a in parts if isinstance(a, ServerState)), ())
+    if getattr(mask, "mask", None) is None or not jax.tree.leaves(mean):
+        return rows, finite, mask, skipped
+    chosen = node_axis.present(mask.mask, finite)
+    skipped = jnp.where(chosen, skipped, jnp.minimum(state.skipped, 0) - 1)
+    gone = skipped < -_GONE_AFTER * len(mask.mask) // max(mask.count, 1)
+    mean = jax.tree.map(lambda m, a: jnp.broadcast_to(m, a.shape), mean, rows)
+    rows = _trees.where(gone, optax.tree.cast_like(mean, rows), rows)
+    # A stand-in must not make up for a participant whose update is not finite.
+    sound = node_axis.gather(finite | ~chosen).all() & jnp.any(mask.mask)
+    return rows, sound & (chosen | gone), Participation(None, mask.count), skipped
+
+
+def numbers(stacked: Tree) -> jax.Array:
+    """Return the number of each worker of a stacked tree, on its device."""
+    every = np.arange(node_axis.count(stacked), dtype=np.int32)
+    return node_axis.on_blocks(lambda rows: rows)(node_axis.own(every, stacked))
+
+
+def unless_copied(
+    worker: jax.Array, axis: Any, memory: State, start: Callable[[], State]
+) -> tuple[jax.Array, State]:
+    """Restart the memories of all workers if one has got the state of another.
+
+    Flax's usual checkpoint under ``pmap`` holds only the state of device 0. Copies of
+    its control variate or tracker do not add up to the mean that the others rely on.
+
+    Args:
+        worker: (1,), the number of the worker whose state this device has got.
+        axis: of the ``pmap``.
+        memory: the state of the channel or strategy.
+        start: returns its initial value.
+
+    Returns:
+        This worker's number, and its memory. Optimizers within it keep their states.
+    """
+
+    def renewed(path: tuple, old: jax.Array, new: jax.Array) -> jax.Array:
+        names = {getattr(key, "name", None) for key in path}
+        return old if names & {"optimizer", "at_server"} else new
+
+    own = jnp.full_like(worker, jax.lax.axis_index(axis))
+    copies = jax.lax.psum(jnp.sum(worker != own, dtype=jnp.int32), axis)
+    return own, jax.lax.cond(
+        copies, lambda: jax.tree.map_with_path(renewed, memory, start()), lambda: memory
+    )
 
 
 def dense_mean(rows: Tree, mask: Participation | None = None) -> tuple[Tree, Traffic]:

@@ -84,6 +84,7 @@ def of_sides(
             own = jax.random.fold_in(jax.random.fold_in(key, client), step)
             return jax.grad(loss)(point, sample(own, data) if sample else data)
 
+        local = _trees.reseed(local, client)  # all clients start with the same keys
         return sides.work(gradient, params, shared, local, uplink)
 
     def move(mean, state, shared):

@@ -107,6 +107,9 @@ def register_with_flax() -> None:
         from flax import serialization
     except (ImportError, AttributeError):  # absent, or made for another version of JAX
         return
+    # The sizes of today's messages hold, as with the serializers that skip them.
     serialization.register_serialization_state(
-        Traffic, Traffic._asdict, lambda _, saved: Traffic(**saved)
+        Traffic,
+        Traffic._asdict,
+        lambda like, old: like if any(like) else Traffic(**old),
     )

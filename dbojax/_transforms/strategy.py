@@ -17,11 +17,13 @@ from dbojax._tracing import cache as programs
 from dbojax._transforms.conventions import as_in_optax
 from dbojax._transforms.places import (
     ONE_PER_DEVICE,
+    PATIENCE,
     check_copies,
     find_mesh,
     is_apart,
-    leave_out,
+    numbers,
     own_key,
+    unless_copied,
 )
 from dbojax._transforms.states import is_placeholder, register_with_flax, state_like
 from dbojax.base import Participation, State, Strategy, Traffic, Tree, _static_traffic
@@ -40,8 +42,19 @@ class _StrategyState(NamedTuple):
     step: jax.Array  # (), int32, number of updates
     key: jax.Array  # (2,) uint32, data of a random key
     strategy: State
-    skipped: jax.Array  # (n,) int32, number of updates per node that were not finite
+    skipped: jax.Array  # (n,) int32, each node's latest updates that were not finite
     traffic: Traffic  # static; one update of all nodes
+
+
+class _MappedStrategyState(NamedTuple):
+    """`_StrategyState` of one device under ``pmap``."""
+
+    step: jax.Array
+    key: jax.Array
+    strategy: State
+    skipped: jax.Array
+    traffic: Traffic
+    worker: jax.Array  # (1,) int32; see `unless_copied`
 
 
 def moving(
@@ -75,7 +88,7 @@ def moving(
         return begin(params)
 
     @programs.initializer
-    def begin(params: Tree) -> _StrategyState:
+    def begin(params: Tree) -> State:
         with along(params):
             n = 1 if is_apart(axis_name) else nodes
             v, key = rows(_trees.floating(params, "params"), n), own_key(seed, params)
@@ -84,13 +97,16 @@ def moving(
             loss = {"value": 0.0} if takes_extra else {}  # some optimizers need it
             traffic = jax.eval_shape(strategy.update, key, v, v, memory, **loss)[2]
             finite = node_axis.vmap(_trees.finite)(node_axis.zeros(v))
-            return _StrategyState(
+            state = _StrategyState(
                 jnp.int32(0),
                 jax.random.key_data(key),
                 _joined.split(memory),
                 jnp.int32(~finite),
                 _static_traffic(traffic),
             )
+            if is_apart(axis_name):
+                return _MappedStrategyState(*state, worker=numbers(finite))
+            return state
 
     def update(
         updates: Tree,
@@ -121,15 +137,23 @@ def moving(
             n, updates = len(state.skipped), optax.tree.cast_like(updates, params)
             v, directions = rows(params, n), rows(updates, n)
             finite = node_axis.vmap(_trees.finite)(directions)
-            directions, _ = leave_out(directions, finite, None, shared=False)
+            skipped = jnp.where(finite, 0, state.skipped + 1)
+            stand_in = jnp.where(skipped > PATIENCE, jnp.nan, 0)
+            stand_ins = node_axis.scale(stand_in, node_axis.zeros(directions))
+            directions = _trees.where(finite, directions, stand_ins)
             memory = _joined.like(jax.eval_shape(strategy.init, v), state.strategy)
+            if isinstance(state, _MappedStrategyState):
+                worker, memory = unless_copied(
+                    state.worker, axis_name, memory, lambda: strategy.init(v)
+                )
+                state = state._replace(worker=worker)
             moved, memory, _ = strategy.update(key, v, directions, memory, **extra)
             changes, memory = _joined.split((optax.tree.sub(moved, v), memory))
             return _trees.first(changes) if is_apart(axis_name) else changes, (
                 state._replace(
                     step=optax.safe_increment(state.step),
                     strategy=memory,
-                    skipped=state.skipped + ~finite,
+                    skipped=skipped,
                 )
             )
 

@@ -33,6 +33,13 @@ class _LocalState(NamedTuple):
     key: jax.Array  # (2,) uint32, data of a random key
     skipped: jax.Array  # (n,) int32, number of steps that each worker has skipped
     traffic: Traffic  # static; one exchange of all fragments
+    # Earlier pickles lack the following fields; `update` and `dbo.migrate` add them.
+    failures: Any = None  # (n,) int32, number of each worker's latest skipped steps
+    worker: Any = None  # (n,) int32, the workers' numbers; see `unless_copied`
+    every: Any = None  # (), int32
+    # (), float32, number of exchanges minus `step // every`. A fragment counts by its
+    # share of the parameters.
+    surplus: Any = None
 
 
 class PerWorker(NamedTuple):
@@ -61,10 +68,10 @@ def resize(state: Any, params: Tree, n: int) -> tuple[Tree, Any]:
     """Continue training with :func:`local_updates` on another number of workers.
 
     Every worker starts at the anchor. New worker i continues the optimizer state of old
-    worker ``i % old_n``. The new states of the channel are the mean of the old ones,
-    so changes that were not sent yet are not lost, except those that ``keep_unsent``
-    has left in the parameters. With ``control_variates``, these and the channel start
-    again from zero.
+    worker ``i % old_n``, with its own random draws. The new states of the channel are
+    the mean of the old ones, so changes that were not sent yet are not lost, except
+    those that ``keep_unsent`` has left in the parameters. With ``control_variates``,
+    these and the channel start again from zero.
 
     Args:
         state: state after an exchange of all fragments. The channel must have a server.
@@ -129,6 +136,8 @@ def resize(state: Any, params: Tree, n: int) -> tuple[Tree, Any]:
         inner=jax.tree.map(lambda a: a[old_worker], inner),
         channel=tuple(map(memory, state.channel)),
         skipped=state.skipped[old_worker],
+        failures=jnp.zeros(n, jnp.int32),
+        worker=jnp.arange(n, dtype=jnp.int32),
         traffic=sent._replace(total=n * (sent.message + sent.down)),
     )
     return node_axis.replicate(optax.tree.cast_like(state.anchor, params), n), state

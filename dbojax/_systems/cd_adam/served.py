@@ -88,13 +88,14 @@ def transform(
         (memory, inner), lost = state
         if not memory and not _trees.size(updates):
             return updates if is_apart(name) else _trees.first(updates), state
-        with door.opened(updates, memory, params, as_trees=True) as (g, finite, memory):
+        opened = door.opened(updates, memory, params, mask, as_trees=True)
+        with opened as (g, finite, mask, memory):
             key, memory = next_key(memory, key)
             # Of a large model, join only the server's arrays, not the workers' n.
             form = _joined.join(g, 1, large=True)
             channel = _joined.like(ServerState(0, form, form), memory.channel)
-            present, _ = counted(finite, mask, shared=True)
-            turnout = Turnout(present, least=0.5 / nodes.count(finite))
+            present, mask = counted(finite, mask)
+            turnout = Turnout(present, (max(mask.least, 1) - 0.5) / nodes.count(finite))
             s, channel, inner = finish(
                 step(links, optimizer, key, g, params, channel, inner, turnout, extra)
             )
