@@ -97,6 +97,9 @@ class Forms:
         retired, added = retired + velocities, added + velocities
         added += newton_states.added(self.states)
         added += max(tuples.lacking(self.states), key=len)
+        # A server's last broadcast, if CD-Adam+ had not yet scaled its leaves.
+        stale = [p for p in self._scaled_broadcasts if f"{p}exponents/" not in paths]
+        retired, added = retired + stale, added + stale
         # flax writes these constants, which are no leaves.
         retired += [p for p, a in self.nodes.items() if isinstance(a, Traffic | Calls)]
         roots = personal_states.converted(self.states, paths)
@@ -108,6 +111,22 @@ class Forms:
             for name in names
             if path_of(name).startswith(tuple(prefixes))
         }
+
+    @property
+    def _scaled_broadcasts(self) -> list[str]:
+        scaled = self.states("exponents", "inner")
+        return [path for path in scaled if path.startswith("state/broadcast/")]
+
+    def is_widened(self, name: str, saved: str) -> bool:
+        """Return whether a leaf of this saved dtype is now a tracker in float32."""
+        return saved in ("bfloat16", "float16") and path_of(name).startswith(
+            self._trackers
+        )
+
+    @functools.cached_property
+    def _trackers(self) -> tuple[str, ...]:
+        owners = self.states("tracker", "direction", "optimizer")
+        return tuple(a + b for a in owners for b in ("tracker/", "tracker_channel/"))
 
     def averaged(self, saved: Collection[str]) -> dict[str, int]:
         """Return the node axis of each saved leaf whose nodes must become equal."""

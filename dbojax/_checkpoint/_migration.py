@@ -35,6 +35,8 @@ def migrate(saved: Tree, like: Tree) -> Tree:
       template on a mesh with ``chunks=True``.
     - EF-SOBA+ and C²DFB+ of dbojax 0.5 or earlier, whose step-size rule has other
       fields.
+    - ``local_updates``, optimizers with memories under ``pmap``, and gradient tracking
+      in half precision, of dbojax 0.14 or earlier.
     - C²DFB+ of dbojax 0.11 or earlier, on a graph on which it now uses momentum.
     - ``Metrics`` and ``Progress`` of dbojax 0.6 or earlier, which lack later fields.
     - ``personal(hyper=...)`` over a compressing server, of dbojax 0.10 or earlier. It

@@ -134,7 +134,8 @@ def test_all_files_give_one_state_and_it_resumes(name, place, top, resume):
 
         has_rows = (release, written) == ("v0_6", "mesh") and name != "c2dfb_plus"
         has_restarts = release == "v0_5" and name != "cd_adam_plus"
-        if has_rows == (place == "chunks") and not has_restarts:
+        has_grown = name == "control_variates"  # by the fields that count exchanges
+        if has_rows == (place == "chunks") and not (has_restarts or has_grown):
             assert_equal(state, *unchanged(directory, like))
         if name == "cd_adam_plus":
             read, own = recipes()["read_orbax"](directory / "orbax_nnx"), as_nnx(like)
@@ -166,8 +167,13 @@ def test_later_states_open_unchanged_and_resume(name, place, top, resume):
         directory = top / release / name / place
         half, end = pickle.loads((directory / "arrays").read_bytes())
         _, state = dbo.restore(directory / "run", like)
-        assert_equal(arrays(state), half)
-        assert_equal(state, *unchanged(directory, like), *migrated(directory, like))
+        found = arrays(state)
+        if name == "control_variates":  # whose state has gained fields since
+            found = {path: found[path] for path in half}
+        else:
+            assert_equal(state, *unchanged(directory, like))
+        assert_equal(found, half)
+        assert_equal(state, *migrated(directory, like))
         if (layout := layout_of(directory)) not in layouts:
             layouts.add(layout)
             assert_agrees(resume(directory, *given)[0], end, 1e-6, 1e-7)

@@ -11,6 +11,8 @@ _PROGRESS = "pace", "push", "slope", "held", "travel", "far", "grown", "drift"
 _TASK, _LAYOUT = ("problem", "x0", "y0", "sampler"), ("units", "x", "y", "batch")
 # The fields that identify a tuple, and those that it gained; the latest version first.
 GAINED = (
+    (("anchor", "outer", "sent", "skipped"), "failures worker every surplus"),  # 0.15
+    (("key", "skipped", "worker"), "worker"),  # 0.15, under `pmap`
     (_PROGRESS, "overshoot curvature"),  # 0.7
     (_PROGRESS, "residual_y residual_z disagreement rise restarts overrun"),  # 0.5
     (_TASK, "main_score maximize tuning_score inner"),  # 0.4
