@@ -195,6 +195,8 @@ def _job(where: Any, save: plan.Save, like: Tree, workers: Workers | None) -> _J
         elif moves and per_worker and (shape != saved.shape or not present[i].all()):
             shape = saved.shape[:1] + shape[1:]
             rows = [moves.source[each] for each in rows]
+        if dtype == "float32" and forms.is_widened(name, saved.dtype):
+            dtype = saved.dtype
         _check_leaf(where, name, save, i, dtype, shape)
         there = present[i].all() or all(present[i][each].all() for each in rows)
         _check.that(there, f"{where} lacks rows of `{name}` at step {save.step}.")
@@ -281,7 +283,9 @@ def _receive(
 
 def _in_form(name: str, value: Any, like: Any, averaged: dict[str, int]) -> Any:
     """Return a leaf as the template has it: averaged, whole, or in rows."""
-    shape = trees.describe(like)[1]
+    dtype, shape = trees.describe(like)
+    if dtype == "float32" and isinstance(value, np.ndarray):  # a tracker was narrower
+        value = value.astype(dtype, copy=False)
     if name in averaged and np.ndim(value) > averaged[name]:
         value = personal_states.averaged(value, averaged[name])
     elif np.ndim(value) == len(shape):

@@ -59,11 +59,11 @@ def restored(
     The protocol is the given one, or its form for sampling if the run has used that.
     ``method`` is the identity that the save must have; it is empty to accept any.
     """
-    used, n = protocol, protocol.clients
+    used, n, is_stale = protocol, protocol.clients, False
     first = plain = first_ledger(protocol, key)
 
     def template(saved: Sequence[Leaf]) -> Ledger:
-        nonlocal used, first
+        nonlocal used, first, is_stale
         leaves = {str(leaf.name): leaf for leaf in saved}
         before = leaves.get(".tags", first.tags).shape[0]
         _check.that(
@@ -80,6 +80,8 @@ def restored(
         has_more = _variates_in(leaves) > _variates_in(dict(trees.named(plain)))
         used = for_sampling(protocol) if has_more else protocol
         first = plain if used is protocol else first_ledger(used, key)
+        sent = (name for name, _ in trees.named(first) if ".state.broadcast" in name)
+        is_stale = not leaves.keys() >= set(sent)
         if ".log.entries" not in leaves:  # dbojax 0.10 or earlier
             return first._replace(attendance=(), log=(), shares=(), restarting=())
         entries = np.empty(leaves[".log.entries"].shape, np.uint8)
@@ -109,6 +111,9 @@ def restored(
             shares=first.shares.forgotten(),
             restarting=first.restarting,
         )
+    if is_stale:  # no client can decode the saved broadcasts, so each gets the replica
+        log = ledger.log._replace(entries=first.log.entries).without(True)
+        ledger = ledger._replace(current=first.current, log=log)
     if not len(ledger.attendance.longest):
         attendance = ledger.attendance._replace(longest=first.attendance.longest)
         ledger = ledger._replace(attendance=attendance)
