@@ -155,7 +155,7 @@ def train(adapt: Callable, link: str, steps: int, key: jax.Array) -> tuple[Any, 
 
     x = dbo.replicate(x, NODES) if has_copies else x
     (x, opt_state), _ = dbo.run(step, key, (x, tx.init(x)), fresh_tasks, steps)
-    sent = dbo.optim.sent(opt_state, x, LOCAL_STEPS if link == "local" else 1)
+    sent = dbo.optim.sent(opt_state, x)
     return dbo.node_mean(x) if has_copies else x, sent.megabytes
 
 

@@ -151,7 +151,7 @@ def _skipped(state: State) -> list[str]:
         if counts.ndim > 1:  # of several runs
             counts = np.asarray(counts).max(0)
         counts, numbers = _broken.own_rows(counts)
-        if (counts := np.asarray(counts)).any():
+        if (counts := np.asarray(counts)).max(initial=0) > 0:
             return [
                 f"The optimizer skipped {_broken.listed(numbers[counts > 0])} in up to "
                 f"{counts.max()} of its steps, since the gradient there was not finite."
