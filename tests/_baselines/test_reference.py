@@ -132,12 +132,12 @@ def test_low_rank_updates_keep_the_mean_and_count_their_bytes():
         lambda p: jnp.asarray(rng.normal(size=(TOY.n, *p.shape))), params
     )
     lost = gradients | {"bias": gradients["bias"].at[3, 2].set(jnp.nan)}
-    tx = dbo.optim.low_rank_updates(3, **HERE)
+    tx, finite = dbo.optim.low_rank_updates(3, **HERE), dbo.Participation(None, TOY.n)
 
     @jax.jit
     def twice(gradients, lost):
         updates, state = tx.update(gradients, tx.init(params), params)
-        return updates, state, *tx.update(lost, state, params)
+        return updates, state, *tx.update(lost, state, params, mask=finite)
 
     updates, state, second, after = twice(gradients, lost)
     thin = 3 * (36 + 6 + 7 + 5) + 6 + 1

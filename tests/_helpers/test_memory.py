@@ -92,7 +92,7 @@ def test_workers_that_stay_trees_take_the_steps_of_joined_ones(count_as_large):
     params, gradients = drawn(), drawn(4, seed=1)
     gradients[1] = gradients[1].at[0, 1, 2, 3].set(jnp.inf)  # in a large leaf
     gradients[0] = gradients[0].at[1, 5].set(jnp.nan)  # and in a small one
-    mask = dbo.Participation(jnp.array([True, True, False, True]), 3)
+    mask = dbo.Participation(None, 4)
 
     def updated():
         tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, axis_name=None)
@@ -105,7 +105,7 @@ def test_workers_that_stay_trees_take_the_steps_of_joined_ones(count_as_large):
     chex.assert_trees_all_close(updated(), joined, rtol=1e-9, atol=1e-12)
     assert optax.tree.get(joined[1], "skipped").tolist() == [1, 1, 0, 0]
     workers = optax.tree.get(joined[1], "workers")
-    assert workers[4].any((1, 2)).tolist() == [False, False, False, True]
+    assert workers[4].any((1, 2)).tolist() == [False, False, True, True]
 
 
 MANY = [*SHAPES, *6 * [(5,), (17, 16)]]  # more than a GPU joins or checks one by one
@@ -149,7 +149,8 @@ def test_a_gpu_takes_the_steps_of_a_cpu(chunks, count_as_large, code_of):
     def path():
         count_as_large()
         tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, mesh=mesh, chunks=chunks)
-        found, update = [((), tx.init(params))], jax.jit(tx.update)
+        found, finite = [((), tx.init(params))], dbo.Participation(None, 4)
+        update = jax.jit(lambda *given: tx.update(*given, mask=finite))
         for gradients in steps:
             found.append(update(dbo.place(gradients, mesh, 4), found[-1][1], params))
         return jax.device_get(found[1:])

@@ -178,8 +178,8 @@ PRESENT = {
 }
 
 
-def test_workers_sit_out_while_their_updates_are_not_finite():
-    ones = jnp.ones((N, 3))
+def test_workers_sit_out_while_their_updates_are_not_finite_if_the_mask_says_so():
+    ones, finite = jnp.ones((N, 3)), dbo.Participation(None, N)
     mask = dbo.Participation(jnp.arange(N) < 6, 6)
 
     @jax.jit
@@ -187,8 +187,9 @@ def test_workers_sit_out_while_their_updates_are_not_finite():
         found = {}
         for name, (channel, _, _) in PRESENT.items():
             tx = dbo.communicate(channel, **HERE)
-            first, before = tx.update(one_lost, tx.init(ones[0]), ones[0])
+            first, before = tx.update(one_lost, tx.init(ones[0]), ones[0], mask=finite)
             nobody, after = tx.update(ones * jnp.nan, before, ones[0])
+            nobody = jnp.stack([nobody, tx.update(one_lost, before, ones[0])[0]])
             last, _ = tx.update(3 * ones, after, ones[0], mask=mask)
             kept = jax.tree.map(jnp.array_equal, before.channel, after.channel)
             found[name] = (first, last), nobody, after.skipped, jax.tree.leaves(kept)
@@ -209,7 +210,9 @@ def test_a_node_of_a_graph_sends_zeros_in_place_of_what_is_not_finite():
     tx = dbo.communicate(dbo.channels.exact(dbo.mixing.mixer(w)), axis_name=None)
     v = jnp.arange(float(N))[:, None]
     held, state = tx.update(v.at[3].set(jnp.inf), tx.init(v), v)
-    np.testing.assert_allclose(held, w @ v.at[3].set(0), atol=1e-15)
+    np.testing.assert_allclose(
+        held, (w @ v.at[3].set(0)).at[3].set(jnp.nan), atol=1e-15
+    )
     assert state.skipped.tolist() == [0, 0, 0, 1, 0, 0, 0, 0]
 
 

@@ -24,7 +24,7 @@ from tests.helpers.toys import THOROUGH
 from tests.reference.gossip import top_k_bytes
 
 N, STEPS, FAILS, KEPT = 8, 6, 1, 10
-MESH = dbo.mesh(N)
+MESH, FINITE = dbo.mesh(N), dbo.Participation(None, N)
 WITHIN = re.compile(r"replica_groups=(\[4,2\]<=\[8\]|\{\{0,1\})|=\{\{(0,1|1,0)\}")
 LABELS = {"embed": "freeze", "hidden": "train", "out": "train"}
 # The first axis of `out` has as many entries as there are workers.
@@ -96,7 +96,7 @@ def per_worker(gradient, tx):
 
     def step(params, state, batch):
         gradients = jax.vmap(gradient, (None, 0))(params, batch)
-        updates, state = tx.update(gradients, state, params)
+        updates, state = tx.update(gradients, state, params, mask=FINITE)
         return optax.apply_updates(params, updates), state
 
     return step
@@ -126,7 +126,7 @@ def apart(gradient, channel):
     )
     def step(params, state, batch):
         gradients = gradient(params, jax.tree.map(lambda a: a[0], batch))
-        updates, state = tx.update(gradients, state, params)
+        updates, state = tx.update(gradients, state, params, mask=FINITE)
         return optax.apply_updates(params, updates), state
 
     return tx, step, MESH

@@ -41,7 +41,7 @@ def test_loaded_weights_stay_after_another_init():
 
 
 @pytest.mark.slow
-def test_int8_leaves_unused_rows_in_place():
+def test_unused_rows_stay_in_place():
     start, wanted = np.random.default_rng(0).normal(size=(2, 32, 8)) / 10
     used = (np.arange(32) % 2 == 0)[None, :, None]
 
@@ -55,7 +55,8 @@ def test_int8_leaves_unused_rows_in_place():
         return (table - start)[1::2].std(), (table - wanted)[::2].std()
 
     assert max(errors(dbo.compressors.int8())) < 0.005
-    assert errors()[0] > 0.02
+    assert max(errors()) < 0.005
+    assert errors(dbo.compressors.blockwise(4, 128, unbiased=True))[0] > 0.02
 
 
 @pytest.mark.slow
@@ -87,7 +88,7 @@ def test_a_copied_optimizer_continues_on_other_workers(chunks):
 
 
 @pytest.mark.slow
-def test_a_tracker_in_float32_keeps_the_mean_of_gradients_in_bfloat16():
+def test_a_tracker_keeps_the_mean_of_gradients_in_bfloat16():
     ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
     tracking = dbo.strategies.gradient_tracking(
         dbo.channels.exact(ring), optax.sgd(0.01)
@@ -104,4 +105,4 @@ def test_a_tracker_in_float32_keeps_the_mean_of_gradients_in_bfloat16():
         tracker, direction = (np.float64(a).mean(0) for a in own)
         return (tracker - direction).std()
 
-    assert bias(jnp.float32) < 1e-4 < 1e-2 < bias(jnp.bfloat16)
+    assert max(bias(jnp.float32), bias(jnp.bfloat16)) < 1e-4

@@ -235,7 +235,7 @@ def test_workers_that_are_missing_or_not_finite():
     inner, average = optax.sgd(0.5, momentum=0.9), optax.sgd(1.0)
     server = dbo.optim.local_updates(inner, average, SERVER, every=9)
     gossip = dbo.optim.local_updates(inner, average, pairs(), every=9)
-    mask = dbo.Participation(jnp.array([True, True, True, False]), 3)
+    mask = dbo.Participation(jnp.array([True, False, True, False]), 2)
 
     @jax.jit
     def run(start, gradients, moved):
@@ -253,8 +253,8 @@ def test_workers_that_are_missing_or_not_finite():
     # The next step moves by -0.45. Workers 0 and 2 are left.
     np.testing.assert_allclose(anchor, [2 - 0.45, 3 - 0.45])
     np.testing.assert_allclose(params[np.array([0, 2, 3])], anchor[None].repeat(3, 0))
-    # Worker 0 gets the anchor of worker 1, which is zero.
-    np.testing.assert_allclose(mixed[np.array([0, 2, 3])], [[0, 0.5], [5, 6], [5, 6]])
+    assert not np.isfinite(mixed[0]).any()  # the partner of worker 1
+    np.testing.assert_allclose(mixed[2], [5, 6])
 
 
 def test_a_worker_without_samples_has_no_weight():
@@ -755,13 +755,3 @@ def test_workers_keep_what_they_did_not_send():
     np.testing.assert_allclose(spread[0], own, rtol=1e-9)
     with pytest.raises(ValueError, match="ef14"):
         dbo.optim.local_updates(INNER, INNER, SERVER, 2, keep_unsent=0.9)
-
-
-def test_sent_asks_for_the_period_that_the_state_lacks():
-    server, params = dbo.channels.server(), jnp.ones((4, 1000), "float32")
-    tx = dbo.optim.local_updates(optax.sgd(0.1), optax.sgd(1.0), server, 10, nodes=4)
-    state = tx.init(params)._replace(step=jnp.int32(30))
-    assert dbo.optim.sent(state, params, 10).megabytes == pytest.approx(3 * 8e-3)
-    each_step = dbo.optim.sent(state, params, every=1)
-    with pytest.warns(UserWarning, match="Pass the same `every`"):
-        assert dbo.optim.sent(state, params) == each_step

@@ -137,10 +137,10 @@ def test_they_equal_one_device_and_send_only_payloads(graph, kind):
     payloads = traffic.total if graph else N * (N - 1) * traffic.message
     assert traffic.message < START.nbytes / 5
 
-    def check(loop, found):
+    def check(loop, found, others=0):
         wanted, _ = loop(graph, jnp.asarray(start), TARGETS, axis_name=None)
         np.testing.assert_allclose(found[0], wanted, atol=1e-7)
-        assert found[1] == payloads
+        assert found[1] == payloads + others
 
     def plain(graph, w, targets, **place):
         tx = transform(graph, **place)
@@ -161,12 +161,13 @@ def test_they_equal_one_device_and_send_only_payloads(graph, kind):
     check(plain, found)
     check(plain, with_shard_map(graph, w, targets, mesh))
     if kind == "Explicit":  # `pmap` has no mesh, so once is enough
-        check(plain, with_pmap(graph))
+        # An all-reduce of one flag. `wire` also counts the branch that restarts gossip.
+        restart = 2 * 2 * N * START.nbytes if graph else 0
+        check(plain, with_pmap(graph), 2 * (N - 1) * 4 + restart)
 
 
 @pytest.mark.slow
 def test_a_new_state_continues_from_the_checkpoint_of_one_device():
-    """The manual's limit, and its remedy."""
     tx = dbo.optim.cd_adam_plus(optax.sgd(0.1))
     start = jax.pmap(lambda w: (w, tx.init(w)), "nodes", devices=DEVICES)
     step = jax.pmap(at_worker(tx), "nodes", devices=DEVICES)
@@ -178,12 +179,11 @@ def test_a_new_state_continues_from_the_checkpoint_of_one_device():
 
     whole = continued(start(np.tile(START, (N, 1))), 20)
     first = jax.tree.map(lambda a: np.stack([a[0]] * N), whole)
-    lost, renewed = (
+    copied, renewed = (
         abs(continued(carry, 300)[0][0] - TARGETS.mean(0)).max()
         for carry in (first, start(first[0]))
     )
-    assert lost > 0.1
-    assert renewed < 1e-4
+    assert max(copied, renewed) < 1e-4
 
 
 def test_a_state_from_outside_pmap_is_refused_with_advice():

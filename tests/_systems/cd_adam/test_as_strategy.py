@@ -44,8 +44,8 @@ def test_it_equals_a_loop_with_participants_and_bounds(devices):
         due = e - 0.2 * (adam + 0.5 * (x + e))
         x, e = np.minimum(x + 0.6 * due, 0.4), 0.4 * due
         np.testing.assert_allclose(state.x, x + ZEROS, atol=1e-9)
-        # An upload has the byte of its factor, and absent workers get the update, too.
-        assert metrics.traffic.total == 3 * (x.nbytes + 1) + 8 * x.nbytes
+        # A message has the byte of its factor, and absent workers get the update, too.
+        assert metrics.traffic.total == (3 + 8) * (x.nbytes + 1)
     assert x.min() < x.max() == 0.4
 
 

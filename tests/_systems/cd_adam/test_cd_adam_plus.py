@@ -67,7 +67,8 @@ def test_it_has_no_error_floor_and_is_the_same_on_a_mesh():
     means = jax.tree.map(lambda a: a.mean(0), TARGETS)
     chex.assert_trees_all_close(params, means, atol=1e-9)
     # Up: 3 blocks of 116 entries, and factors of 20 rows, 17 columns and the bias.
-    up, down = 4 * 22 + 3 * 8 + 4 + 38, 4 * 11 + 2 * 8 + 4
+    # Down: 2 blocks, and a factor for each of the two leaves in the first.
+    up, down = 4 * 22 + 3 * 8 + 4 + 38, 4 * 11 + 2 * 8 + 4 + 2
     assert optax.tree.get(state, "traffic") == (up, N * (up + down), 2, down)
 
 
@@ -88,8 +89,11 @@ def test_lost_steps_change_nothing_and_an_overflow_shows():
     assert not np.any(updates)
     for name in ("mu", "count", "channel"):
         chex.assert_trees_all_equal(*(optax.tree.get(s, name) for s in (state, after)))
-    updates, after = update(rows.at[0].set(jnp.inf), state, params)
+    broken = rows.at[0].set(jnp.inf)
+    updates, _ = update(broken, state, params, mask=dbo.Participation(None, N))
     assert np.all(np.abs(updates) > 0)
+    updates, after = update(broken, state, params)
+    assert not np.any(updates)
     assert optax.tree.get(after, "skipped").tolist() == [1] + [0] * 7
     _, state = update(1e30 * rows, state, params)
     for _ in range(11):
@@ -186,11 +190,13 @@ def test_refusals_name_only_what_the_user_called(arguments, place, message):
     assert "communicate" not in str(refusal.value)
 
 
-@pytest.mark.parametrize("name", ["compressor", "downlink"])
-def test_none_still_compresses_and_names_the_dense_spelling(name):
-    def traffic(**given):
-        tx = dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=4, **given)
-        return optax.tree.get(jax.eval_shape(tx.init, jnp.ones(999)), "traffic")
+def test_none_sends_everything():
+    def sizes(**given):
+        tx = dbo.optim.cd_adam_plus(optax.adam(0.1), **given, **ALONE)
+        traffic = optax.tree.get(jax.eval_shape(tx.init, jnp.ones(999)), "traffic")
+        return traffic.message, traffic.down
 
-    with pytest.warns(UserWarning, match=rf"{name}=None.*identity\(\)"):
-        assert traffic(**{name: None}) == traffic()
+    (up, down), dense = sizes(), 8 * 999
+    assert sizes(compressor=None) == (dense, dense)
+    assert sizes(downlink=None) == (up, dense)
+    assert sizes(compressor=None, downlink="blockwise") == (dense, down)

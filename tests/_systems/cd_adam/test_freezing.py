@@ -139,7 +139,8 @@ def test_on_real_clients():
 @pytest.mark.parametrize("make", [dbo.algorithms.personal, dbo.algorithms.fg2u_plus])
 def test_in_a_method_and_on_its_clients(make, key):
     problem = dbo.Problem(lambda x, y, b: loss(y, b), lambda x, y, b: loss(y, x))
-    method = make(problem, upper_step=dbo.optim.cd_adam_plus(FROZEN), lower_step=0.5)
+    lower = {} if make is dbo.algorithms.personal else {"lower_step": 0.5}
+    method = make(problem, upper_step=dbo.optim.cd_adam_plus(FROZEN), **lower)
     state = method.init(*dbo.replicate((START, START), N))
     assert_only_the_head_moved(dbo.run(method, key, state, TARGETS, 5)[0].x)
     if make is dbo.algorithms.personal:
