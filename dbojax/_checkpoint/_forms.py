@@ -128,6 +128,14 @@ class Forms:
         owners = self.states("tracker", "direction", "optimizer")
         return tuple(a + b for a in owners for b in ("tracker/", "tracker_channel/"))
 
+    def gained(self, names: Collection[str], count: int) -> set[str]:
+        """Return the names that a save of so many unnamed leaves lacks."""
+        for lacking in tuples.lacking(self.states):
+            new = {name for name in names if path_of(name).startswith(lacking)}
+            if len(names) - len(new) == count:
+                return new
+        return set()
+
     def averaged(self, saved: Collection[str]) -> dict[str, int]:
         """Return the node axis of each saved leaf whose nodes must become equal."""
         paths = {path_of(name): name for name in saved}

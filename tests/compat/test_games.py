@@ -1,5 +1,6 @@
 """States of 30ab2e00 and 1e78e63b on an equilibrium and a changing graph resume."""
 
+import itertools
 import pickle
 
 import jax
@@ -22,8 +23,12 @@ def test_a_state_opens_and_ends_where_the_release_ends(
     step, like, mesh = games.start(name, place)
     half, end = pickle.loads((directory / "arrays").read_bytes())
     _, state = dbo.restore(directory / "run", like)
-    loaded, converted = [*unchanged(directory, like)], [*migrated(directory, like)]
-    assert_equal(half, *map(arrays, [state, *loaded, *converted]))
+    # The state of `local_updates` has gained fields, so only its pickle opens as it is.
+    has_grown = name.startswith("local")
+    loaded = [*itertools.islice(unchanged(directory, like), 1 if has_grown else None)]
+    converted = [*migrated(directory, like)]
+    for found in map(arrays, [state, *loaded, *converted]):
+        assert_equal(half, {path: found[path] for path in half} if has_grown else found)
     assert_equal(state, *converted[:-1])  # those of `dbo.migrate`
     step = jax.jit(step)
     assert_agrees(resume(directory, step, like, mesh)[0], end, 1e-6, 1e-7)
@@ -31,7 +36,7 @@ def test_a_state_opens_and_ends_where_the_release_ends(
         return
     message = state[1].traffic.message
     assert state[1].traffic.total == pytest.approx((8 + 8 + 12) / 3 * message, abs=1)
-    for old in loaded[:2]:  # pickle and flax keep the count of the densest turn
-        assert old[1].traffic.total == 12 * message
+    assert loaded[0][1].traffic.total == 12 * message  # that of the densest turn
+    for old in [dbo.migrate(loaded[0], like)] if has_grown else loaded[:2]:
         last, _ = dbo.run(step, jax.random.key(0), old, SHIFTS, STEPS - LAST)
         assert_agrees(arrays(last[0]), end, 1e-6, 1e-7)
