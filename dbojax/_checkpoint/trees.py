@@ -127,9 +127,11 @@ def match(like: Tree, saved: Sequence[Leaf], where: Any) -> list[int | None]:
     advice = "Use another checkpoint, or build the same model and optimizer."
     if saved and saved[0].name is None:
         counts = f"{len(saved)} arrays, but this run has {len(leaves)}"
-        _check.that(len(saved) == len(leaves), f"{where} holds {counts}. {advice}")
-        numeric = [isinstance(leaf, NUMERIC) for _, leaf in leaves]
-        return [i if kept else None for i, kept in enumerate(numeric)]
+        new = Forms(like).gained([name for name, _ in leaves], len(saved))
+        old = [(name, leaf) for name, leaf in leaves if name not in new]
+        _check.that(len(saved) == len(old), f"{where} holds {counts}. {advice}")
+        places = {name: i for i, (name, a) in enumerate(old) if isinstance(a, NUMERIC)}
+        return [places.get(name) for name, _ in leaves]
     positions = {str(leaf.name): i for i, leaf in enumerate(saved)}
     wanted = {name for name, leaf in leaves if isinstance(leaf, _ARRAY | _VALUE)}
     known = Forms(like).unmatched(positions, wanted)
