@@ -25,7 +25,7 @@ from dbojax._checkpoint._earlier import (
 )
 from dbojax._helpers import _check
 from dbojax.base import Calls, Traffic, Tree
-from dbojax.channels.server import ServerState
+from dbojax.channels._codec import ServerState
 
 _KEY = re.compile(r"\.([^.\[]+)|\['(.*?)'\]|\[<flat index (\d+)>\]|\[(.*?)\]")
 

@@ -41,7 +41,7 @@ from dbojax._transforms.states import (
 )
 from dbojax._transforms.strategy import moving
 from dbojax.base import Channel, State, Strategy, Traffic, Tree, _static_traffic
-from dbojax.channels.server import ServerState
+from dbojax.channels._codec import ServerState
 from dbojax.nodes.axis import is_mapped
 
 _IN_A_METHOD = (

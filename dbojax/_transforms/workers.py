@@ -16,7 +16,8 @@ from dbojax._helpers import _check
 from dbojax._transforms.corrections import Corrections
 from dbojax._transforms.per_node import repeat_numbers
 from dbojax.base import State, Traffic, Tree
-from dbojax.channels.server import ServerState, SmoothedState
+from dbojax.channels._codec import ServerState
+from dbojax.channels.server import SmoothedState
 
 
 class _LocalState(NamedTuple):
