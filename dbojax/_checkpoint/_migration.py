@@ -39,7 +39,7 @@ def migrate(saved: Tree, like: Tree) -> Tree:
       in half precision, of dbojax 0.14 or earlier.
     - C²DFB+ of dbojax 0.11 or earlier, on a graph on which it now uses momentum.
     - ``Metrics`` and ``Progress`` of dbojax 0.6 or earlier, which lack later fields.
-    - ``personal(hyper=...)`` over a compressing server, of dbojax 0.10 or earlier. It
+    - ``personal(hyper=...)`` over a server ``channel``, of dbojax 0.14 or earlier. It
       used gradient tracking, which is biased there. To continue it unchanged, pass
       ``upper_rule=dbo.strategies.gradient_tracking``.
 

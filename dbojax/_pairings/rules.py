@@ -225,14 +225,6 @@ def _is_free_of(error: str, link: Any, size: int) -> bool:
     return bool(remedies[error]) or _squared_error(link, size) == 0
 
 
-def only_rounds(link: Any) -> bool:
-    """Return whether the declared error of a link is too small to bias a tracker."""
-    # That of bfloat16 lies in between, and accumulates only without a state.
-    allowed = 1e-4 if link.residual or link.rate else 1e-5
-    # Short vectors come first, since the bound of `per_leaf` takes a linear time.
-    return all(_squared_error(link, size) <= allowed for size in (2**8, 2**20))
-
-
 def _squared_error(link: Any, size: int) -> float:
     """Return the declared bound on the relative squared error, or NaN."""
     delta, omega = link.compressor.delta, link.compressor.omega

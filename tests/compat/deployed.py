@@ -83,12 +83,12 @@ def deep():
     return method.step, method.init(*dbo.replicate((x, y), 4))
 
 
-def own_solver(mesh=None, **options):
+def own_solver(mesh=None, channel=None, **options):
     """Return those of `personal(hyper=...)`, whose default was gradient tracking."""
     problem = serialized.PROBLEM
     method = A.personal(
         problem,
-        channel=dbo.channels.ef14(serialized.BLOCKS(), serialized.BLOCKS()),
+        channel=channel or dbo.channels.ef14(serialized.BLOCKS(), serialized.BLOCKS()),
         upper_step=ADAM,
         hyper=H.reverse(problem, H.descent(problem, optax.sgd(0.1), 3)),
         **options,
@@ -101,6 +101,8 @@ def main(path):
     with tempfile.TemporaryDirectory() as top, tempfile.TemporaryDirectory() as other:
         for build in deep, own_solver:
             serialized.record(Path(top, build.__name__), *build())
+        exact = own_solver(channel=dbo.channels.server())
+        serialized.record(Path(top, "exact_server"), *exact)
         labels = dbo.models.from_flax(dbo.models.MLP((4,), 2), np.ones((1, 3))).labels()
         Path(top, "labels").write_bytes(pickle.dumps(labels))
         ends = {}

@@ -1,4 +1,4 @@
-"""The real clients of 80c7b083 resume, as do the runs whose defaults have changed."""
+"""The real clients of 80c7b083 and 1e78e63b resume, as do runs with new defaults."""
 
 import pickle
 import shutil
@@ -19,8 +19,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def top(tmp_path):
-    shutil.unpack_archive(Path(__file__).parent / "v0_10/deployed.zip", tmp_path)
+def top(request, tmp_path):
+    release = getattr(request, "param", "v0_10")
+    shutil.unpack_archive(Path(__file__).parent / release / "deployed.zip", tmp_path)
     return tmp_path
 
 
@@ -28,6 +29,7 @@ def unpickled(path):
     return pickle.loads(path.read_bytes())
 
 
+@pytest.mark.parametrize("top", ["v0_10", "v0_14"], indirect=True)
 @pytest.mark.parametrize("name", deployed.METHODS)
 def test_clients_keep_their_solutions_and_resume_with_their_buffers(name, top):
     stored, solutions, last = unpickled(top / "ends")[name]
@@ -79,6 +81,20 @@ def test_the_default_continues_it_from_the_mean_of_the_nodes(has_mesh, top, resu
     assert history["upper"][-1] < history["upper"][LAST - 1]
     with pytest.raises(ValueError, match=r"dbo\.migrate"):
         serialized.solve(step, old)
+
+
+@pytest.mark.parametrize("top", ["v0_14"], indirect=True)
+def test_tracking_over_an_exact_server_continues_by_the_mean(top, resume):
+    directory = top / "exact_server"
+    step, like = deployed.own_solver(channel=dbo.channels.server())
+    old, (_, state) = (
+        unpickled(directory / "pickle"),
+        dbo.restore(directory / "run", like),
+    )
+    assert_equal(state, *migrated(directory, like))
+    np.testing.assert_allclose(state.x["bias"], [old.x["bias"].mean(0)] * 4, rtol=1e-12)
+    _, history = resume(directory, step, like)
+    assert history["upper"][-1] < history["upper"][LAST - 1]
 
 
 def test_each_seed_gets_the_mean_of_its_own_nodes(top):

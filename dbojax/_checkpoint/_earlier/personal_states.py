@@ -1,7 +1,7 @@
-"""Continue from the states that ``personal(hyper=...)`` had up to dbojax 0.10.
+"""Continue from the states that ``personal(hyper=...)`` had up to dbojax 0.14.
 
-It used gradient tracking also over a server that compresses, where it now averages the
-directions. The trackers are dropped. The channel starts afresh, since it had carried x
+It used gradient tracking also over a server, where it now averages the directions. The
+trackers are dropped. The channel starts afresh, since it had carried x
 itself. Each node had its own x and optimizer state, which become their means.
 """
 

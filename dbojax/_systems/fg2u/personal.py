@@ -16,7 +16,6 @@ from dbojax._compose.step_sizes import as_optimizer
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, lower_level, solving
 from dbojax._helpers._traits import declare, declared
-from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import has_replicas
 from dbojax._systems.cd_adam.plus import cd_adam_plus
 from dbojax.base import (
@@ -30,7 +29,6 @@ from dbojax.base import (
     has_lower,
 )
 from dbojax.channels._links import with_leaves_apart
-from dbojax.channels.server import Compressing, ErrorFeedback
 from dbojax.hypergradients._bounds import Bounds, check_pair, clip
 from dbojax.hypergradients._solved import solved
 
@@ -73,9 +71,8 @@ def personal(
             optimizer, as MAML does, give the estimator a
             :func:`~dbojax.hypergradients.descent` with that optimizer.
         upper_rule: function that makes the strategy of x from a channel and an optax
-            transform. By default it is ``gradient_tracking``; with a server it is
-            ``allreduce``, unless you pass ``hyper`` and a ``channel``, with neither
-            compression nor ``participants``.
+            transform. By default it is ``allreduce`` with a server, and otherwise
+            ``gradient_tracking``.
         bounds: ``(low, high)`` of x; each is None, a number, or a tree or prefix like
             x. The start is clipped to them.
         participants: number of nodes in each step, drawn at random; it needs a server.
@@ -128,14 +125,9 @@ def personal(
         "`participants` needs a `channel` with a server, e.g. `dbo.channels.server()`.",
     )
     if upper_rule is None:
-        averages = is_served and (
-            hyper is None or participants is not None or _compresses(channel)
-        )
-        upper_rule = strategies.allreduce if averages else strategies.gradient_tracking
-    x, project = (
-        upper_rule(with_leaves_apart(channel), optimizer),
-        functools.partial(clip, bounds),
-    )
+        upper_rule = strategies.allreduce if is_served else strategies.gradient_tracking
+    x = upper_rule(with_leaves_apart(channel), optimizer)
+    project = functools.partial(clip, bounds)
     _check.that(
         not both_ways or has_replicas(x),
         "This `compressor` needs `dbo.strategies.allreduce`. Omit `upper_rule`.",
@@ -174,14 +166,6 @@ def _uplink(compressor: Any) -> Channel:
         if compressor.delta and compressor.omega is None:
             return channels.ef14(compressor)
     return channels.server(compressor)
-
-
-def _compresses(channel: Channel) -> bool:
-    """Return whether a server's messages are lossy, which biases gradient tracking."""
-    links = declared(channel.exchange).codecs
-    if not links:  # `_replace` keeps the type of a wrapped channel
-        return isinstance(channel, Compressing | ErrorFeedback)
-    return not all(map(pairings.only_rounds, links))
 
 
 def _check_solver(problem: Problem, hyper: Hypergradient | None) -> None:
