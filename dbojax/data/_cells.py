@@ -27,6 +27,8 @@ _NOTATIONS = (
     (r"[+-]?(\d+|[1-9]\d{0,2}([,'’ ]\d{3})+)(\.\d+)?", "."),
     (r"[+-]?(\d+|[1-9]\d{0,2}([.'’ ]\d{3})+)(,\d+)?", ","),
 )
+# As pandas writes it; the time is added also to a negative number of days.
+_DURATION = r"(?P<d>-?\d+) days?(?: \+?(?P<h>\d+):(?P<m>\d\d):(?P<s>\d\d(?:\.\d+)?))?"
 _DAYS = [
     *("%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d", "%Y-%m", "%Y/%m", "%m/%Y", "%b %Y"),
     *("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%d-%m-%Y", "%m-%d-%Y"),
@@ -103,10 +105,16 @@ def distinct(cells: Cells) -> tuple[Cells, np.ndarray]:
     encoded = strings(cells).combine_chunks().dictionary_encode()
     values, codes = encoded.dictionary, encoded.indices.to_numpy()
     if matches(values, r".*([^ -~]|  ).*| .*|.* ").any():
-        cleaned = pa.array(map(clean, values.to_pylist()), pa.string())
-        encoded = cleaned.dictionary_encode()
+        plain = pa.array(map(clean, values.to_pylist()), pa.string())
+        encoded = plain.dictionary_encode()
         values, codes = encoded.dictionary, encoded.indices.to_numpy()[codes]
     return values, codes
+
+
+def cleaned(cells: Cells) -> list[str]:
+    """Return each row's cell after `clean`."""
+    texts, codes = distinct(cells)
+    return texts.take(codes).to_pylist()
 
 
 def matches(cells: Cells, pattern: str) -> np.ndarray:
@@ -175,7 +183,17 @@ def _in_notation(texts: Cells, notations: Iterable[Any]) -> Values | None:
             digits = pc.replace_substring_regex(texts, rf"[^\deE{mark}+-]", "")
             digits = pc.if_else(gaps, "nan", pc.replace_substring(digits, ",", "."))
             return Values(digits.cast(pa.float64()).to_numpy(), (pattern, mark))
-    return None
+    return durations(texts)
+
+
+def durations(texts: Cells) -> Values | None:
+    """Return distinct cells such as "0 days 20:00:00" as days; None for others."""
+    fitting = matches(texts, _DURATION)
+    if not fitting.any() or not (fitting | _no_numbers(texts)).all():
+        return None
+    fields = pc.extract_regex(texts, _DURATION).flatten()
+    parts = [np.asarray(pc.utf8_lpad(f, 1, "0").cast(pa.float64())) for f in fields]
+    return Values(np.dot([86400, 3600, 60, 1], parts) / 86400, _NOTATIONS[0])
 
 
 def _with_hyphens(texts: Cells) -> Cells:

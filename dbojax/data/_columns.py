@@ -56,8 +56,14 @@ class Column(NamedTuple):
         """The number of features."""
         return 1 if self.kind in ("number", "date") else len(self.levels)
 
-    def feature_names(self, name: str) -> list[str]:
-        """Return the name of each feature, given that of the column."""
+    def feature_names(self, name: str, shared: bool = False) -> list[str]:
+        """Return the name of each feature, given that of the column.
+
+        Words and many categories may name people, so ``shared`` reports number them.
+        """
+        if shared and (self.kind == "text" or self.width > _FEW):
+            noun = "word" if self.kind == "text" else "category"
+            return [f"{name}: {noun} {k + 1}" for k in range(self.width)]
         joint = "=" if self.kind == "category" else ": "
         return [name + joint + level for level in self.levels] or [name]
 
@@ -66,7 +72,7 @@ class Column(NamedTuple):
         if self.kind == "text":
             tfidf = vectorizer(self.levels)
             tfidf.idf_ = np.array(self.idf, np.float32)
-            return Encoded(tfidf.transform(_documents(cells)))
+            return Encoded(tfidf.transform(_cells.cleaned(cells)))
         if self.kind == "category":
             numbers = numbered(cells, {spelling(name): name for name in self.levels})
             gaps = np.sum(numbers < 0)
@@ -95,10 +101,8 @@ def fit(name: str, cells: Cells, mark: str = "", clients: Any = 0) -> Column:
     ``clients`` numbers the client of each row, since each may count its rows from 1.
     """
     if found := _cells.numbers(cells, mark=mark):
-        if _IDENTIFIER.fullmatch(name):
-            keys = (found.values + 1j * clients)[~np.isnan(found.values)]
-            if len(np.unique(keys)) == len(keys) > 0 and not (keys.real % 1).any():
-                return _IDENTIFYING
+        if _are_identifiers(name, found.values, clients):
+            return _IDENTIFYING
         return _numeric("number", "number", found)
     texts, codes = _cells.distinct(cells)
     known = ~_cells.missing(texts)
@@ -123,6 +127,18 @@ def fit(name: str, cells: Cells, mark: str = "", clients: Any = 0) -> Column:
     if is_text and _differ_in_words(texts.filter(known), repeat):
         return _text(cells)
     return _categories(list(names(texts, codes).values())) if repeat else _IDENTIFYING
+
+
+def _are_identifiers(name: str, values: np.ndarray, clients: Any) -> bool:
+    """Return whether a header names an identifier, and its numbers may be one."""
+    is_position = re.fullmatch(r"Unnamed: 0(\.\d+)?", name)  # pandas' former index
+    if not (is_position or _IDENTIFIER.fullmatch(name)) or (values % 1 > 0).any():
+        return False
+    keys = (values + 1j * clients)[~np.isnan(values)]
+    # Measurements such as a price index, or the few of a small client, differ often.
+    least = 0.9 if name.lower().endswith("index") else 0.5
+    differ = len(np.unique(keys.real)) > least * len(keys)
+    return bool(is_position) or differ or len(np.unique(keys)) > 0.9 * len(keys)
 
 
 def _numeric(kind: str, role: str, found: _cells.Values) -> Column:
@@ -197,7 +213,8 @@ def numbered(cells: Cells, categories: dict[str, str]) -> np.ndarray:
 
 def _categories(levels: list[str]) -> Column:
     shown = ", ".join(name[:20] for name in levels[:4]) + ", ..." * (len(levels) > 4)
-    return Column("category", f"{len(levels)} categories ({shown})", levels=levels)
+    role = f"{len(levels)} categories" + f" ({shown})" * (len(levels) <= _FEW)
+    return Column("category", role, levels=levels)
 
 
 def _differ_in_words(texts: Cells, repeat: bool) -> bool:
@@ -214,15 +231,10 @@ def vectorizer(words: Sequence[str] | None = None) -> Any:
     return module.TfidfVectorizer(sublinear_tf=True, dtype=np.float32, vocabulary=words)
 
 
-def _documents(cells: Cells) -> list[str]:
-    texts, codes = _cells.distinct(cells)
-    return texts.take(codes).to_pylist()
-
-
 def _text(cells: Cells) -> Column:
     tfidf = vectorizer().set_params(min_df=2)  # the word of one row may name its person
     try:
-        tfidf.fit(_documents(cells))
+        tfidf.fit(_cells.cleaned(cells))
     except ValueError:  # no word occurs in two rows
         return _IDENTIFYING
     words = tfidf.get_feature_names_out().tolist()

@@ -1,4 +1,4 @@
-"""Refuse a file that repeats the rows of others, unless chance explains it.
+"""Refuse a file or a client that repeats the rows of others, unless chance explains it.
 
 Rows are compared as features and label, so formats, notations, identifiers and the
 names of the files play no role. The time is that of sorting one integer per row.
@@ -6,70 +6,144 @@ names of the files play no role. The time is that of sorting one integer per row
 
 from __future__ import annotations
 
-from collections import Counter
+import itertools
+import math
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 import numpy as np
 import scipy
 
 from dbojax.data import tables
 from dbojax.data._arrow import pa
+from dbojax.data._contents import coded
 from dbojax.data.datasets import Dataset
 
-
-class File(NamedTuple):
-    """Consecutive samples of one origin."""
-
-    name: str
-    size: int
-    client: str = ""  # if the path names one
+_MOST_SUSPECTS = 16  # of each test; each costs a pass over the rows
 
 
-def check(parts: Sequence[Dataset], files: Sequence[File]) -> None:
-    """Check the training and any test samples, which follow the order of ``files``."""
-    if len(files) < 2:
+def check(
+    parts: Sequence[Dataset],
+    files: Sequence[tuple[str, int]],
+    clients: Sequence[np.ndarray] = (),
+) -> None:
+    """Check the training and any test samples.
+
+    Args:
+        parts: the samples.
+        files: the name and the number of samples of each file, in their order.
+        clients: of each sample, for the first parts.
+    """
+    if len(files) < 2 and not clients:
         return
-    hashes = np.concatenate([*map(_hashes, parts)])
-    duplicates = np.count_nonzero(np.diff(np.sort(hashes)) == 0)
-    if 4 * duplicates <= min(file.size for file in files):
-        return
-    rows = pa.array(hashes).dictionary_encode().indices.to_numpy()
-    origins = np.repeat(np.arange(len(files)), [file.size for file in files])
-    counts = scipy.sparse.csr_array((np.ones(len(rows), int), (origins, rows)))
-    trains = origins[len(parts[0].labels) - 1] + 1
-    suspects = _overlapping(counts), _copied(counts, files, trains)
-    for suspect in (file for each in suspects for file in each):
-        shared = _shared(counts, suspect)
-        other, own = files[int(shared.argmax())], files[suspect]
-        small, large = sorted([own, other], key=lambda file: file.size)
-        raise ValueError(
-            f"{large.name} repeats {shared.max()} of the {small.size} rows of "
-            f"{small.name}, so test rows could be training rows. Keep each row in one "
-            "place: move away copies, merged tables and all folds but one."
-        )
+    features = np.concatenate([*map(_hashes, parts)])
+    labels = _bits(np.concatenate([part.labels for part in parts]))
+    keys = features + np.uint64(0x9E3779B97F4A7C15) * labels, features, labels
+    duplicates = np.count_nonzero(np.diff(np.sort(keys[0])) == 0)
+    names, sizes = zip(*files, strict=True)
+    trains = len(parts[0].labels)
+    if len(files) > 1 and 4 * duplicates > min(sizes):
+        _compare(keys, trains, names, np.repeat(np.arange(len(files)), sizes), True)
+    if clients and duplicates:
+        unnamed = np.full(len(labels) - sum(map(len, clients)), "", object)
+        names, origins = coded(np.concatenate([*clients, unnamed]))
+        names = [f"client {str(name)!r}" if name else "the test set" for name in names]
+        _compare(keys, trains, names, origins, False)
+
+
+def _compare(
+    keys: Sequence[np.ndarray],
+    trains: int,
+    names: Sequence[str],
+    origins: np.ndarray,
+    in_part: bool,
+) -> None:
+    """Refuse an origin, a file or a client, that repeats others.
+
+    Args:
+        keys: an integer for each sample, for its features, and for its label.
+        trains: the number of training samples, which come first.
+        names: of the origins.
+        origins: the number of each sample's origin.
+        in_part: also look for partial overlaps, which many small clients may have.
+    """
+    codes = [pa.array(key).dictionary_encode().indices.to_numpy() for key in keys]
+    rows, features, labels = (
+        scipy.sparse.csr_array((np.ones(len(own), int), (origins, own)))
+        for own in codes
+    )
+    sizes = rows.sum(1)
+    tests = (_overlapping(rows) if in_part else ()), _copied(rows, codes[0], trains)
+    for suspects, is_exact in zip(tests, (False, True), strict=True):
+        for own in itertools.islice(suspects, _MOST_SUSPECTS):
+            shared, alike = _shared(rows, own), _shared(features, own)
+            # Only equal counts of the features explain equal counts of the rows. And
+            # other labels show no design if the suspect has as many such conflicts.
+            peers = (
+                (alike == sizes) & (alike == sizes[own])
+                if is_exact
+                else alike - shared > rows[[own]].nnz - features[[own]].nnz
+            )
+            shared *= _agreeing(labels, own, shared, alike, peers)
+            if shared.any():
+                other = int(shared.argmax())
+                small, large = sorted([own, other], key=lambda origin: sizes[origin])
+                raise ValueError(
+                    f"{names[large]} repeats {shared.max()} of the {sizes[small]} rows "
+                    f"of {names[small]}, so test rows could be training rows. Keep "
+                    "each row in one place: remove copies, merged tables and all folds "
+                    "but one."
+                )
+
+
+def _agreeing(
+    labels: scipy.sparse.csr_array,
+    own: int,
+    shared: np.ndarray,
+    alike: np.ndarray,
+    peers: np.ndarray,
+) -> np.ndarray | bool:
+    """Return the origins whose rows in common with a suspect count as repeats.
+
+    All do, unless peers have its features with other labels, as with a shared calendar
+    or a designed grid. A copy must then agree in nearly all labels, and significantly
+    more often than the frequencies of the labels and the other origins explain.
+
+    Args:
+        labels: how often each origin has each label.
+        own: the suspect.
+        shared: how many of its rows each origin has.
+        alike: the same for the features alone.
+        peers: which origins may show that the features recur by design.
+    """
+    sizes, differing = labels.sum(1), alike - shared
+    by_chance = 1 - labels @ labels[[own]].toarray()[0] / (sizes * sizes[own])
+    is_independent = differing > 0.1 * by_chance * alike
+    if 4 * alike[peers & is_independent].sum() <= sizes[own]:
+        return True
+    others = alike.sum() - alike
+    of_others = (differing.sum() - differing) / np.maximum(others, 1)
+    rate = np.minimum(by_chance, np.where(others, of_others, 1))
+    chance = scipy.special.bdtr(differing, alike, rate) * math.comb(len(sizes), 2)
+    return (differing <= 0.1 * rate * alike) & (chance < 1e-2)
+
+
+def _bits(values: np.ndarray) -> np.ndarray:
+    """Return numbers as integers. Copies in single precision get the same."""
+    with np.errstate(over="ignore"):  # adding 0 turns -0 into 0
+        return np.add(values, 0, dtype=np.float32, casting="unsafe").view(np.uint32)
 
 
 def _hashes(data: Dataset) -> np.ndarray:
-    """Return an integer for each sample. Copies in single precision get the same."""
-
-    def bits(values: np.ndarray) -> np.ndarray:
-        with np.errstate(over="ignore"):  # adding 0 turns -0 into 0
-            return np.add(values, 0, dtype=np.float32, casting="unsafe").view(np.uint32)
-
+    """Return an integer for the features of each sample."""
     inputs = tables.Part(data.inputs, "inputs")
-    factors = np.random.default_rng(0).integers(
-        2**64, size=inputs.width + 1, dtype="u8"
-    )
+    factors = np.random.default_rng(0).integers(2**64, size=inputs.width, dtype="u8")
     if scipy.sparse.issparse(data.inputs):
         rows = data.inputs.tocsr()
-        entries = bits(rows.data).astype("u8"), rows.indices, rows.indptr
-        sums = [scipy.sparse.csr_array(entries, rows.shape) @ factors[1:]]
-    else:
-        sums = [
-            np.einsum("ij,j", bits(block), factors[1:]) for _, block in inputs.blocks()
-        ]
-    return np.concatenate(sums) + factors[0] * bits(data.labels)
+        entries = _bits(rows.data).astype("u8"), rows.indices, rows.indptr
+        return scipy.sparse.csr_array(entries, rows.shape) @ factors
+    return np.concatenate(
+        [np.einsum("ij,j", _bits(block), factors) for _, block in inputs.blocks()]
+    )
 
 
 def _shared(counts: scipy.sparse.csr_array, file: int) -> np.ndarray:
@@ -109,30 +183,22 @@ def _overlapping(counts: scipy.sparse.csr_array) -> Iterator[int]:
             yield file
 
 
-def _copied(
-    counts: scipy.sparse.csr_array, files: Sequence[File], trains: int
-) -> Iterator[int]:
-    """Yield files whose rows, or those of their client, all recur equally often.
+def _copied(counts: scipy.sparse.csr_array, rows: np.ndarray, trains: int) -> list[int]:
+    """Return the origins whose rows all recur equally often in a twin.
 
     With few distinct rows, chance explains any overlap, but not equal counts. The twin
-    is another file or client, or the rest of all files or of the first ``trains``.
+    is another origin, or the rest of all ``rows`` or of the first ``trains``.
     """
     factors = np.random.default_rng(0).integers(2**64, size=counts.shape[1], dtype="u8")
-    digests = (counts.astype("u8") @ factors).astype(object)
-    wholes = digests.sum() % 2**64, digests[:trains].sum() % 2**64
-    for key in "name", "client":
-        groups: dict[str, list[int]] = {}
-        for number, file in enumerate(files):
-            groups.setdefault(getattr(file, key), []).append(number)
-        sums = [digests[group].sum() % 2**64 for group in groups.values()]
-        seen = Counter(sums)
-        for group, digest in zip(groups.values(), sums, strict=True):
-            if seen[digest] > 1 or 2 * digest % 2**64 in wholes:
-                own = counts[group].sum(0)
-                # The probability that a random half of the pooled rows has them.
-                chance = np.exp(_log_halves(own).sum() - _log_halves(own.sum()))
-                if chance * len(sums) * (len(sums) - 1) / 2 < 1e-2:
-                    yield group[0]
+    digests = counts.astype("u8") @ factors
+    wholes = factors[rows].sum(), factors[rows[:trains]].sum()
+    _, kinds, seen = np.unique(digests, return_inverse=True, return_counts=True)
+    has_twin = (seen[kinds] > 1) | np.isin(2 * digests, wholes)
+    # The probability that a random half of the pooled rows has them.
+    ways = np.add.reduceat(_log_halves(counts.data), counts.indptr[:-1])
+    chance = np.exp(ways - _log_halves(counts.sum(1))) * math.comb(len(digests), 2)
+    suspects = np.flatnonzero(has_twin & (chance < 1e-2))
+    return suspects[np.argsort(chance[suspects], kind="stable")].tolist()
 
 
 def _log_halves(count: np.ndarray) -> np.ndarray:

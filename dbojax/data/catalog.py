@@ -174,8 +174,10 @@ def _posts(path: Path) -> list[tuple[list[str], np.ndarray]]:
 
 
 def _libsvm(file: str) -> Copy:
-    rows = downloads.read("libsvm", Remote(_LIBSVM + file), formats.libsvm)
-    return file.partition(".")[0], [rows]
+    parts, _, _ = downloads.read(
+        "libsvm", Remote(_LIBSVM + file), lambda path: formats.libsvm_files([path])
+    )
+    return file.partition(".")[0], parts
 
 
 NAMED: dict[str, Callable[[], Copy]] = {

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+import scipy
 
 from dbojax._helpers import _check
 from dbojax.data import _scaling, tables
@@ -48,13 +49,13 @@ def digits() -> Dataset:
     return Dataset(bunch.data, np.asarray(bunch.target, np.int32), 10, "digits")
 
 
-def _is_sparse(inputs: Any) -> bool:
-    return hasattr(inputs, "tocsr")
-
-
 def _matrix(inputs: Any) -> Any:
     """Return inputs as an array, or as compressed rows if they are sparse."""
-    return inputs.tocsr() if _is_sparse(inputs) else tables.array(inputs, "inputs")
+    return (
+        inputs.tocsr()
+        if scipy.sparse.issparse(inputs)
+        else tables.array(inputs, "inputs")
+    )
 
 
 def stack(inputs: Any, labels: np.ndarray, parts: Sequence[np.ndarray]) -> Samples:
@@ -77,17 +78,15 @@ def stack(inputs: Any, labels: np.ndarray, parts: Sequence[np.ndarray]) -> Sampl
     """
     rows = tables.part_of(inputs, "inputs"), tables.part_of(labels, "labels")
     inputs, labels = _matrix(inputs), tables.array(labels, "labels")
-    m, given = inputs.shape[0], len(labels)
-    _check.that(m == given, f"Each sample needs a label; got {given} for {m} samples.")
     tables.count_rows(rows)
     real = inputs.dtype.kind in "biuf" and labels.dtype.kind in "biuf"
     kind = float if labels.dtype.kind == "f" else np.int32
     fits = real and (kind is float or (labels.astype(kind) == labels).all())
     message = "Inputs and labels must be real, and whole labels must fit into 32 bits."
     _check.that(fits, message)
-    parts = [np.arange(m)[part if len(part) else []] for part in map(list, parts)]
+    parts = [np.arange(len(labels))[list(part)] for part in parts]
     targets, mask = pad([labels[part].astype(kind) for part in parts])
-    if _is_sparse(inputs):
+    if scipy.sparse.issparse(inputs):
         return Samples(
             SparseRows.stack([inputs[part] for part in parts]), targets, mask
         )
@@ -151,7 +150,7 @@ def _strata(dataset: Dataset, n: int) -> np.ndarray:
 def _check_complete(inputs: tables.Part, rows: np.ndarray) -> None:
     """Check that these rows have all values; one NaN would corrupt a scaled column."""
     values = inputs.values[rows]
-    if _is_sparse(values):
+    if scipy.sparse.issparse(values):
         entries = values.tocoo()
         cells = np.stack([entries.row, entries.col], 1)[~np.isfinite(entries.data)]
     else:
@@ -182,6 +181,11 @@ def split_rows(
             f"and no `partition`; got the shape {clients.shape}.",
         )
         return split_clients(_strata(dataset, 10), clients, fractions, rng)
+    _check.that(
+        len(fractions) == 3 and 0 not in fractions[:2],
+        "`fractions` needs three numbers, for training, validation and test data, and "
+        "the first two must be positive.",
+    )
     strata = _strata(dataset, n)
     train, validation, rest = split(strata, fractions, rng)
     if (fewest := min(len(train), len(validation))) < n:
@@ -227,7 +231,8 @@ def distribute(
         partition: function ``(labels, n, rng=rng) -> indices of each node``, e.g.
             ``functools.partial(split_by_label, h=0.8)``. Your own function gets all
             labels in their order, so it may return a stored split. The test samples
-            are then removed from its nodes.
+            are then removed from its nodes. It may leave samples out, which are then
+            unused, or give a sample to several nodes.
         fractions: of the training, validation and test data.
         seed: of NumPy's default generator.
         test: a separate test set. The nodes then get all of ``dataset``: the third

@@ -103,13 +103,8 @@ def idx_directory(path: Path) -> list[Labeled]:
     return parts[:2]
 
 
-def libsvm(path: Path) -> Labeled:
-    """Read sparse rows from lines of the form ``label index:value ...``."""
-    return libsvm_files([path])[0][0]
-
-
 def libsvm_files(paths: Sequence[Path]) -> tuple[list[Labeled], list[np.ndarray], int]:
-    """Read LIBSVM files, all with the columns of the first.
+    """Read lines ``label index:value ...``, all with the columns of the first file.
 
     Returns:
         The samples of each file, their ``qid`` if they have any, and the number of

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -48,12 +47,14 @@ def load(
     if it is there. Otherwise it is downloaded once into a cache. A warning tells what
     was filled in or left out; :func:`read` returns a full report, and natural clients.
 
-    In a table, identifiers are dropped: names that differ in most rows, and distinct
-    integers under a header such as ``id`` or ``patient_no``. A missing category becomes
-    zeros, a row without a label is left out, and so is a word that only one row has.
-    Dates and durations become days. An ambiguous value such as ``1,250`` is refused. So
-    is a Parquet column of structures or of binary values above 32 bytes, unless you
-    ``ignore`` it.
+    In a table, identifiers are dropped: names that differ in most rows, integers that
+    do so under a header such as ``id`` or ``patient_no``, and pandas' ``Unnamed: 0``. A
+    missing category becomes zeros, a row without a label is left out, and so is a word
+    that only one row has. Dates become days, and so do durations from Parquet or in
+    pandas' form ``0 days 20:00:00``. Save other durations as numbers, since ``1:30`` is
+    a time of day and ``1h 30m`` a name. An ambiguous value such as ``1,250`` is
+    refused. So is a Parquet column of structures or of binary values above 32 bytes,
+    unless you ``ignore`` it.
 
     A column whose cells are lists of numbers is refused, too. An unclosed quote in a
     CSV file is an error, because it would swallow the following rows. Delete any row of
@@ -145,7 +146,9 @@ def read(
     copy, a merged table, several folds, or test data that are training data. Over a
     quarter of a file's rows must recur, with equal features and label, and more often
     than the duplicates within the files explain. So tables with few distinct rows are
-    refused only if their counts agree exactly. A copy with rounded numbers passes.
+    refused only if their counts agree exactly, and so are the clients of a column.
+    Sites that share their features, such as a calendar, pass if their labels differ. A
+    copy with rounded numbers passes, too.
 
     Args:
         source: see :func:`load`.
@@ -205,27 +208,19 @@ def read(
         found = _with_side(found, side, str(source))
     result = numbered(paths[0].resolve().name, found, label_type, test is not None)
     parts = [part for part in result[:2] if part]
-    _repeats.check(parts, _files(found, paths, clients == "directory"))
+    sites = () if clients == "qid" else found.clients  # queries may share results
+    _repeats.check(parts, _files(found, paths), sites)
     return result
 
 
-def _files(found: Contents, paths: list[Path], by_path: bool) -> list[_repeats.File]:
-    """Return the origins of the samples; ``by_path`` if they give the clients."""
+def _files(found: Contents, paths: list[Path]) -> list[tuple[str, int]]:
+    """Return the name and the number of samples of each file."""
     titles = f"{paths[0]} (training data)", f"{paths[-1]} (test data)"
     files = found.files or [
         (title, len(part.labels))
         for title, part in zip(titles, found.parts, strict=False)
     ]
-    clients = np.concatenate(found.clients) if by_path else ()
-    starts = itertools.accumulate((size for _, size in files), initial=0)
-    return [
-        _repeats.File(
-            name.removeprefix(f"{paths[0]}{os.sep}"),
-            size,
-            "".join(clients[start : start + 1]),
-        )
-        for (name, size), start in zip(files, starts, strict=False)
-    ]
+    return [(name.removeprefix(f"{paths[0]}{os.sep}"), size) for name, size in files]
 
 
 def names_clients(text: object) -> bool:

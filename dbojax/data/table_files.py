@@ -35,8 +35,7 @@ class _Columns(Mapping):
         self.arrays, self.marks = arrays, dict(marks)
 
     def __getitem__(self, name: str) -> tuple[str, ...]:
-        texts, codes = _cells.distinct(self.arrays[name])
-        return tuple(texts.take(codes).to_pylist())
+        return tuple(_cells.cleaned(self.arrays[name]))
 
     def __contains__(self, name: object) -> bool:
         return name in self.arrays
@@ -70,6 +69,11 @@ class Table(NamedTuple):
         if _POSITION.fullmatch(column) and 0 < abs(int(column)) <= len(own):
             return own[int(column) - (int(column) > 0)]
         raise ValueError(_no_column(self.path, column, list(self.columns)))
+
+    def has_durations(self, column: str) -> bool:
+        """Return whether a column holds durations, by its type or as text."""
+        texts = _cells.distinct(cells_of(self, own := self.name_of(column)))[0]
+        return own in self.durations or _cells.durations(texts) is not None
 
     def cell(self, column: str, row: int) -> str:
         """Describe a cell for a message."""
@@ -156,6 +160,7 @@ def read(
     *,
     floats: bool = False,
     codes: Sequence[str] = (),
+    empty: bool = False,
 ) -> Table:
     """Read a table that has the column ``label``.
 
@@ -169,44 +174,8 @@ def read(
         encoding: of the text; by default UTF-8.
         floats: store fractions as numbers, which loses their spelling and saves memory.
         codes: columns that keep their spelling in any case.
+        empty: keep the rows whose cells are all empty.
     """
-    return _read(path, label, encoding, floats, codes, empty=False)
-
-
-def new_rows(source: Any, column: str | None, encoding: str | None = None) -> Table:
-    """Read all rows of a file or a data frame, including the empty ones.
-
-    ``column`` is a name in the header; None if columns are known by their positions.
-    """
-    if isinstance(source, str | os.PathLike):
-        return _read(Path(source).expanduser(), column or "1", encoding, empty=True)
-    _check.that(
-        hasattr(source, "columns") and hasattr(source, "to_numpy"),
-        f"`path` must be a path or a data frame, got {type(source).__name__}.",
-    )
-    names, columns = [clean(str(name)) for name in source.columns], []
-    if column is None:
-        names = [str(place + 1) for place in range(len(names))]
-    _check_names(_FRAME, [str(name) for name in source.columns])
-    for name in source.columns:
-        cells = None
-        with contextlib.suppress(pa.ArrowException, OverflowError):  # numbers and text
-            cells = pa.array(source[name], from_pandas=True)
-        if cells is None or "pandas.interval" in str(cells.type):  # as CSV has them
-            cells = pa.array(["" if c is None else str(c) for c in source[name]])
-        columns.append(pa.table([cells], ["cells"])[0])
-    return _typed(_FRAME, names, columns, len(source))
-
-
-def _read(
-    path: Path,
-    label: str,
-    encoding: str | None,
-    floats: bool = False,
-    codes: Sequence[str] = (),
-    *,
-    empty: bool,
-) -> Table:
     if path.suffix.lower() in (".parquet", ".pq"):
         return _parquet(path)
     content = (
@@ -246,6 +215,31 @@ def _read(
     names = (names + [""] * usual)[:usual]
     marks = {names[place]: layout.decimal for place in layout.floats}
     return _table(path, names, columns, lines, notes, marks)
+
+
+def new_rows(source: Any, column: str | None, encoding: str | None = None) -> Table:
+    """Read all rows of a file or a data frame, including the empty ones.
+
+    ``column`` is a name in the header; None if columns are known by their positions.
+    """
+    if isinstance(source, str | os.PathLike):
+        return read(Path(source).expanduser(), column or "1", encoding, empty=True)
+    _check.that(
+        hasattr(source, "columns") and hasattr(source, "to_numpy"),
+        f"`path` must be a path or a data frame, got {type(source).__name__}.",
+    )
+    names, columns = [clean(str(name)) for name in source.columns], []
+    if column is None:
+        names = [str(place + 1) for place in range(len(names))]
+    _check_names(_FRAME, [str(name) for name in source.columns])
+    for name in source.columns:
+        cells = None
+        with contextlib.suppress(pa.ArrowException, OverflowError):  # numbers and text
+            cells = pa.array(source[name], from_pandas=True)
+        if cells is None or "pandas.interval" in str(cells.type):  # as CSV has them
+            cells = pa.array(["" if c is None else str(c) for c in source[name]])
+        columns.append(pa.table([cells], ["cells"])[0])
+    return _typed(_FRAME, names, columns, len(source))
 
 
 def _check_row_names(path: Path, names: Sequence[str], rows: Sequence[Row]) -> None:

@@ -63,6 +63,28 @@ def test_an_encoding_is_named_and_never_guessed(tmp_path, encoding, name, line):
         data.load(tmp_path / "a.csv", label="color", encoding="polish")
 
 
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le", "iso2022_jp_2"])
+def test_an_encoding_spares_the_tables_in_utf_8(tmp_path, encoding):
+    names = ["bösartig", "gut"] if encoding == "cp1252" else ["gut", "良性"]
+    for start, own in enumerate([encoding, "utf-8", "utf-8-sig"]):
+        table = pd.DataFrame({"x": 4 * start + np.arange(4), "y": names * 2})
+        (tmp_path / f"{start}.csv").write_text(table.to_csv(index=False), own)
+    found = data.read(tmp_path, label="y", clients="directory", encoding=encoding)
+    assert found.classes == names
+    with pytest.raises(ValueError, match="`encoding` is unknown"):
+        data.load(tmp_path / "1.csv", label="y", encoding="polish")
+
+
+@pytest.mark.parametrize("encoding", [None, "mac_roman"])
+@pytest.mark.parametrize("name", ["t.csv.zip", "t.xlsx", "t.xls"])
+def test_an_archive_or_a_workbook_is_named_as_such(tmp_path, name, encoding):
+    pd.DataFrame({"y": [0, 1]}).to_csv(tmp_path / name, compression="zip")
+    if name == "t.xls":
+        (tmp_path / name).write_bytes(bytes.fromhex("d0cf11e0a1b11ae10000"))
+    with pytest.raises(ValueError, match=f"{name} is a ZIP archive or a workbook"):
+        data.load(tmp_path / name, label="y", encoding=encoding)
+
+
 @pytest.mark.parametrize(
     "spell",
     [
@@ -95,6 +117,29 @@ def test_durations_are_days(tmp_path, unit):
     assert model.predict(new).tolist() == [0.5, 1]
     with pytest.raises(ValueError, match=r"unit of the durations \['x'\]"):
         dataclasses.replace(model, _format=2).predict(new)
+
+
+@pytest.mark.parametrize("hours", [[20, -1, 300, 0.0001], [24, 48, -72, 0]])
+def test_durations_in_csv_are_days_as_in_parquet(tmp_path, hours):
+    stays, days = pd.to_timedelta([*hours, None, None], unit="h"), np.divide(hours, 24)
+    expected = [*days, np.median(days), np.median(days)]
+    np.testing.assert_allclose(read(tmp_path, stays).train.inputs[:, 0], expected)
+    model = summing(read(tmp_path, stays[:4], "b.parquet"))
+    with pytest.warns(UserWarning, match="2 missing"):
+        np.testing.assert_allclose(model.predict(tmp_path / "t.csv"), expected)
+    with pytest.raises(ValueError, match="unit of the durations"):
+        dataclasses.replace(model, _format=2).predict(tmp_path / "t.csv")
+    read(tmp_path, stays[::-1][2:] * 2, "b.parquet")
+    found = data.read(tmp_path, label="y", clients="directory")
+    np.testing.assert_allclose(found.train.inputs[:8, 0], [*2 * days[::-1], *days])
+
+
+def test_days_among_other_words_stay_categories(tmp_path):
+    for name, cells in {"a": ["3 days", "5 days"], "b": ["3 days", "1 week"]}.items():
+        table = pd.DataFrame({"x": cells * 3, "y": [*"aaabbb"]})
+        table.to_csv(tmp_path / f"{name}.csv", index=False)
+    found = data.read(tmp_path, label="y", clients="directory")
+    assert found.feature_names == ["x=1 week", "x=3 days", "x=5 days"]
 
 
 def test_intervals_of_pandas_are_categories(tmp_path):

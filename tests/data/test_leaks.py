@@ -12,6 +12,7 @@ from PIL import Image
 
 import dbojax as dbo
 from dbojax import data
+from dbojax.bench.registry import datasets
 from dbojax.bench.registry.problems import Problems
 from dbojax.data import _repeats
 
@@ -55,6 +56,68 @@ def test_repeated_rows_are_refused_whatever_the_names_are(tmp_path, name, rows):
         data.read(tmp_path, label="y", clients="directory")
 
 
+def shops(rng, count, days, label):
+    """Return tables with one calendar, and labels that are drawn independently."""
+    day = np.arange(days)
+    draw = {
+        "coin": lambda: rng.integers(2, size=days),
+        "rare": lambda: 1 * (rng.random(days) < 0.02),
+        "season": lambda: 1 * (day / days + rng.normal(0, 0.15, days) > 0.5),
+        "sales": lambda: rng.poisson(2, days) * (day % 7 != 6),
+    }[label]
+    return [pd.DataFrame({"day": day, "y": draw()}) for _ in range(count)]
+
+
+def compare(tables):
+    """Check tables as files and as clients."""
+    whole, sizes = pd.concat(tables), list(map(len, tables))
+    dataset = data.Dataset(whole[["day"]].to_numpy(), whole.y.to_numpy(), 0, "")
+    names = np.arange(len(tables)).astype(str)
+    _repeats.check([dataset], [*zip(names, sizes, strict=True)], [names.repeat(sizes)])
+
+
+@pytest.mark.parametrize("label", ["coin", "rare", "season", "sales"])
+@pytest.mark.parametrize(("count", "days"), [(2, 365), (3, 200), (40, 30)])
+def test_sites_may_share_a_calendar(count, days, label):
+    for seed in range(3):
+        compare(shops(np.random.default_rng(seed), count, days, label))
+
+
+@pytest.mark.parametrize("label", ["coin", "season", "sales"])
+@pytest.mark.parametrize("count", [2, 3, 40])
+def test_a_shared_calendar_hides_no_copy(count, label):
+    tables = shops(np.random.default_rng(0), count, 365, label)
+    whole = pd.concat(tables, ignore_index=True)
+    for extra in tables[-1], whole, tables[0][:200]:
+        with pytest.raises(ValueError, match="repeats"):
+            compare([*tables, extra])
+
+
+def test_folds_are_refused_although_equal_features_have_other_labels():
+    rng = np.random.default_rng(0)
+    whole = pd.DataFrame({"day": rng.integers(2000, size=3000)})
+    whole["y"] = rng.integers(2, size=3000)
+    with pytest.raises(ValueError, match="repeats"):
+        compare([whole[whole.index % 3 != k] for k in range(3)])
+
+
+@pytest.mark.parametrize("rows", [WHOLE, WHOLE[:250]])
+def test_a_client_of_a_column_may_not_repeat_others(tmp_path, rows):
+    sites = [table.assign(site=name[:-4]) for name, table in SITES.items()]
+    table = pd.concat([*sites, rows.assign(site="ALL")]).sample(frac=1, random_state=0)
+    written(tmp_path, {"t.csv": table})
+    with pytest.raises(ValueError, match=r"client 'ALL' repeats 347|250 rows of"):
+        data.read(tmp_path / "t.csv", label="y", clients="column:site")
+
+
+def test_many_small_clients_may_be_equal_by_chance(tmp_path):
+    rng = np.random.default_rng(0)
+    columns = {"x": 5, "y": 2, "site": 2000}
+    table = pd.DataFrame({n: rng.integers(k, size=9000) for n, k in columns.items()})
+    path = written(tmp_path, {"t.csv": table}) / "t.csv"
+    assert len(data.read(path, label="y", clients="column:site").clients) == 9000
+
+
 def test_five_folds_are_refused(tmp_path):
     for k in range(5):
         held = WHOLE.row % 5 == k
@@ -96,9 +159,7 @@ def test_chance_duplicates_are_no_leak(files, kinds):
         shares = rng.dirichlet(np.full(kinds, rng.choice([0.3, 30])))
         rows = rng.choice(kinds, sizes.sum(), p=shares)
         dataset = data.Dataset(rows[:, None], rows % 2, 2, "")
-        _repeats.check(
-            [dataset], [_repeats.File(str(i), m) for i, m in enumerate(sizes)]
-        )
+        _repeats.check([dataset], [(str(i), m) for i, m in enumerate(sizes)])
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -150,6 +211,45 @@ def test_a_stored_partition_is_kept():
             assert set(own) <= set(rows)
 
 
+NUMBERS = data.Dataset(np.arange(40)[:, None], np.arange(40) % 2, 2, "")
+HALVES = [np.arange(20), np.arange(20, 40)]
+
+
+@pytest.mark.parametrize(
+    ("stored", "fractions", "message"),
+    [
+        ([], (0.4, 0.4, 0.2), "`partition` gives no node"),
+        ([[], []], (0.4, 0.4, 0.2), "`partition` gives no node"),
+        ([a + 1 for a in HALVES], (0.4, 0.4, 0.2), "`partition` .* from 0 to 39"),
+        ([a * 1.0 for a in HALVES], (0.4, 0.4, 0.2), "`partition` .* integers"),
+        (dict(enumerate(HALVES)), (0.4, 0.4, 0.2), "`partition` must return a list"),
+        (HALVES, (0.8, 0, 0.2), "`fractions` .* first two must be positive"),
+        (HALVES, (0.8, 0.2), "`fractions` needs three"),
+    ],
+)
+def test_a_faulty_partition_is_named(stored, fractions, message):
+    with pytest.raises(ValueError, match=message):
+        data.distribute(NUMBERS, 2, lambda labels, n, rng: stored, fractions)
+
+
+@pytest.mark.parametrize(
+    "options", [{"clients": np.arange(40) // 9}, {"test": NUMBERS}]
+)
+def test_two_fractions_are_too_few(options):
+    with pytest.raises(ValueError, match=r"`fractions` .* each of the 3 parts"):
+        data.distribute(NUMBERS, fractions=(0.8, 0.2), **options)
+
+
+def test_a_partition_may_leave_out_rows_and_nodes_and_may_overlap():
+    stored, fractions = [list(range(20)), [], list(range(10, 30))], (0.5, 0.5, 0)
+    shards = data.distribute(
+        NUMBERS, 3, lambda labels, n, rng: stored, fractions, scaled=False
+    )
+    train, validation = map(rows_of, shards[:2])
+    assert sorted([*train, *validation]) == sorted(stored[0] + stored[2])
+    assert not set(train) & set(validation)
+
+
 @pytest.mark.parametrize(
     ("task", "fractions", "sizes"),
     [
@@ -181,6 +281,11 @@ def test_python_and_the_command_split_alike(task, fractions, sizes):
         ("ward_id", [0, 1] * 4, True),
         ("body mass index", np.arange(8) + 20.5, True),
         ("age", range(8), True),
+        ("patient_id", [0, 1, 2, 2, 4, 5, 6, 6], False),
+        ("price index", [0, 1, 2, 2, 4, 5, 6, 6], True),
+        ("ward_id", [0, 1, 2, 2] * 2, True),
+        ("Unnamed: 0", range(8), False),
+        ("Unnamed: 0.1", [0, 1] * 4, False),
     ],
 )
 def test_numeric_identifiers_are_dropped(tmp_path, name, cells, is_kept):
@@ -204,10 +309,21 @@ def test_a_word_of_one_row_is_no_feature(tmp_path):
     assert "only" not in " ".join(found.feature_names)
 
 
+NAMES = NOTES.assign(patient=[f"Okafor{i % 20}, Anna" for i in range(60)])
+
+
+def test_many_categories_are_numbered_in_reports(tmp_path):
+    path = written(tmp_path, {"t.csv": NAMES.assign(ward=[*"ab"] * 30)}) / "t.csv"
+    found = datasets.read(dbo.bench.Experiment(data=str(path), label="y"))
+    assert "Okafor" not in found.report + " ".join(found.shown)
+    assert {"patient: category 20", "ward=a"} < set(found.shown)
+    assert "patient=Okafor0, Anna" in found.features
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 def test_reports_show_no_word_of_a_text(tmp_path):
-    (tmp_path / "t.csv").write_text(NOTES.to_csv(index=False), "utf-16")
+    (tmp_path / "t.csv").write_text(NAMES.to_csv(index=False), "utf-16")
     options = {"nodes": 2, "steps": 5, "seeds": 1, "controls": "none", "jobs": 1}
     experiment = dbo.bench.Experiment(
         data=str(tmp_path / "t.csv"),
@@ -220,7 +336,7 @@ def test_reports_show_no_word_of_a_text(tmp_path):
     dbo.bench.run(experiment, out=tmp_path / "out")
     files = {f.name: f.read_bytes() for f in (tmp_path / "out").glob("*.*")}
     assert b"note: word " in files["summary.md"]
-    for word in b"fever", b"twice":
+    for word in b"fever", b"twice", b"Okafor":
         having = {name for name, content in files.items() if word in content}
         assert having == {"learned_x.csv", "models.npz"}
     assert dbo.bench.read(tmp_path / "out/experiment.toml")[0].encoding == "utf-16"

@@ -56,7 +56,7 @@ class Read(NamedTuple):
     report: str  # on a user's files
     rows: np.ndarray  # the number of each row among those that were read
     features: list[str]  # their names, if the data are a table
-    shown: list[str]  # the same for reports, which users share: without words of texts
+    shown: list[str]  # the same for reports, which users share
 
     @property
     def is_table(self) -> bool:
@@ -70,7 +70,7 @@ def read(e: Experiment) -> Read:
     is_file = isinstance(e.data, str) and e.data.replace("-", "_") not in data.names()
     report, shape = str(source) * is_file, source.train.inputs.shape[1:]
     rows, names = _selected(len(source.train.labels), e.samples), source.feature_names
-    shown = _without_words(source)
+    shown = _shown_names(source)
     train, clients = _rows(source.train, source.clients, e.samples)
     test, test_clients = source.test, source.test_clients
     if test is not None:
@@ -88,13 +88,13 @@ def read(e: Experiment) -> Read:
     return Read(source, shape, report, rows, names, shown)
 
 
-def _without_words(source: Source) -> list[str]:
-    """Return the names of a table's features, with a number for each word of a text."""
+def _shown_names(source: Source) -> list[str]:
+    """Return the names of a table's features, without values that may name people."""
     columns = origin.encoder.columns if (origin := origin_of(source)) else {}
     return [
-        f"{name}: word {number}" if column.kind == "text" else feature
+        feature
         for name, column in columns.items()
-        for number, feature in enumerate(column.feature_names(name), 1)
+        for feature in column.feature_names(name, shared=True)
     ]
 
 
