@@ -189,7 +189,11 @@ class Predictor:
         """
         encoder = self._encoder
         table = encoder.read(path, encoding)
-        durations = [n for n in encoder.columns if table.name_of(n) in table.durations]
+        durations = [
+            name
+            for name, column in encoder.columns.items()
+            if column.kind == "number" and table.has_durations(name)
+        ]
         _check.that(
             self._format > 2 or not durations,
             f"This model does not record the unit of the durations {durations}. Run "
