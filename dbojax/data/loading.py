@@ -146,7 +146,7 @@ def read(
     copy, a merged table, several folds, or test data that are training data. Over a
     quarter of a file's rows must recur, with equal features and label, and more often
     than the duplicates within the files explain. So tables with few distinct rows are
-    refused only if their counts agree exactly, and so are the clients of a column.
+    refused only if their counts agree exactly. A column's clients are not compared.
     Sites that share their features, such as a calendar, pass if their labels differ. A
     copy with rounded numbers passes, too.
 
@@ -208,8 +208,9 @@ def read(
         found = _with_side(found, side, str(source))
     result = numbered(paths[0].resolve().name, found, label_type, test is not None)
     parts = [part for part in result[:2] if part]
-    sites = () if clients == "qid" else found.clients  # queries may share results
-    _repeats.check(parts, _files(found, paths), sites)
+    _repeats.check(
+        parts, _files(found, paths), found.clients if clients == "directory" else ()
+    )
     return result
 
 

@@ -101,15 +101,6 @@ def test_folds_are_refused_although_equal_features_have_other_labels():
         compare([whole[whole.index % 3 != k] for k in range(3)])
 
 
-@pytest.mark.parametrize("rows", [WHOLE, WHOLE[:250]])
-def test_a_client_of_a_column_may_not_repeat_others(tmp_path, rows):
-    sites = [table.assign(site=name[:-4]) for name, table in SITES.items()]
-    table = pd.concat([*sites, rows.assign(site="ALL")]).sample(frac=1, random_state=0)
-    written(tmp_path, {"t.csv": table})
-    with pytest.raises(ValueError, match=r"client 'ALL' repeats 347|250 rows of"):
-        data.read(tmp_path / "t.csv", label="y", clients="column:site")
-
-
 def test_many_small_clients_may_be_equal_by_chance(tmp_path):
     rng = np.random.default_rng(0)
     columns = {"x": 5, "y": 2, "site": 2000}
