@@ -21,11 +21,12 @@ from dbojax.nodes._sites import gather
 FROM_SCRATCH = "Use another directory, or `resume=False` to start from scratch."
 _ON_PURPOSE = (
     "To continue from its state on purpose, write `_, state = dbo.restore(directory, "
-    "state)`, and run that state with a new directory. With `minimize`, pass the "
-    "earlier result as `resume`"
+    "state)`, and run that state with a new directory. With `minimize`, start "
+    "from the `x` and `y` that the earlier call returns"
 )
 # The leaves of a start that the user gave. A method's own depend on the environment.
 _GIVEN = re.compile(r"state(\.(x|y|params)\b|[^.]*$)")
+_NUMBER = re.compile(r"(\w+)=(-?\d+(?:\.\d+)?(?:e[+-]\d+)?)[,)\n]")
 _LIBRARIES = "jaxlib", "optax", "flax", "equinox", "numpy", "scipy"
 Identity = dict[str, Any]  # JSON; its keys are part of the checkpoint format
 
@@ -54,6 +55,7 @@ def identity(
         # If known, the same digest without the values of its constants, and those.
         "operations": None,
         "numbers": [],
+        "call": "",  # of the method's factory, as it prints
         "data": digest(data),
         "start": digest(state),
         "where": [jax.__version__, jax.process_count(), devices],
@@ -147,11 +149,18 @@ def _changes(saved: Identity, ours: Identity) -> dict[str, bool]:
             "another start": _differ(saved, ours, "start"),
         }
     return {
-        "another method": _is_alike(saved, ours)
-        and not np.allclose(saved["numbers"], ours["numbers"], rtol=1e-4, atol=0),
+        "another method": _has_other_method(saved, ours),
         "other data": _has_other_data(saved, ours),
         "another start": _has_other_start(saved, ours),
     }
+
+
+def _has_other_method(saved: Identity, ours: Identity) -> bool:
+    """Compare the constants, or else the numbers that both calls pass by keyword."""
+    if _is_alike(saved, ours):
+        return not np.allclose(saved["numbers"], ours["numbers"], rtol=1e-4, atol=0)
+    before, now = (dict(_NUMBER.findall(run.get("call", ""))) for run in (saved, ours))
+    return any(float(before[name]) != float(now[name]) for name in before.keys() & now)
 
 
 def _is_alike(saved: Identity, ours: Identity) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections import Counter
 
 import jax
@@ -30,19 +31,20 @@ class UntilPickled:
         return self
 
 
-def mark(key: jax.Array, state: State) -> tuple[str, str]:
-    """Return digests of a run's key, and of the smallest arrays of its state."""
+def mark(key: jax.Array, state: State) -> tuple[str, ...]:
+    """Return digests of a run's key and of its state's smallest arrays; our version."""
     leaves = [
         a for a in jax.tree.leaves(state) if getattr(a, "is_fully_addressable", 1)
     ]
     leaves.sort(key=lambda leaf: leaf.size)
     count = np.searchsorted(np.cumsum([a.size for a in leaves]), _MARKED, "right")
-    return fingerprint.digest(key), fingerprint.digest(leaves[:count])
+    version = importlib.import_module("dbojax").__version__
+    return fingerprint.digest(key), fingerprint.digest(leaves[:count]), version
 
 
 def check_history(earlier: History, own: History, key: jax.Array, state: State) -> None:
     """Check that a run with the settings of ``own`` continues an earlier history."""
-    done, (of_key, of_state) = len(earlier), mark(key, state)
+    done, now = len(earlier), mark(key, state)
     is_whole = not done or earlier.get("step", [0])[-1] == done
     _check.that(is_whole, "`resume` must be a history with a row for each step.")
     message = f"`num_steps` must include the {done} of `resume`."
@@ -52,12 +54,12 @@ def check_history(earlier: History, own: History, key: jax.Array, state: State) 
         f"`resume` is of a run with measure={earlier.measure} and {earlier.runs} "
         f"seeds or runs, got {own.measure} and {own.runs}.",
     )
-    ends = earlier._mark or (of_key, of_state)
+    ends = earlier._mark or now
     _check.that(
-        ends[0] == of_key, "`resume` is the history of a run with another `key`."
+        ends[0] == now[0], "`resume` is the history of a run with another `key`."
     )
     _check.that(
-        ends[1] == of_state,
+        ends[1] == now[1] or ends[2:] != now[2:],  # an upgrade may migrate the state
         f"`state` is not the state after the {done} steps of `resume`. Pass the state "
         "that came with that history, e.g. `stop.state`.",
     )

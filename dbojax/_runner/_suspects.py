@@ -153,7 +153,8 @@ def _skipped(state: State) -> list[str]:
         counts, numbers = _broken.own_rows(counts)
         if (counts := np.asarray(counts)).max(initial=0) > 0:
             return [
-                f"The optimizer skipped {_broken.listed(numbers[counts > 0])} in up to "
-                f"{counts.max()} of its steps, since the gradient there was not finite."
+                f"The optimizer skipped {_broken.listed(numbers[counts > 0])} in at "
+                f"least {counts.max()} of its steps, since the gradient there was not "
+                "finite."
             ]
     return []

@@ -14,7 +14,7 @@ from dbojax import _joined
 from dbojax._checkpoint import trees
 from dbojax._checkpoint._forms import as_saved
 from dbojax._checkpoint.run_directory import opened
-from dbojax._helpers import _trees, _warnings
+from dbojax._helpers import _printing, _trees, _warnings
 from dbojax._helpers._lower_level import lower_level
 from dbojax._helpers._traits import declared
 from dbojax._runner import _agreement, _inputs, _interrupts, _resuming, _suspects
@@ -91,12 +91,12 @@ def run(
 
     **Resuming another run.** A checkpoint of another method, start or data is a
     ``ValueError``. To continue from its state on purpose, read it with :func:`restore`,
-    and run it with a new directory. Another method goes unnoticed after an upgrade of
-    dbojax, on other devices, or if an upgrade of JAX changes its operations; a finished
-    run then warns. Other data go unnoticed if the number of processes changes. A solver
-    outside JAX is compared by repeating the first step, and only warns, since it may be
-    random. That comparison is skipped if the step has an ``io_callback`` or a
-    ``jax.debug.callback``, which must not run twice.
+    and run it with a new directory. On other devices or after an upgrade, only the
+    numbers that a method's factory got by keyword may be comparable, and not those in
+    an optax transform; a finished run then warns. Other data go unnoticed if the number
+    of processes changes. A solver outside JAX is compared by repeating the first step,
+    and only warns, since it may be random. That comparison is skipped if the step has
+    an ``io_callback`` or a ``jax.debug.callback``, which must not run twice.
 
     **Broken nodes.** Errors and ``history.problems()`` name a node whose batch, loss or
     gradient is not finite. Given three nodes with data, they also name one whose
@@ -124,9 +124,9 @@ def run(
         batches: one batch for all steps, ``dbo.from_host(batch_at)``, or a sampler
             ``(key, step) -> batch``. A sampler runs inside ``jit`` and gets the same
             key in every step: draw from ``jax.random.fold_in(key, step)``. A method
-            with K local steps or inner rounds gets batches ``t K`` to ``t K + K - 1``
-            in step t, as from ``dbo.data.samplers.fresh_rounds(sampler, K)``. The
-            methods of ``dbo.federated`` draw theirs with ``sample`` instead.
+            with K local steps or inner rounds gets K batches per step, those of
+            ``dbo.data.samplers.fresh_rounds(sampler, K)``. The methods of
+            ``dbo.federated`` draw theirs with ``sample`` instead.
         num_steps: number of steps, including those before a checkpoint. The run must
             end within the ``steps`` that the method was built for, if it has any.
         evaluate: function ``state -> scores``, a number or a dict, called before the
@@ -297,6 +297,7 @@ class _Run:
             given = _inputs.step_of(self.method, self.given)[1]
             source = batching.source(given, self.key, self.steps.replicated, 0)
         ours = _resuming.identity_of(self.steps, source, self.keys, state, tree)
+        ours["call"] = _printing.brief(self.method)
         self.state, fetch = None, source.fetch if source.on_host else None
         tree = directory.restore(ours, fetch, tree, self.history)
         saved = as_saved(state, [name for name, _ in trees.named(tree)])
@@ -339,6 +340,7 @@ class _Run:
             self.state = state
             if self.options.stop_on_nonfinite and (not finite or is_stuck(rows)):
                 has_nodes = self.suspects.start or steps.growth.sizes
+                has_nodes = has_nodes or _trees.senders(state)
                 is_known = has_nodes and not isinstance(steps.step, SweepStep)
                 raise diverged(
                     self.as_tree(state),

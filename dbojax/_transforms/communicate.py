@@ -103,7 +103,8 @@ def communicate(
     it for that worker. The channel's state stays finite, so ``optax.apply_if_finite``
     around the transforms that follow can ignore such steps. Over a gossip channel, only
     that node's result is NaN. With a strategy, such an update counts as zero;
-    ``skipped`` counts those in a row, and after ten the parameters become NaN.
+    ``skipped`` counts those, less one per 100 steps, and above ten the parameters
+    become NaN.
 
     Biased compressors, e.g. ``top_k`` and ``sign``, need error feedback: use the
     channels ``ef14`` or ``ef21``. Without it, ``init`` gives a ``dbo.BiasWarning``.

@@ -16,7 +16,7 @@ from dbojax._helpers import _trees
 from dbojax._strategies.parts import split_extra
 from dbojax._tracing.in_place import if_likely, if_unlikely
 from dbojax._transforms.per_node import repeat_numbers
-from dbojax._transforms.places import numbers
+from dbojax._transforms.places import failures, numbers
 from dbojax.base import Tree
 
 
@@ -42,7 +42,7 @@ def inner_steps(
         step=optax.safe_increment(state.step),
         inner=after,
         skipped=state.skipped + ~finite,
-        failures=jnp.where(finite, 0, state.failures + 1),
+        failures=failures(state.failures, finite, state.step),
     )
 
 

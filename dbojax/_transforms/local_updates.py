@@ -94,9 +94,9 @@ def local_updates(
     would take the difference for progress, and ``outer`` would move the model by it.
 
     A worker skips steps in which its gradient is not finite; ``skipped`` in the state
-    counts them. After more than ten in a row, the next exchange gives NaN, unless a
-    ``mask`` leaves that worker out. A real client is then absent, as it is after a
-    round without any finite gradient.
+    counts them. Above ten, less one per 100 steps, the next exchange gives NaN, unless
+    a ``mask`` leaves that worker out. A real client is absent from a round that ends
+    with over ten such steps, or has no other.
 
     An ``inner`` Adam or Muon erases a weight in a worker's loss. Weight the workers
     with ``samples``, or learn weights with :func:`dbojax.algorithms.source_weighting`.

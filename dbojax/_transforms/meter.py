@@ -32,6 +32,7 @@ def sent(
     *others: Never,
     link: float = 50.0,
     steps: int | jax.Array | None = None,
+    **named: Never,
 ) -> Sent:
     """Return the megabytes and minutes of an optimizer's exchanges so far.
 
@@ -48,6 +49,7 @@ def sent(
         params: the parameters, as ``update`` gets them. After ``jax.pmap``, pass those
             of one device, or a server's baseline counts every copy.
         others: are refused, so that no period passes for ``link``.
+        named: are refused, too.
         link: megabits per second, in each direction.
         steps: number of steps so far. By default it is the step of
             :func:`local_updates` or of a strategy, or else the optimizer's ``count``,
@@ -74,7 +76,7 @@ def sent(
         [0.0, 0.25, 0.5]
     """
     _check.that(
-        not others,
+        not (others or named),
         "`sent` needs no `every`, since the state counts its exchanges. Write "
         "`dbo.optim.sent(state, params)`, and pass `link` by keyword.",
     )

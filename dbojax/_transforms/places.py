@@ -25,7 +25,8 @@ ONE_PER_DEVICE = (
     "`dbo.optim.specs(tx, params, axis_name)` for the state. With `jax.pmap`, call "
     "`init` inside it. Its state differs between devices, so map it in and out."
 )
-PATIENCE = 10  # steps in a row whose gradient is not finite, as in `guarded`
+PATIENCE = 10  # `failures` of a worker, as many as `guarded` allows in a row
+_FORGIVEN = 100  # steps for each failure that is forgotten
 _GONE_AFTER = 10  # usual waits, as at a server of real clients
 
 
@@ -140,6 +141,15 @@ def with_departed(
     # A stand-in must not make up for a participant whose update is not finite.
     sound = node_axis.gather(finite | ~chosen).all() & jnp.any(mask.mask)
     return rows, sound & (chosen | gone), Participation(None, mask.count), skipped
+
+
+def failures(before: jax.Array, finite: jax.Array, step: jax.Array) -> jax.Array:
+    """Count each worker's steps without a finite gradient, but forget rare ones.
+
+    A worker that skips many steps would silently lose that share of its weight.
+    """
+    forgets = finite & (before > 0) & (step % _FORGIVEN == 0)
+    return jnp.minimum(before + ~finite - forgets, PATIENCE + 1)
 
 
 def numbers(stacked: Tree) -> jax.Array:

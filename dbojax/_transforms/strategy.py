@@ -19,6 +19,7 @@ from dbojax._transforms.places import (
     ONE_PER_DEVICE,
     PATIENCE,
     check_copies,
+    failures,
     find_mesh,
     is_apart,
     numbers,
@@ -42,7 +43,7 @@ class _StrategyState(NamedTuple):
     step: jax.Array  # (), int32, number of updates
     key: jax.Array  # (2,) uint32, data of a random key
     strategy: State
-    skipped: jax.Array  # (n,) int32, each node's latest updates that were not finite
+    skipped: jax.Array  # (n,) int32, each node's recent `failures`
     traffic: Traffic  # static; one update of all nodes
 
 
@@ -137,7 +138,7 @@ def moving(
             n, updates = len(state.skipped), optax.tree.cast_like(updates, params)
             v, directions = rows(params, n), rows(updates, n)
             finite = node_axis.vmap(_trees.finite)(directions)
-            skipped = jnp.where(finite, 0, state.skipped + 1)
+            skipped = failures(state.skipped, finite, state.step)
             stand_in = jnp.where(skipped > PATIENCE, jnp.nan, 0)
             stand_ins = node_axis.scale(stand_in, node_axis.zeros(directions))
             directions = _trees.where(finite, directions, stand_ins)

@@ -313,3 +313,35 @@ def test_a_method_has_the_same_digest_in_another_python_process(tmp_path):
         for seed in "12"
     ]
     assert compiled[0] > compiled[1] == 0
+
+
+def test_another_step_size_is_refused_on_other_devices(key, tmp_path):
+    problem = dbo.Problem(
+        lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2 / 2
+    )
+
+    def go(rate, mesh, steps):
+        method = dbo.algorithms.soba(
+            problem, channel=dbo.channels.server(), upper_step=rate, lower_step=0.5
+        )
+        start = dbo.start(method, 0.0, 0.0, mesh, 4)
+        data = dbo.place(jnp.arange(4.0), mesh)
+        return dbo.run(method, key, start, data, steps, every=2, checkpoint=tmp_path)
+
+    four, two = (dbo.mesh(4, devices=jax.devices()[:k]) for k in (4, 2))
+    go(0.1, four, 2)
+    with pytest.raises(ValueError, match="another method"):
+        go(0.2, two, 4)
+    assert len(go(0.1, two, 4)[1]) == 4
+
+
+def test_a_history_of_an_earlier_version_takes_a_migrated_state(key, monkeypatch):
+    def step(key, state, _):
+        return jax.tree.map(lambda a: a / 2, state), {}
+
+    state, history = dbo.run(step, key, {"old": 8.0}, None, 2)
+    grown = state | {"new": 1.0}
+    with pytest.raises(ValueError, match="not the state after"):
+        dbo.run(step, key, grown, None, 3, resume=history)
+    monkeypatch.setattr(dbo, "__version__", "99.0.0")
+    assert dbo.run(step, key, grown, None, 3, resume=history)[0]["old"] == 1

@@ -168,7 +168,7 @@ def test_a_skipped_gradient_is_reported_and_ends_no_run():
     state, history = run(METHODS["cd_adam"](), nan_in_step_31, 200)
     np.testing.assert_allclose(state.y, ROWS.mean() / 2, atol=0.02)
     (said,) = history.problems()
-    assert "skipped node 7 in up to 1 of" in said
+    assert "skipped node 7 in at least 1 of" in said
 
 
 @slow
