@@ -28,7 +28,7 @@ _POSITION = re.compile(r"-?\d+")
 _NUMERIC = re.compile(r"[\W_]*\d[\W\d_eT]*")  # also dates and decimal commas
 
 
-class _Columns(Mapping):
+class Columns(Mapping):
     """Columns in the memory of pyarrow, which become strings on demand."""
 
     def __init__(self, arrays: dict[str, Cells], marks: Mapping[str, str]):
@@ -52,7 +52,7 @@ class Table(NamedTuple):
 
     path: Path
     # By name. Without a header, the names are the positions "1", "2", ...
-    columns: _Columns
+    columns: Columns
     lines: Any  # of each row in the file, counted from 1
     notes: tuple[str, ...] = ()  # on how the file was read
     files: Any = None  # of each row, in a table that joins several
@@ -98,7 +98,7 @@ def rows_of(table: Table, kept: np.ndarray) -> Table:
     """Return the rows of a table for which ``kept`` is true."""
     columns = {name: cells_of(table, name).filter(kept) for name in table.columns}
     return table._replace(
-        columns=_Columns(columns, marks_of(table)),
+        columns=Columns(columns, marks_of(table)),
         lines=np.asarray(table.lines)[kept],
         files=None if table.files is None else table.files[kept],
     )
@@ -109,14 +109,14 @@ def renamed(table: Table, names: Sequence[str]) -> Table:
     new = dict(zip(table.columns, names, strict=True))
     columns = {name: cells_of(table, old) for old, name in new.items()}
     marks = {new[old]: mark for old, mark in marks_of(table).items()}
-    return table._replace(columns=_Columns(columns, marks))
+    return table._replace(columns=Columns(columns, marks))
 
 
 def with_column(table: Table, name: str, cells: Cells, mark: str) -> Table:
     """Return a table with other cells in a column, and their decimal mark, if any."""
     columns = {own: cells_of(table, own) for own in table.columns} | {name: cells}
     marks = marks_of(table) | ({name: mark} if mark else {})
-    return table._replace(columns=_Columns(columns, marks))
+    return table._replace(columns=Columns(columns, marks))
 
 
 def joined(
@@ -150,7 +150,7 @@ def joined(
     lines = np.concatenate([table.lines for table in tables])
     notes = tuple(note for table in tables for note in table.notes)
     paths = np.array([table.path for table in tables], object)[numbers]
-    return Table(path, _Columns(columns, marks), lines, notes, paths)
+    return Table(path, Columns(columns, marks), lines, notes, paths)
 
 
 def read(
@@ -208,7 +208,7 @@ def read(
     usual = max(width, _usual_width(rows))
     layout = layout._replace(header=(layout.header + [""] * usual)[:usual])
     if floats:
-        header = Table(path, _Columns(dict.fromkeys(filter(None, names)), {}), ())
+        header = Table(path, Columns(dict.fromkeys(filter(None, names)), {}), ())
         spelled = {names.index(header.name_of(column)) for column in codes}
         layout = _with_floats(layout, rows, spelled)
     columns, lines = _delimited.parse(path, content, layout, keeps, empty=empty)
@@ -449,4 +449,4 @@ def _table(
             )
     named = {name: cells for name, cells in zip(names, columns, strict=True) if name}
     marks = {name: mark for name, mark in marks.items() if name}
-    return Table(path, _Columns(named, marks), lines, tuple(notes))
+    return Table(path, Columns(named, marks), lines, tuple(notes))

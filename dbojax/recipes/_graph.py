@@ -10,10 +10,10 @@ import optax
 from optax.tree import add, sub
 
 from dbojax import nodes, oracles, strategies
-from dbojax._compose.compose import Phase, compose
 from dbojax._compose.settings import Step
 from dbojax._compose.step_sizes import as_optimizer, as_optimizers
 from dbojax._helpers import _check, _printing
+from dbojax.algorithms import Phase, compose
 from dbojax.base import (
     Algorithm,
     Calls,

@@ -8,10 +8,10 @@ import jax
 from optax.tree import add, add_scale, sub
 
 from dbojax import channels, compressors, mixing, nodes, oracles, strategies
-from dbojax._compose.compose import Phase, compose
 from dbojax._compose.settings import Step
 from dbojax._compose.step_sizes import as_optimizer
 from dbojax._helpers import _printing
+from dbojax.algorithms import Phase, compose
 from dbojax.base import Algorithm, Channel, Compressor, Problem, State, Strategy, Tree
 from dbojax.recipes._gossip import Graph, gossip
 

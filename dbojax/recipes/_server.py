@@ -10,10 +10,10 @@ from functools import partial, wraps
 import jax
 
 from dbojax import channels, federated, nodes, oracles, strategies
-from dbojax._compose.compose import Phase, compose
 from dbojax._compose.settings import Step, StepSize
 from dbojax._compose.step_sizes import as_optimizers
 from dbojax._helpers import _check, _printing
+from dbojax.algorithms import Phase, compose
 from dbojax.base import Algorithm, Compressor, Oracle, Problem, State, Strategy, Tree
 from dbojax.data import samplers
 

@@ -61,9 +61,10 @@ def test_ambiguous_graphs_are_refused(call, message):
 
 
 @pytest.mark.parametrize("edges", [[(3, 1), (1, 2)], [("2", "0"), ("0", "1")]])
-def test_numbers_out_of_order_are_pointed_out(edges):
-    with pytest.warns(UserWarning, match="nodes=sorted"):
-        T.from_networkx(nx.Graph(edges))
+def test_numbers_out_of_order_are_sorted(edges):
+    graph = nx.Graph(edges)
+    wanted = nx.to_numpy_array(graph, sorted(graph, key=int))
+    np.testing.assert_array_equal(T.from_networkx(graph), wanted)
 
 
 def test_sparse_graphs_and_weights_equal_dense_ones():

@@ -40,7 +40,7 @@ ARGUMENTS = {
     "ef_soba_plus": UNTUNED,
     "fg2u": SIZES | {"directions": 2},
     "fg2u_plus": SIZES | {"windows": 1, "depth": 1},
-    "personal": GOSSIP
+    "personal": {"channel": GOSSIP["channel"], "upper_step": 0.1}
     | {"hyper": H.reverse(PROBLEM, H.descent(PROBLEM, optax.sgd(0.4), 5))},
     "saba": SERVER | {"num_upper": 1, "num_lower": 1},
     "single_loop": MOVES,

@@ -44,7 +44,8 @@ def test_methods_share_their_arguments():
     shared = {"lower_channel", "linear_step", "oracle", "clip", "participants"}
     for name in GOSSIP + SERVER:
         taken = arguments(getattr(A, name))
-        assert set(taken) >= required | shared
+        of_z = {"linear_step", "clip"} if name in ("dsbo", "mdbo", "gdsbo") else set()
+        assert set(taken) & (required | shared) == required | shared - of_z
         needed = {argument for argument, needed in taken.items() if needed}
         # The systems build their own channels.
         assert needed == required - ({"channel"} if "compressor" in taken else set())
@@ -64,7 +65,9 @@ def test_the_complete_graph_is_the_centralised_method():
         channels |= dict.fromkeys(SERVER, C.server())
         found = {}
         for name, channel in channels.items():
-            method = getattr(A, name)(task.problem, channel=channel, **ARGUMENTS)
+            factory = getattr(A, name)
+            given = {k: v for k, v in ARGUMENTS.items() if k in arguments(factory)}
+            method = factory(task.problem, channel=channel, **given)
             state = toys.start(task, method)
             for step in range(2):
                 state, _ = method.step(jax.random.key(step), state, task.batch)
@@ -181,7 +184,9 @@ def test_one_trace_serves_all_steps_and_metrics_are_true():
     for _ in range(4):
         state, metrics = step(key, state, TASK.batch)
     assert int(state.step) == 4
-    upper = jax.vmap(TASK.problem.upper)(state.x, state.y, TASK.batch.upper).mean()
+    upper = jax.vmap(TASK.problem.upper)(
+        *c2dfb.solution(state), TASK.batch.upper
+    ).mean()
     assert float(metrics.upper) == pytest.approx(float(upper))
     for level in "xyz":
         v = np.asarray(getattr(state, level))

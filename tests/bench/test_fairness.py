@@ -101,14 +101,15 @@ def test_inner_rounds_on_minibatches_find_the_best_ridge():
     assert np.exp(x.mean()) == pytest.approx(best, rel=0.5)  # one batch doubles it
 
 
-def test_minibatches_last_for_the_longest_phase_and_named_methods_share_one():
+def test_minibatches_last_for_the_longest_phase_also_in_named_methods():
     options = {"batch_size": 2, "keywords": {"upper_rounds": 12}}
     [job] = running.jobs_of(toys.experiment(methods=[double_loop, "c2dfb"], **options))
-    fresh, shared = (
+    own, named = (
         row.trainer.parts(job.trainers.run(*row.example)).draw.results
         for row in job.rows
     )
-    assert fresh.inner.lower[1].shape == (12, *shared.lower[1].shape)
+    assert own.inner.lower[1].shape == (12, *named.outer.lower[1].shape)
+    assert named.inner.lower[1].shape == (10, *named.outer.lower[1].shape)
 
 
 def test_a_consensus_error_of_zero_is_left_off_a_logarithmic_axis():

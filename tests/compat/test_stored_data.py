@@ -36,7 +36,9 @@ RELEASES = "v0_1", "v0_2", "v0_3"
 
 def names_in(release):
     with zipfile.ZipFile(DATA / release / "states.zip") as archive:
-        return set(archive.namelist()) - {"history", "result", "adaptive", "personal"}
+        # The states of `adaptive` and `online_forward_gradient` only open.
+        gone = {"history", "result", "method adaptive", "method personal"}
+        return set(archive.namelist()) - gone
 
 
 NAMES = {release: names_in(release) for release in RELEASES}

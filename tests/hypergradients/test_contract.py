@@ -30,7 +30,7 @@ ALL = {
     "darts": lambda p, i: h.darts(p, 0.1),
     "penalty": lambda p, i: h.penalty(p, 10.0, optax.adam(0.1), 3),
     "two_phase": lambda p, i: h.two_phase(
-        h.truncated(p, i, 1), 2, h.forward_gradient(p, i, 4, 2)
+        h.truncated(p, i, 1), 2, h.cg(p, 3, inner=i, warm_start=True)
     ),
 }
 

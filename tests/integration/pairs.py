@@ -123,7 +123,6 @@ OPTIONS = {
         "participants": [2],
         "hyper": [dbo.hypergradients.cg(PROBLEM, inner=INNER)],
         "upper_rule": [dbo.strategies.gradient_tracking_atc],
-        "lower_step": [0.2],
     },
     "rafbo_plus": _ALL
     | {

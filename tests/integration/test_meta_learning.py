@@ -126,7 +126,7 @@ def test_personal_fits_one_dropout_mask_unless_each_inner_step_has_a_key():
         return np.linalg.norm(found - wanted) / np.linalg.norm(wanted)
 
     mean = ridge(inputs, noise=1.0)  # on average, this dropout doubles the diagonal
-    solved = head(KEY[None], lower_step=1e3)  # y would diverge with this step size
+    solved = head(KEY[None])
     assert error(solved, ridge(dropped(KEY))) < 0.001
     assert error(solved, mean) > 0.2
     inner = h.descent(problem, optax.sgd(lambda t: 1 / (t + 20)), steps)

@@ -189,8 +189,9 @@ def test_the_gallery_is_tested_short_public_and_on_its_page(capsys):
         assert re.match(rf"recipes.{name}\n.+ Checked against", cited)
     for file in ROOT.glob("*/recipes/*.py"):
         code = file.read_text("utf-8")
-        if file.parts[-3] == "dbojax":  # own modules, argument checks and `repr`
+        if file.parts[-3] == "dbojax":  # own modules, reading arguments, and `repr`
             own = r"recipes\._|_helpers import (_check|, |_printing)+\n"
+            own += r"|_compose\.(settings import Step|step_sizes import as_optimizer)"
             code = re.sub(rf"dbojax\.({own})", "", code)
         assert not re.search(r"(\.|import )_(?!replace\b|_)", code), file
 

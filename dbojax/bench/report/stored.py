@@ -68,12 +68,15 @@ def _read(file: Path, swept: list[str]) -> list[Row]:
     kept = [k for k in range(len(table.lines)) if all(texts[n][k] for n in _NEEDED)]
     settled = table_files.marks_of(table)  # these columns have been read as floats
     numeric = {
-        spelled: tuple(_INFINITE.sub("", texts[name][k]) for k in kept)
+        spelled: pa.chunked_array(
+            [[_INFINITE.sub("", texts[name][k]) for k in kept]], pa.string()
+        )
         for name, spelled in zip(names, table.columns, strict=True)
         if name not in (*NAMES, *swept) and spelled not in settled
     }
     # A column such as 1,000 takes the decimal mark of the others.
-    marks = _spellings.of_training(table._replace(columns=numeric), numeric, [])
+    finite = table._replace(columns=table_files.Columns(numeric, {}))
+    marks = _spellings.of_training(finite, numeric, [])
     usual = "," if "," in (marks | settled).values() else "."
     marks |= dict.fromkeys(settled, ".")
     rows: list[Row] = [{} for _ in kept]

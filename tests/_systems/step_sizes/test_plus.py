@@ -115,7 +115,12 @@ def test_steps_beyond_the_plan_are_reported_and_a_longer_plan_helps():
 @pytest.mark.parametrize("form", FORMS)
 def test_a_rise_of_the_loss_is_reported_and_x_goes_on(form):
     def targets(key, step):
-        return jnp.full(N, jnp.where(step < 200, 0.0, 30.0))
+        batch = jnp.full(N, jnp.where(step < 200, 0.0, 30.0))
+        return (
+            dbo.InnerBatches(batch, jnp.tile(batch, (10, 1)))
+            if form == "ring"
+            else batch
+        )
 
     method = FORMS[form](valley(1), compressor=None)
     _, _, history = reported(method, 220, targets, n=N)
