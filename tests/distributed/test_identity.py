@@ -81,3 +81,20 @@ def test_options_of_the_clients_are_compared_and_those_of_the_server_are_not():
     ):
         with pytest.raises(ValueError, match=message):
             _identity.check(server, of(**options))
+
+
+@pytest.mark.parametrize("views", [False, True])
+@pytest.mark.parametrize("name", ["rabo", "rafbo", "ef_soba_plus"])
+def test_an_earlier_trace_does_not_change_the_identity(name, views):
+    problem = dbo.Problem(lambda x, y, b: loss(y, b), lambda x, y, b: loss(y, x))
+    if name == "ef_soba_plus":
+        method, options = dbo.algorithms.ef_soba_plus(problem, 9), {"clients": 2}
+    else:
+        options = {"labels": ("unit", "unit"), "upper_step": 0.1, "lower_step": 0.1}
+        options |= {"downlink": C.per_leaf(C.int8())} if views else {}
+        method = getattr(dbo.federated, name)(problem, capacities=[1, 0.5], **options)
+        options, views = {}, False
+    start = [jnp.zeros(128)] * 2
+    protocol = dbo.federated.protocol(method, *start, views=views, **options)
+    # A server traces it for its checkpoints first, and a client does not.
+    assert _identity._traced(protocol) == _identity._traced(protocol)

@@ -66,7 +66,8 @@ class Messages:
 
         def traced() -> tuple[Message, Payload]:
             kept = kept_like(self.fleet.levels[level])
-            return jax.eval_shape(both, jax.random.key(0), kept)
+            # A key would enter the caller's trace, and only at the first call.
+            return jax.eval_shape(both, jax.eval_shape(jax.random.key, 0), kept)
 
         if level not in self._shapes:
             self._shapes[level] = traces.value(f"shapes {level}", traced)
