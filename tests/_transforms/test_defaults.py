@@ -63,10 +63,13 @@ def test_ten_broken_gradients_pass_and_more_give_nan(name):
     make, rows = OPTIMIZERS[name]
     tx, start = make(nodes=4, **HERE), jnp.zeros((*rows, 16))
 
+    # A void step is forgotten at once, but one that a single node skips is not.
+    outages = 1 if rows else 2
+
     @jax.jit
-    def end(length):  # of the two outages of the last node
+    def end(length):  # of each outage of the last node
         def gradients(t, params):
-            is_broken = (t < 100) & (t % 50 < length)
+            is_broken = (t < 50 * outages) & (t % 50 < length)
             return to_targets(t, params).at[3, 5].add(jnp.where(is_broken, jnp.nan, 0))
 
         return train(tx, start, gradients, 300)[0]

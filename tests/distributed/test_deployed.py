@@ -252,8 +252,10 @@ def test_the_refusal_of_an_estimator_names_the_rule():
         A.personal, PROBLEM, channel=dbo.channels.server(), upper_step=1, hyper=hyper
     )
     with pytest.raises(ValueError, match=r"upper_rule=dbo\.strategies\.allreduce"):
-        F.protocol(build(), *START, clients=3)
-    assert F.protocol(build(upper_rule=dbo.strategies.allreduce), *START, clients=3)
+        F.protocol(
+            build(upper_rule=dbo.strategies.gradient_tracking), *START, clients=3
+        )
+    assert F.protocol(build(), *START, clients=3)
 
 
 @pytest.mark.slow

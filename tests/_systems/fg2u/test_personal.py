@@ -180,7 +180,7 @@ def test_an_own_solver_finds_the_solution_over_a_server_that_compresses():
     assert abs(state.x - targets.mean(0, keepdims=True)).max() < 0.1
 
 
-def test_an_own_solver_keeps_gradient_tracking_unless_it_is_biased():
+def test_an_own_solver_averages_over_any_server():
     def averages(channel):
         return dbo.Traits.of(with_own_solver(PROBLEM, channel)).replicas == ("x",)
 
@@ -196,13 +196,11 @@ def test_an_own_solver_keeps_gradient_tracking_unless_it_is_biased():
         C.server(downlink=Q.int8()),
         C.server(half),
         C.relay(ring, top),
-    ):
-        assert averages(channel), channel
-    for channel in (
         SERVER,
         C.server(Q.random_k(1.0), Q.per_leaf(Q.cast(jnp.float16))),
         C.ef14(half),
         C.relay(ring),
-        C.choco(dbo.mixing.mixer(dbo.topology.metropolis(ring)), top, 0.3),
     ):
-        assert not averages(channel), channel
+        assert averages(channel), channel
+    mix = dbo.mixing.mixer(dbo.topology.metropolis(ring))
+    assert not averages(C.choco(mix, top, 0.3))
