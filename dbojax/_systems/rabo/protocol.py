@@ -79,8 +79,7 @@ def protocol(
         "`method` must be `rabo`, `rafbo`, `simfbo`, `shrofbo`, `fedbio` or "
         "`federated` of `dbo.federated`, a method of the SOBA family with a "
         "server, `fg2u` with shared directions, `fg2u_plus`, or `personal` with a "
-        "server. With `hyper`, that needs "
-        "`upper_rule=dbo.strategies.allreduce`. For "
+        "server and the default `upper_rule=dbo.strategies.allreduce`. For "
         "optimizers, use `dbo.optim.protocol`. Real clients run no step of your own, "
         "and so no traced count of `Traffic.times`."
     )
