@@ -31,6 +31,11 @@ _LIBRARIES = "jaxlib", "optax", "flax", "equinox", "numpy", "scipy"
 Identity = dict[str, Any]  # JSON; its keys are part of the checkpoint format
 
 
+def version() -> str:
+    """Return the version of dbojax."""
+    return import_module("dbojax").__version__
+
+
 def identity(
     method: str, key: jax.Array, state: State, data: Tree, sampled: bool = False
 ) -> Identity:
@@ -62,7 +67,7 @@ def identity(
         "host": [jax.devices()[0].device_kind, os.cpu_count(), *meshes[:1], *versions],
         "mesh": bool(meshes),
         "leaves": {name: f"{leaf.dtype} {leaf.shape}" for name, leaf in leaves},
-        "version": import_module("dbojax").__version__,
+        "version": version(),
         "rounding": digest(jax.random.normal(jax.random.key(0), (256,))),
         "sums": {"data": _sums(data), "start": _sums(state)},
         # Which arrays of the data are a sampler's tables of rows; None without a

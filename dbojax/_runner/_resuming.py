@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import importlib
 from collections import Counter
 
 import jax
 import numpy as np
 
-from dbojax._checkpoint.run_identity import identity, local_sums
+from dbojax._checkpoint.run_identity import identity, local_sums, version
 from dbojax._helpers import _check
 from dbojax._runner._chunks import Steps
 from dbojax._runner.batches import Source
@@ -38,8 +37,7 @@ def mark(key: jax.Array, state: State) -> tuple[str, ...]:
     ]
     leaves.sort(key=lambda leaf: leaf.size)
     count = np.searchsorted(np.cumsum([a.size for a in leaves]), _MARKED, "right")
-    version = importlib.import_module("dbojax").__version__
-    return fingerprint.digest(key), fingerprint.digest(leaves[:count]), version
+    return fingerprint.digest(key), fingerprint.digest(leaves[:count]), version()
 
 
 def check_history(earlier: History, own: History, key: jax.Array, state: State) -> None:
