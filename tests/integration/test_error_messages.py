@@ -302,7 +302,7 @@ WRONG = {
     ),
     "inputs without labels": (
         lambda: D.stack(INPUTS, LABELS[:5], [[0]]),
-        "got 5 for 12",
+        r"\(12, 2\) in `inputs`, \(5,\) in `labels`",
     ),
     "a number of nodes as data": (lambda: dbo.tasks.hyper_cleaning(4), "distribute"),
     "samples of one node": (
