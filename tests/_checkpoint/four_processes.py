@@ -17,7 +17,7 @@ if __name__ == "__main__":
     dbo.processes.start()
     mesh = dbo.mesh(4)
     for name, options in FORMS.items():
-        step, state = serialized.start(name, mesh, **options)
+        step, state = serialized.start(name, mesh, 3 * serialized.LAST, **options)
         channel = state[1][0].exchange.channel if options else state.strategies["x"]
         assert channel.server["bias"].shape == (4, 4)
         serialized.solve(step, state, mesh, checkpoint=Path(sys.argv[1], name))

@@ -114,7 +114,8 @@ def test_an_optimizer_moves_between_one_device_and_a_mesh_unchanged(tmp_path):
 
 @pytest.mark.slow
 def test_a_run_moves_from_one_process_to_four_and_back(tmp_path):
-    runs = {n: serialized.start(n, **own) for n, own in four_processes.FORMS.items()}
+    forms = four_processes.FORMS.items()
+    runs = {n: serialized.start(n, steps=3 * LAST, **own) for n, own in forms}
 
     def solve(name, steps):
         return serialized.solve(*runs[name], None, steps, checkpoint=tmp_path / name)

@@ -120,7 +120,7 @@ def begun(method, x, mesh):
     return method.step, method.init(*dbo.replicate((x, x), 4))
 
 
-def start(name, mesh=None, **options):
+def start(name, mesh=None, steps=STEPS, **options):
     """Return a step and its first state, whose first field is x."""
     name, *added = name.split("+")
     if name == "control_variates":
@@ -149,7 +149,7 @@ def start(name, mesh=None, **options):
     options |= {option: OPTIONS[option] for option in added}
     if "local_steps" in added:
         options.pop("inner_steps", None)
-    method = getattr(dbo.algorithms, name)(PROBLEM, STEPS, **options)
+    method = getattr(dbo.algorithms, name)(PROBLEM, steps, **options)
     return begun(method, x, mesh)
 
 

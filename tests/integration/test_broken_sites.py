@@ -30,7 +30,7 @@ NEAR = dbo.Problem(fit, lambda x, y, b: fit(x, y, b) + jnp.sum((y - x) ** 2))
 METHODS = {
     "soba": lambda: A.soba(NEAR, channel=SERVER, **RATES),
     "rafbo": lambda: dbo.federated.rafbo(NEAR, capacities=[1.0] * N, **RATES),
-    "plus": lambda: A.ef_soba_plus(NEAR, 60, compressor=None),
+    "plus": lambda steps=60: A.ef_soba_plus(NEAR, steps, compressor=None),
     "ring": lambda: A.c2dfb(NEAR, graph=dbo.topology.ring(N), **RATES),
     "cd_adam": lambda: A.single_level(
         NEAR, dbo.optim.cd_adam_plus(optax.adam(0.05), nodes=N)
@@ -153,7 +153,8 @@ def test_minimize_names_the_site():
 
 @pytest.mark.parametrize("name", ["soba", *OTHERS[:2]])
 def test_the_nans_of_a_masked_site_stay_out_of_the_metrics(name):
-    method, mask = METHODS[name](), dbo.Participation(jnp.arange(N) != 7, 7)
+    method = METHODS[name](900) if name == "plus" else METHODS[name]()
+    mask = dbo.Participation(jnp.arange(N) != 7, 7)
     masked = method._replace(step=functools.partial(method.step, mask=mask))
     state, history = run(masked, with_cell(np.nan).lower, 900)
     np.testing.assert_allclose(state.x, ROWS[:7].mean(), atol=0.2)
