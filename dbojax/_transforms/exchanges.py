@@ -86,7 +86,7 @@ def _joined(parts):
 def outer_step(rule, parts, state, params, updates, mask, sync):
     """Send the fragments that are due, and use the results that are due."""
     updates = optax.tree.cast_like(updates, _trees.wide_shapes(params))
-    done, surplus = [], state.surplus
+    done, surplus, failures = [], state.surplus, state.failures
     for i, part in enumerate(parts):
         values, change = part.take(params), part.take(updates)
         held = _Outer(part.take(state.anchor), state.outer[i], state.channel[i])
@@ -95,6 +95,9 @@ def outer_step(rule, parts, state, params, updates, mask, sync):
         exchange = functools.partial(_exchange, rule, key, mask, state.failures)
         held = _when(send_now, exchange, held, optax.apply_updates(values, change))
         held = _keep_placed(rule, held, len(state.skipped))
+        if getattr(mask, "mask", None) is not None:  # an absent worker loses no weight
+            counts = node_axis.present(mask.mask, failures)
+            failures = jnp.where(send_now & ~counts, 0, failures)
         beyond = jnp.float32(send_now) - (state.step % state.every == 0)
         surplus += beyond * (_trees.size(values) / _trees.size(params))
         sent = jnp.where(send_now, state.step, state.sent[i])
@@ -113,6 +116,7 @@ def outer_step(rule, parts, state, params, updates, mask, sync):
         channel=memory,
         sent=jnp.stack(sent),
         surplus=surplus,
+        failures=failures,
     )
 
 

@@ -51,3 +51,17 @@ def test_sent_names_the_call_without_every():
     tx = OPTIMIZERS["local"]()
     with pytest.raises(ValueError, match=r"sent\(state, params\)"):
         dbo.optim.sent(tx.init(jnp.zeros(3)), jnp.zeros(3), every=2)
+
+
+def test_a_worker_that_fails_while_it_is_masked_may_return():
+    tx, start = OPTIMIZERS["local"](), jnp.zeros(3)
+
+    def step(key, state, t):
+        is_in = (jnp.arange(3) != 2) | (t >= 40)
+        gradients = jnp.where(is_in, state[0] - TARGETS, jnp.nan)
+        mask = dbo.Participation(is_in, 2)
+        updates, kept = tx.update(gradients, state[1], state[0], mask=mask)
+        return (state[0] + updates, kept), {}
+
+    given = step, jax.random.key(0), (start, tx.init(start)), lambda key, t: t
+    np.testing.assert_allclose(dbo.run(*given, 400)[0][0], TARGETS.mean(), atol=1e-3)

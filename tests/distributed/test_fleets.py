@@ -337,6 +337,7 @@ PERSONAL = {
         HEADS,
         capacities=[1, 0.5],
         labels=("_ h", "h _"),
+        rescale=False,
         upper_step=0.1,
         lower_step=step,
     ),

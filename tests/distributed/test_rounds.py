@@ -45,7 +45,7 @@ THREE = {"nodes": 3, "axis_name": None}
 
 
 def mask_of(present):
-    return dbo.Participation(jnp.isin(jnp.arange(3), jnp.array(present)), 3)
+    return dbo.Participation(jnp.isin(jnp.arange(3), jnp.array(present)), len(present))
 
 
 def fleet(uplink=None, **options):
