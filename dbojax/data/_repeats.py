@@ -57,7 +57,7 @@ def _compare(
     origins: np.ndarray,
     in_part: bool,
 ) -> None:
-    """Refuse an origin, a file or a client, that repeats others.
+    """Check that no origin, a file or a client, repeats others.
 
     Args:
         keys: an integer for each sample, for its features, and for its label.

@@ -121,7 +121,7 @@ def restored(
 
 
 def _check_method(place: epath.Path, saved: dict, ours: dict) -> None:
-    """Refuse another method. Another version of dbojax may have other defaults."""
+    """Check that a save is of this method, unless another version wrote it."""
     if saved.get("version") == ours["version"]:
         try:
             _identity.check(saved, ours)

@@ -28,7 +28,7 @@ def as_pair(bounds: Any, x: Tree) -> Bounds | None:
 
 
 def _check_unambiguous(bounds: Any, x: Tree) -> None:
-    """Refuse bounds that are also valid as SciPy's intervals for two variables."""
+    """Check that bounds are not also valid as SciPy's intervals of two variables."""
     match x, bounds:
         case (_, _), ((a, b), (c, d)) if all(
             n is None or np.isscalar(n) for n in (a, b, c, d)

@@ -75,7 +75,7 @@ def restricted(adapter: Adapter, names: Sequence[str]) -> Adapter:
 
 
 def _check_shared(paths: Sequence[Path], frozen: dict, names: Sequence[str]) -> None:
-    """Refuse names that select a shared parameter by a path that `params` lacks."""
+    """Check that no name selects a shared parameter by a path that `params` lacks."""
     for stored, other in itertools.permutations(paths, 2):
         if (tree := at(frozen, stored)) is None:
             continue

@@ -201,7 +201,7 @@ def cd_adam_plus(
 def _for_means(
     optimizer: optax.GradientTransformationExtraArgs,
 ) -> optax.GradientTransformationExtraArgs:
-    """Refuse DP-SGD, which would take the rows of each leaf for examples."""
+    """Return an optimizer that rejects DP-SGD, which takes rows for examples."""
 
     def is_private(state: Any) -> bool:
         return isinstance(state, optax.contrib.DifferentiallyPrivateAggregateState)
