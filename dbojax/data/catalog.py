@@ -132,7 +132,8 @@ def _omniglot_evaluation() -> Copy:
     return "omniglot_evaluation", image_files.read(path, side=28)
 
 
-def _newsgroups() -> Copy:
+def newsgroups() -> tuple[str, list[tuple[Any, np.ndarray]]]:
+    """Return the name of the copy, and its training and test posts with labels."""
     parts = "train", "test"
     paths = [downloads.local("20newsgroups", f"{p}.tsv", f"{p}.tsv.gz") for p in parts]
     archive = downloads.local("20newsgroups", _NEWSGROUPS.name)
@@ -140,7 +141,7 @@ def _newsgroups() -> Copy:
         tables = [table_files.read(path, "label") for path in paths if path]
         texts = [table.columns[table.name_of("text")] for table in tables]
         labels = [np.array(table.columns[table.name_of("label")]) for table in tables]
-        return "20newsgroups_tsv", list(map(Labeled, features.tfidf(*texts), labels))
+        return "20newsgroups_tsv", list(zip(texts, labels, strict=True))
     if not archive and any(downloads.cache().glob("20news-bydate*.pkz")):
         # What scikit-learn has downloaded for earlier versions.
         fetch = _check.require("sklearn.datasets", "20 Newsgroups").fetch_20newsgroups
@@ -148,8 +149,13 @@ def _newsgroups() -> Copy:
         posts = [(part.data, part.target) for part in fetched]
     else:
         posts = _posts(*downloads.locate("20newsgroups", [_NEWSGROUPS]))
+    return "20newsgroups", posts
+
+
+def _newsgroups() -> Copy:
+    name, posts = newsgroups()
     texts, labels = zip(*posts, strict=True)
-    return "20newsgroups", list(map(Labeled, features.tfidf(*texts), labels))
+    return name, list(map(Labeled, features.tfidf(*texts), labels))
 
 
 def _posts(path: Path) -> list[tuple[list[str], np.ndarray]]:

@@ -1,0 +1,1 @@
+"""EF-SOBA+ and a tuned SOBA, on problems of realistic sizes."""
