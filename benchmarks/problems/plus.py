@@ -30,7 +30,7 @@ from dbojax.nodes._spanning import SpanningTree
 PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 LINKS = {"shift": server.SHIFT, "dual": gossip.DUAL}
 FORMS = {
-    "EF-SOBA+": (upper.SERVER._asdict() | automatic.SERVER._asdict() | LINKS, 1000),
+    "EF-SOBA+": (upper.BRISK._asdict() | automatic.SERVER._asdict() | LINKS, 1000),
     "C²DFB+": (upper.GRAPH._asdict() | automatic.GRAPH._asdict() | LINKS, 300),
 }
 GROUPS = {

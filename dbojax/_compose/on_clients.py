@@ -93,7 +93,7 @@ def server_step_of(
         inside = {name: s.project(getattr(seen, name)) for name, s in sides.items()}
         return seen._replace(**inside)
 
-    def move(replica, means):
+    def move(replica, means, _):
         moved, common = each("move", means, replica.strategies, replica._asdict())
         if "y" in moved:
             moved["y"] = _tie.moved(tie, moved["y"], replica.y, replica.z)

@@ -28,7 +28,10 @@ KEPT = Path("results", "ranking", "realistic")
 SEEDS = range(3)
 TUNED = 100, 50, 25, 200, 400  # the rival's lengths, in the order of its searches
 LENGTHS = 25, 50, 100, 200, 400, 800, 1600  # ours
-GOALS, MARGIN = (100, 400), 1.02  # the rival's test loss after so many steps, times this
+GOALS, MARGIN = (
+    (100, 400),
+    1.02,
+)  # the rival's test loss after so many steps, times this
 GROUPS = {
     "development": tasks.DEVELOPMENT,
     "confirmation": tasks.CONFIRMATION,

@@ -228,7 +228,7 @@ def _server_step(
         slopes, y, _ = reading(hyper.coefficients)(_keys(key)[0], replica.x, y, batch)
         return {"slopes": slopes}, y
 
-    def move(replica: _Replica, means: Signals) -> _Replica:
+    def move(replica: _Replica, means: Signals, _: int) -> _Replica:
         x, state, seed = replica
         key = jax.random.wrap_key_data(seed, impl="threefry2x32")
         gradient = hyper.combine(key, x, means["slopes"])

@@ -144,7 +144,7 @@ def server_step(
         return signals | _numbers(walk.sizes, walk.report), _Own(node, control)
 
     @_precision.highest_unless_set
-    def move(replica: Replica, received: Signals) -> Replica:
+    def move(replica: Replica, received: Signals, _: int) -> Replica:
         common, anchor = replica.rule, _anchor(replica)
         sums = {name: received[name] for name in anchor}
         means, sizes, share = _drift.of_present(sums, received["curvatures"])

@@ -34,6 +34,17 @@ class Curvatures(NamedTuple):
     y: jax.Array  # k along the velocity of y; 0 in odd steps
     z: jax.Array  # the same for z; 0 in even steps
 
+    def relaxed(self, factor: jax.Array) -> Curvatures:
+        """Lower Λ by up to this factor, but not below 2 |k|.
+
+        Λ belongs to single workers and batches, and k to their mean. If the step gets
+        too long, the velocity turns toward the largest curvature, which k then shows.
+        """
+        seen = 2 * jnp.abs(self.y + self.z)
+        return self._replace(
+            largest=jnp.clip(seen, self.largest / factor, self.largest)
+        )
+
 
 class Values(NamedTuple):
     """The upper loss, and r: the residuals of y and z as inner products with z."""
