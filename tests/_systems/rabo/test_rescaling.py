@@ -46,19 +46,28 @@ def local_step(values, rows, share, damping):
     return [v - damping * share * move for v, move in zip(values, moves, strict=True)]
 
 
-def loop(layers, data, present):
+def windows(capacities, aligned, q, i):
+    """Return the units of both hidden layers that client i holds in round q."""
+    k, count = int(np.ceil(capacities[i] * WIDTH)), int(np.ceil(1 / capacities[i]))
+    turn = q + capacities[:i].count(capacities[i])
+    starts = [turn % count * WIDTH // count] * 2
+    if not aligned:
+        passes = q // int(np.ceil(WIDTH / k))
+        starts = [k * (turn + 37 * group * passes % 101) for group in (0, 1)]
+    return [(start + np.arange(k)) % WIDTH for start in starts]
+
+
+def loop(layers, data, present, capacities, aligned):
     values = [*layers, 0 * layers[2]]
     for q, clients in enumerate(present):
         moves, holders = ([0 * v for v in values] for _ in range(2))
         for i in np.flatnonzero(clients):
-            k, place = int(np.ceil(CAPACITIES[i] * WIDTH)), int(i == 2)
-            count = int(np.ceil(1 / CAPACITIES[i]))
-            a = ((q + place) % count * WIDTH // count + np.arange(k)) % WIDTH
-            held = np.s_[:, a], np.ix_(a, a), a, a
+            a, b = windows(capacities, aligned, q, i)
+            held = np.s_[:, a], np.ix_(a, b), b, b
             own = [v[index] for v, index in zip(values, held, strict=True)]
             for _ in range(2):
                 own = local_step(
-                    own, data[i], k / WIDTH, min(1, 4 * CAPACITIES[i]) ** 2
+                    own, data[i], len(a) / WIDTH, min(1, 4 * capacities[i]) ** 2
                 )
             for j, index in enumerate(held):
                 moves[j][index] += own[j] - values[j][index]
@@ -68,8 +77,17 @@ def loop(layers, data, present):
     return values
 
 
-@pytest.mark.parametrize(("order", "extracted"), [("io", True), ("oi", False)])
-def test_rafbo_plus_equals_its_loop(order, extracted):
+@pytest.mark.parametrize(
+    ("order", "extracted", "capacities", "aligned"),
+    [
+        ("io", True, CAPACITIES, True),
+        ("oi", False, CAPACITIES, True),
+        ("io", True, [1] + [0.25] * 18, True),
+        ("io", True, [1] + [0.25] * 19, False),
+    ],
+    ids=["io", "oi", "one of 19", "one of 20"],
+)
+def test_rafbo_plus_equals_its_loop(order, extracted, capacities, aligned):
     def stored(tree):
         return jax.tree.map(lambda a: a if order == "io" else a.T, tree)
 
@@ -80,10 +98,11 @@ def test_rafbo_plus_equals_its_loop(order, extracted):
 
     rng = np.random.default_rng(0)
     layers = [rng.normal(size=s) / 3 for s in ((3, WIDTH), (WIDTH, WIDTH), (WIDTH, 1))]
-    data, present = rng.normal(size=(5, 6, 4)), rng.random((10, 5)) < 0.8
+    n = len(capacities)
+    data, present = rng.normal(size=(n, 6, 4)), rng.random((10, n)) < 0.8
     method = F.rafbo_plus(
         dbo.Problem(upper, lambda x, y, b: upper(x, y, b) + jnp.sum(y**2)),
-        capacities=CAPACITIES,
+        capacities=capacities,
         labels=(["_ a", "a b"], "b _") if order == "io" else (["a _", "b a"], "_ b"),
         rescale=order,
         extracted=extracted,
@@ -92,11 +111,43 @@ def test_rafbo_plus_equals_its_loop(order, extracted):
     )
 
     def step(state, mask):
-        return method.step(KEY, state, data, mask=dbo.Participation(mask, 5))[0], ()
+        return method.step(KEY, state, data, mask=dbo.Participation(mask, n))[0], ()
 
     start = method.init(*dbo.replicate(stored((layers[:2], layers[2])), 1))
     end = stored(dbo.node_mean(jax.lax.scan(step, start, present)[0][:3]))
-    chex.assert_trees_all_close(jax.tree.leaves(end), loop(layers, data, present))
+    expected = loop(layers, data, present, capacities, aligned)
+    chex.assert_trees_all_close(jax.tree.leaves(end), expected)
+
+
+@pytest.mark.parametrize(
+    ("capacities", "aligned", "meet"),
+    [
+        ([0.25] * 37 + [1] * 2, None, False),
+        ([0.25] * 38 + [1] * 2, None, True),
+        ([0.25] * 57 + [1] * 3, None, True),
+        ([0.25] * 10 + [0.9] * 9 + [1], None, True),
+        ([0.25] * 39 + [1], True, False),
+    ],
+)
+def test_the_share_of_full_clients_chooses_the_windows(capacities, aligned, meet):
+    y = [jnp.ones(shape) for shape in ((2, 8), (8, 8), (8, 1))]
+    labels = None, ["_ a", "a b", "b _"]
+    rule = _rescaling.default_rule(labels, True, capacities, aligned)
+    fleet = F.fleet(F.layout((), y, labels), capacities, rule)
+    _, masks = jax.vmap(lambda q: F.mask(fleet, q, 0, (), y))(jnp.arange(96))
+    assert masks[1].any(0).mean() == (1 if meet else 1 / 4)
+
+
+def test_a_fleet_without_a_full_client_is_refused():
+    method = F.rafbo_plus(
+        dbo.Problem(*[lambda x, y, b: optax.tree.norm((x, y))] * 2),
+        capacities=[0.5] + [0.25] * 39,
+        labels=(None, ["_ a", "a b", "b _"]),
+        rescale="io",
+        **STEPS,
+    )
+    with pytest.raises(ValueError, match="shrink the model to the largest client"):
+        method.init(jnp.ones(1), [jnp.ones((1, 8, 8))] * 3)
 
 
 @pytest.mark.parametrize(
@@ -178,7 +229,7 @@ def test_many_small_clients_train_two_hidden_layers_with_independent_windows():
     def lower(x, y, rows):
         return upper(x, y, rows) + 1e-5 * jnp.exp(x) * optax.tree.vdot(y, y)
 
-    def error(aligned):
+    def error(**aligned):
         method = F.rafbo_plus(
             dbo.Problem(upper, lower),
             capacities=[1.0] + [0.25] * 39,
@@ -186,7 +237,7 @@ def test_many_small_clients_train_two_hidden_layers_with_independent_windows():
             labels=(None, model.labels()),
             upper_step=1e-4,
             lower_step=0.1,
-            aligned=aligned,
+            **aligned,
         )
         state = method.init(*dbo.replicate((jnp.array(0.0), model.params), 1))
         state, _ = dbo.run(method, jax.random.key(1), state, draw(2, 40, 32), 3000)
@@ -194,7 +245,10 @@ def test_many_small_clients_train_two_hidden_layers_with_independent_windows():
 
     with jax.enable_x64(False):
         model = dbo.models.from_flax(dbo.models.MLP((32, 32), 1), jnp.ones((1, 8)))
-        assert error(aligned=False) < 0.1 < error(aligned=True)
+        errors = error(aligned=False), error(), error(aligned=True)
+    print(*errors)  # for benchmarks/results/sites.md
+    assert errors[0] < min(0.1, errors[1])
+    assert errors[1] < 0.15 < errors[2]
 
 
 def test_without_alignment_all_kernels_get_the_full_factor_and_all_tiles_meet():
