@@ -98,3 +98,23 @@ def test_an_earlier_trace_does_not_change_the_identity(name, views):
     protocol = dbo.federated.protocol(method, *start, views=views, **options)
     # A server traces it for its checkpoints first, and a client does not.
     assert _identity._traced(protocol) == _identity._traced(protocol)
+
+
+@pytest.mark.parametrize("small", [0.5, 0.25, 0.01])
+def test_windows_that_differ_only_after_their_first_pass_are_refused(small):
+    def of(**aligned):
+        method = dbo.federated.rafbo_plus(
+            dbo.Problem(*[lambda x, y, b: optax.tree.norm((x, y))] * 2),
+            capacities=[1] + [small] * 19,
+            labels=(None, ["_ a", "a b", "b c", "c _"]),
+            rescale="io",
+            upper_step=0.1,
+            lower_step=0.1,
+            **aligned,
+        )
+        protocol = dbo.federated.protocol(method, 0.0, [np.ones((100, 100))] * 4)
+        # Without the constants, which cannot tell if the releases of JAX differ.
+        return _identity.of(protocol._replace(rehearse=None))
+
+    with pytest.raises(ValueError, match="other participants, masks or seeds"):
+        _identity.check(of(), of(aligned=True))

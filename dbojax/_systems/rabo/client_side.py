@@ -85,7 +85,7 @@ def functions(common: Messages) -> dict[str, Any]:
 
     @jax.jit
     def draws() -> list[Kept]:
-        """Return the masks of one client of each level in the first rounds.
+        """Return the masks of one client of each level in early and late rounds.
 
         Those of a personal y alone are left out, since its size is the client's own.
         """
@@ -98,7 +98,8 @@ def functions(common: Messages) -> dict[str, Any]:
 
         if common.sends_masks:
             return []
-        return jax.vmap(masks)(jnp.arange(4, dtype=jnp.int32))
+        # Aligned and independent windows can agree throughout their first pass.
+        return jax.vmap(masks)(jnp.arange(16, dtype=jnp.int32) ** 4)
 
     def rehearse() -> list[tuple[Payload, State]]:
         stand_in = Problem(*[lambda x, y, _: _trees.norm((x, y))] * 2)
