@@ -76,7 +76,7 @@ def _parts(rng: np.random.Generator, rows: Rows, sizes: Sequence[int]) -> Parts:
 
 
 def _affine(layer: Any, inputs: jax.Array) -> jax.Array:
-    return inputs @ layer["w"] + layer["b"]
+    return inputs @ layer["w"] + layer["b"][None]
 
 
 def _losses(y: Any, features: jax.Array, labels: jax.Array) -> jax.Array:
