@@ -182,11 +182,33 @@ def test_later_states_open_unchanged_and_resume(name, place, top, resume):
 @pytest.mark.parametrize("name", ["ef_soba_plus+lower_step", serialized.BOTH[1]])
 def test_a_state_keeps_its_measured_penalty(name, top, resume):
     step, start = serialized.start(name)
-    step = with_released_gossip(step)
-    for release in "v0_8", "v0_9":
+    step = jax.jit(step)
+    for release in "v0_8", "v0_9", "v0_14":
         directory = top / release / name / "one"
-        _, end = pickle.loads((directory / "arrays").read_bytes())
-        assert_agrees(resume(directory, jax.jit(step), start)[0], end, 1e-6, 1e-7)
+        chex.assert_tree_all_finite(resume(directory, step, start)[0])
+        saved = pickle.loads((directory / "pickle").read_bytes())
+        ratios = [
+            state.memory.rule.monitor.curvatures.y
+            if "ef_soba" in name
+            else state.memory.monitor.curvatures.y
+            for state in (saved, step(jax.random.key(0), saved, SHIFTS)[0])
+        ]
+        assert ratios[0] == ratios[1] != 0
+
+
+def test_memories_of_d_y_serve_the_link_that_sends_its_gap_to_d_z(top):
+    name = "ef_soba_plus+lower_step"
+    saved = pickle.loads((top / "v0_14" / name / "one/pickle").read_bytes())
+    links, step = saved.strategies, jax.jit(serialized.start(name, steps=300)[0])
+    converted = links | {"y": optax.tree.sub(links["y"], links["z"])}
+    ends = [saved, saved._replace(strategies=converted)]
+    for key in jax.random.split(jax.random.key(0), 300 - LAST):
+        ends = [step(key, state, SHIFTS)[0] for state in ends]
+    apart, moved = (
+        optax.tree.norm(optax.tree.sub(ends[0][:3], other[:3]))
+        for other in (ends[1], saved)
+    )
+    assert apart < 0.02 * moved
 
 
 def test_a_state_with_local_steps_on_a_graph_resumes_with_todays_gossip(top, resume):

@@ -171,7 +171,20 @@ def test_the_example_of_ef_soba_plus_prints_what_its_page_says(is_dense, capsys)
 
 def program_on_sources():
     page = read("networks")
-    return page, *fences(page)
+    return page, fences(page)[0]
+
+
+@pytest.mark.slow
+def test_the_program_on_weight_decay_learns_what_its_page_says():
+    page = read("networks")
+    sources, decay = fences(page)
+    program = sources.partition("problem = ")[0] + decay
+    names = run_example(program)
+    frozen = run_example(program, "step=adam", "step=adam, bounds=(None, np.log(1e-5))")
+    said = re.search(r"near (\S+), and the test loss near (\S+)\. .* is (\S+)\.", page)
+    found = np.exp(names["x"]), names["loss"], frozen["loss"]
+    np.testing.assert_allclose(found, np.float64(said.groups()), rtol=0.2)
+    assert names["loss"] < frozen["loss"] / 2
 
 
 @pytest.mark.slow

@@ -221,11 +221,11 @@ def test_every_public_method_has_a_row_or_a_reason():
 
 def penalized_x(law, state):
     """Check the default penalty against the pooled rows; return the x of its bias."""
-    weight = np.exp(state.memory.rule.monitor.curvatures.y) / 2
+    weight = 5 * np.exp(state.memory.rule.monitor.curvatures.y)
     f, g = (np.linalg.norm(a.mean(0)[:3, :3], 2) for a in sites.forms(law, False))
     # The mean of the sites' smoothness exceeds that of their mean.
-    assert 1 / 2 < weight / (f / g / 2) < 2
-    return sites.penalized(law, weight, tie=0.05 / (0.6 * 0.2))
+    assert 1 / 2 < weight / (5 * f / g) < 2
+    return sites.penalized(law, weight, tie=0.05 / (0.94 * 0.2))
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from tests.reference.plus import (
     Adam,
     Link,
     Monitor,
+    Swinging,
     avg,
     first_weights,
     measure,
@@ -103,7 +104,10 @@ class PenalizedSite(Site):
 
     def __init__(self, *given, weight, tie, eta):
         super().__init__(*given)
-        self.weight, self.tie, self.eta, self.adam.rate = weight, tie, eta, 0.02
+        self.is_default, self.tie, self.eta = not weight, tie, eta
+        self.adam = (Adam if weight else Swinging)(
+            self.adam.x0, self.adam.leaves, rate=0.02
+        )
 
     def walk(self, t, start, corrections, common, signs):
         own, v, total = self.monitor, dict(start), {m: 0 * start[m] for m in NAMES}
@@ -114,7 +118,8 @@ class PenalizedSite(Site):
             own.observe(n, 0, 0, np.zeros(3), 0, beta)
             own.p = min(own.p, common.p)
             weight = self.weight if t else self.first_weight
-            directions = penalized(self.node, v["x"], v["y"], v["z"], weight)
+            point = v["x"], v["y"], v["z"]
+            directions = penalized(self.node, *point, weight, self.is_default)
             for m, d in zip("xyz", directions, strict=True):
                 d = d - corrections[m]
                 total[m] = total[m] + d / self.K
@@ -197,7 +202,7 @@ def on_graph(nodes, x, y, leaves, signs, W, factor=1, **penalty):
     for t, own in enumerate(signs):
         walks = [s.walk(t, v[i], c[i], common, own[i]) for i, s in enumerate(sites)]
         ends, sums, rows = zip(*walks, strict=True)
-        for i, row in enumerate(rows):
+        for i, row in enumerate([] if penalty else rows):
             row[:2] -= v[i]["z"] @ c[i]["y"], v[i]["z"] @ c[i]["z"]
         v = [dict(end) for end in ends]
         heard, copies = (

@@ -123,8 +123,7 @@ def test_the_penalty_and_the_trial_steps_of_x(form, weight, key):
         loop = plus.penalized_graph
     build = getattr(dbo.algorithms, form)
     method = build(PROBLEM._replace(upper=upper), STEPS, penalty=weight, **options)
-    tie = 0.02 if "graph" in options else 0.05
-    twin |= {"weight": weight, "tie": 0 if weight else tie, "eta": 2e-4}
+    twin |= {"weight": weight, "tie": 0 if weight else 0.05, "eta": 2e-4}
     pace = assert_same(
         method, loop, key, int("graph" in options), worker=Reading, **twin
     )

@@ -95,7 +95,8 @@ def test_the_advice_on_the_penalty_helps_on_a_complete_graph(key):
         return left(state), " ".join(history.problems())
 
     gap, finding = run()
-    assert "`penalty=2`" in finding
+    assert gap < 0.1
+    assert finding
     assert "on this graph" not in finding
     assert run(penalty=2)[0] < gap / 4
 

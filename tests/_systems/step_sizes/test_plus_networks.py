@@ -8,8 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from sklearn.datasets import load_digits
 
 import dbojax as dbo
+from dbojax._systems.step_sizes import penalized
 
 A, RING = dbo.algorithms, dbo.topology.ring(4)
 FORMS = {"server": A.ef_soba_plus, "ring": functools.partial(A.c2dfb_plus, graph=RING)}
@@ -108,6 +110,83 @@ def test_with_lower_step_a_mesh_equals_one_device(form, key):
     given = dbo.start(method, *targets[:2], mesh, 4), dbo.place(targets, mesh)
     many, _ = dbo.run(method, jax.random.key(0), *given, 30)
     chex.assert_trees_all_close(*jax.device_get((one[:3], many[:3])), atol=1e-6)
+
+
+@pytest.mark.slow
+@jax.enable_x64(False)
+def test_tuning_the_weight_decay_of_a_network_does_not_make_it_worse():
+    rng, steps = np.random.default_rng(0), 500
+    images, labels = load_digits(return_X_y=True)
+    order = rng.permutation(len(labels))
+    images, is_wrong = (
+        np.float32(images[order] / 16 - 0.3),
+        rng.random(len(order)) < 0.3,
+    )
+    labels = np.where(is_wrong, rng.integers(10, size=len(order)), labels[order])
+    valid, train = np.arange(400, 600).reshape(4, -1), np.arange(400).reshape(4, -1)
+    data = dbo.Batch(*((images[rows], labels[rows]) for rows in (valid, train)))
+    y0 = [jnp.float32(rng.normal(size=s) / s[0] ** 0.5) for s in ((64, 128), (128, 10))]
+    x0, test = jnp.full(2, np.log(0.01)), (images[600:], labels[600:])
+    adam = optax.adam(optax.warmup_cosine_decay_schedule(0, 0.01, 20, steps))
+
+    def upper(x, y, batch):
+        logits = jax.nn.relu(batch[0] @ y[0]) @ y[1]
+        return optax.softmax_cross_entropy_with_integer_labels(logits, batch[1]).mean()
+
+    def lower(x, y, batch):
+        return upper(x, y, batch) + jnp.exp(x) @ jnp.stack([jnp.sum(w**2) for w in y])
+
+    @jax.jit
+    def retrained(x):
+        def step(_, carry):
+            move, state = adam.update(
+                jax.grad(lower, 1)(x, carry[0], data.lower), carry[1]
+            )
+            return optax.apply_updates(carry[0], move), state
+
+        return upper(x, jax.lax.fori_loop(0, steps, step, (y0, adam.init(y0)))[0], test)
+
+    method = A.ef_soba_plus(dbo.Problem(upper, lower), steps, lower_step=adam)
+    state, history = solved(method, x0, y0, data, steps)
+    x, y = dbo.node_mean(method.solution(state))
+    assert max(retrained(x), upper(x, y, test)) < retrained(x0) + 0.05
+    assert not history.problems()
+
+
+def test_the_default_penalty_takes_the_slope_of_g_at_y():
+    problem = FOLLOW._replace(lower=lambda x, y, t: jnp.exp(x) * y @ y)
+    oracle = penalized.Penalized(problem, optax.sgd(0.1), None, None).oracle
+    y, z = np.array([[1.0, 2.0], [3.0, -1.0]])
+    (d_x, _, _), _ = oracle.directions(None, 0.0, y, z, 5.0, np.zeros(2))
+    np.testing.assert_allclose(d_x, 5 * 2 * y @ (y - z))
+    assert [calls.gradients for calls in oracle.calls] == [4, 2, 1]
+
+
+@pytest.mark.parametrize("tie", [None, pytest.param(0.3, marks=pytest.mark.slow)])
+def test_a_y_that_its_optimizer_keeps_positive_stays_in_the_domain_of_g(tie):
+    def projected(updates, y):
+        return jnp.maximum(y + updates, 1e-3) - y
+
+    problem = dbo.Problem(  # f pulls y far below z, and both fall to their bound
+        lambda x, y, t: jnp.sum((y - t) ** 2),
+        lambda x, y, t: jnp.sum(y - jnp.exp(x) * jnp.log(y)),
+    )
+    descent = optax.chain(optax.adam(0.3), optax.stateless(projected))
+    method = A.ef_soba_plus(problem, 200, lower_step=descent, tie=tie, compressor=None)
+    targets = np.tile([-30.0, 2.0], (4, 1))
+    state, history = solved(method, np.zeros(2), np.ones(2), targets, 200)
+    chex.assert_tree_all_finite((state[:3], history["hypergrad_norm"]))
+    assert state.y.min() > 0
+    if tie is None:  # the other one slows x too much for so short a run
+        np.testing.assert_allclose(state.z[0], [0, 2], atol=0.3)
+
+
+@pytest.mark.slow
+def test_with_lower_step_a_large_x_still_moves_far():
+    method = A.ef_soba_plus(FOLLOW, 300, lower_step=0.3, compressor=None)
+    start, targets = np.full(2, 1000.0), np.full((4, 2), 2000.0)
+    state, _ = solved(method, start, start, targets, 300)
+    np.testing.assert_allclose(state.x, 2000, rtol=0.01)
 
 
 def test_the_arguments_of_the_penalty(key):
