@@ -51,7 +51,7 @@ class Site:
     """The optimizers of one node."""
 
     def __init__(self, node, x, d, leaves, N, K):
-        self.node, self.K = node, K
+        self.node, self.K, self.pull = node, K, 1
         self.leaves = dict.fromkeys(NAMES, (slice(None),)) | {"x": leaves}
         self.c = SERVER._replace(e=SERVER.e * K**0.5, t_x=0)
         self.monitor, self.adam = Monitor(self.c, N * K), Adam(x, leaves, rate=0.04)
@@ -83,7 +83,7 @@ class Site:
             }
             own.observe(n, max(largest, common.L), 0, np.zeros(3), 0, beta)
             own.p = min(own.p, common.p)
-            eta = min(1, 10 / K) * c.eta * warm(c, n + 1) / own.L
+            eta = min(1, 10 / K) * self.pull**0.5 * c.eta * warm(c, n + 1) / own.L
             for m in "yz":
                 h = self.h[m] = avg(self.h[m], unit(S[m] * d[m]), 1 / c.t_h, n)
                 self.e[m] = -min(1, c.s * h @ h) * eta * S[m] ** 2 * d[m]
@@ -96,7 +96,8 @@ class Site:
             m: summary(total[m], v[m] - start[m], S[m], self.leaves[m]) for m in NAMES
         }
         E = self.adam.U(start["x"]) @ self.adam.rms(self.adam.D())
-        return v, sums, np.array([*found[0][0], np.mean([a for _, a in found]), E])
+        f = self.node.value(start["x"], start["y"])
+        return v, sums, np.array([*found[0][0], np.mean([a for _, a in found]), E, f])
 
 
 class PenalizedSite(Site):
@@ -128,14 +129,14 @@ class PenalizedSite(Site):
                 else:
                     self.e[m] = self.e[m] / 2 + d
                     tie = self.tie if m == "y" else 0
-                    v[m] = v[m] + tied(tie, -self.eta * self.e[m], v[m], v["z"])
+                    v[m] = v[m] + tied(tie, -self.eta * self.e[m], v[m], v["z"], 0.85)
         idle = {"y": self.K * self.tie * (v["z"] - v["y"])}
         sums = {
             m: summary(total[m], v[m] - start[m], 1, self.leaves[m], idle.get(m, 0))
             for m in NAMES
         }
         E = self.adam.U(start["x"]) @ self.adam.rms(self.adam.D())
-        return v, sums, np.array([0, 0, 0, 0, E])
+        return v, sums, np.array([0, 0, 0, 0, E, 0])
 
 
 def setting(nodes, x, y, leaves, signs, delay=0, **penalty):
@@ -146,7 +147,8 @@ def setting(nodes, x, y, leaves, signs, delay=0, **penalty):
     site = PenalizedSite if penalty else Site
     sites = [site(node, x, d, leaves, N, K, **penalty) for node in nodes]
     if penalty:
-        weights, agreed = first_weights(nodes, x, y, signs[0, :, 0], penalty["weight"])
+        first = signs[0, :, 0]
+        weights, agreed = first_weights(nodes, x, y, first, penalty["weight"], 2)
         for site, own in zip(sites, weights, strict=True):
             site.first_weight, site.weight = own, agreed
     return sites, Monitor(c, N), start
@@ -185,8 +187,8 @@ def with_server(nodes, x, y, leaves, signs, C=identity, delta=1, **penalty):
             a[n] = a[n] + u
             G[n] = np.maximum(sigma / sigma.max(), 1e-6) if sigma.any() else 1
         a["ell"] = normalized(a["ell"])
-        *r, largest, E = np.mean([report for *_, report in walks], 0)
-        common.observe(t, largest, 0, np.array(r), E)
+        *r, largest, E, f = np.mean([report for *_, report in walks], 0)
+        common.observe(t, largest, 0, np.array(r), E, 0, f, 1, True)
         yield a["x"], a["y"], a["z"]
 
 
@@ -198,6 +200,8 @@ def on_graph(nodes, x, y, leaves, signs, W, factor=1, **penalty):
     contraction, kept = min(1 - (1 - factor) ** 2, 0.75), 1 if factor == 1 else 0.7
     gamma *= contraction / 0.75
     gain_x = min(3, signs.shape[2] * contraction / (1 - contraction)) / 4
+    for site in [] if penalty else sites:
+        site.pull, site.adam.rate = min(1, 1.5 * (1 - W.diagonal().max())), 0.08
     gain_y = gain_x if penalty else np.clip(0.1 / contraction, gain_x, 0.75)
     for t, own in enumerate(signs):
         walks = [s.walk(t, v[i], c[i], common, own[i]) for i, s in enumerate(sites)]
@@ -216,14 +220,15 @@ def on_graph(nodes, x, y, leaves, signs, W, factor=1, **penalty):
             for n, S in scales((known[i]["ell"] + known[j]["ell"]) / 2).items():
                 delta = copies[j][n] - copies[i][n]
                 _, sigma, omega = np.add(sums[i][n], sums[j][n]) / 2
-                most = np.maximum(omega, by_leaf(delta / S, sites[0].leaves[n]))
+                s = min(1, 2 * W[i, j]) if n in ("y", "z") and not penalty else 1
+                most = np.maximum(omega, s * by_leaf(delta / S, sites[0].leaves[n]))
                 v[i][n] = v[i][n] + weight * (heard[j][n] - heard[i][n])
-                gain = gain_y if n in ("y", "z") else gain_x
+                gain = {"x": gain_x, "ell": gain_x / 5}.get(n, gain_y)
                 c[i][n] += (
                     gain * weight * sigma * (omega > 0) * over(delta, most) / S**2
                 )
         v, known = [a | {"ell": normalized(a["ell"])} for a in v], copies
         reports.append(np.mean(rows, 0))
-        *r, largest, E = reports[max(0, t - len(W))]
-        common.observe(t, largest, 0, np.array(r), E)
+        *r, largest, E, f = reports[max(0, t - len(W))]
+        common.observe(t, largest, 0, np.array(r), E, 0, f, 1, True)
         yield v[-1]["x"], v[-1]["y"], v[-1]["z"]
