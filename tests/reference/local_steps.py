@@ -85,7 +85,8 @@ class Site:
             own.p = min(own.p, common.p)
             eta = min(1, 10 / K) * self.pull**0.5 * c.eta * warm(c, n + 1) / own.L
             for m in "yz":
-                h = self.h[m] = avg(self.h[m], unit(S[m] * d[m]), 1 / c.t_h, n)
+                new = avg(self.h[m], unit(S[m] * d[m]), 1 / c.t_h, n)
+                h, self.h[m] = (self.h[m] + new) / 2, new
                 self.e[m] = -min(1, c.s * h @ h) * eta * S[m] ** 2 * d[m]
                 v[m] = v[m] + self.e[m]
             v["x"] = v["x"] + self.adam.move(v["x"], d["x"], own, n, n)

@@ -61,7 +61,7 @@ def test_c2dfb_plus(key):
         given = dbo.algorithms.c2dfb_plus, {"graph": star, "compressor": compressor}
         assert_same(*given, local_steps.on_graph, key, K=count, W=W, factor=factor)
     # With one local step, y and z have a larger gain than x.
-    assert_same(*given, local_steps.on_graph, key, 3 * STEPS, K=1, W=W, factor=0.2)
+    assert_same(*given, local_steps.on_graph, key, 10 * STEPS, K=1, W=W, factor=0.2)
 
 
 @pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])
@@ -77,10 +77,10 @@ def test_with_a_lower_step(form, weight, key):
         {"weight": weight, "tie": 0 if weight else 0.05, "eta": 1e-4},
     )
     if form == "ef_soba_plus":
-        # In 70 steps without a `lower_step`, x would wait for longer. With the default
-        # penalty, Adam soon chatters at the optimum, which amplifies rounding errors.
-        twin["steps"] = 70 if weight else 7
+        twin["steps"] = 70  # without a `lower_step`, x would wait for longer in these
     else:
         options["graph"] = star = dbo.topology.star(N)
         loop, twin["W"] = local_steps.on_graph, dbo.topology.metropolis(star)
+    if not weight:  # Adam soon chatters at the optimum, which amplifies rounding errors
+        twin["steps"] = 7
     assert_same(getattr(dbo.algorithms, form), options, loop, key, **twin)

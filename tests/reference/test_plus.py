@@ -54,9 +54,11 @@ def lossy(delta):
     return compressor, {"C": twin, "delta": delta}
 
 
-def assert_same(method, loop, key, stream, d=6, atol=1e-5, worker=Worker, **options):
+def assert_same(
+    method, loop, key, stream, d=6, atol=1e-5, worker=Worker, steps=STEPS, **options
+):
     """Compare all iterates; the method folds `stream` into the keys of its probes."""
-    rng, keys = np.random.default_rng(0), jax.random.split(key, STEPS)
+    rng, keys = np.random.default_rng(0), jax.random.split(key, steps)
     roots = rng.normal(size=(N, d, d)) * np.geomspace(1, 9, d)
     data = roots.mT @ roots, 30 * rng.normal(size=(N, d, 5)), rng.normal(size=(N, d))
     x, y = (rng.normal(size=3), np.zeros(2)), rng.normal(size=d)
@@ -86,9 +88,10 @@ def test_the_rule(graph, key):
 
 def test_compressed_ef_soba_plus(key):
     compressor, twin = lossy(0.58)  # below 0.6, the rates are lowered
-    method = dbo.algorithms.ef_soba_plus(PROBLEM, STEPS, compressor=compressor)
+    steps = 90  # x waits for y during the first 60
+    method = dbo.algorithms.ef_soba_plus(PROBLEM, steps, compressor=compressor)
     # The contraction is measured in float32, too.
-    assert_same(method, plus.ef_soba_plus, key, 0, d=12, atol=1e-4, **twin)
+    assert_same(method, plus.ef_soba_plus, key, 0, d=12, atol=1e-4, steps=steps, **twin)
 
 
 # The first contraction gives a consensus step below 0.6, which lowers the step sizes.
