@@ -57,6 +57,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.gallery.mri --save
 	$(RUN) benchmarks.gallery.incentives --save
 	$(RUN) benchmarks.ranking --save
+	$(RUN) benchmarks.ranking.realistic --save
 	$(RUN) benchmarks.problems --save
 	$(RUN) benchmarks.problems.plus --save
 	$(RUN) benchmarks.problems.local_steps --save

@@ -11,8 +11,13 @@ import pytest
 from dbojax.distributed import rounds
 from tests.compat import absent
 from tests.compat.test_serialized import assert_equal
+from tests.compat.test_systems import released_constants
 
-protocol_of = functools.cache(absent.protocol)
+
+@functools.cache
+def protocol_of(kind):
+    with released_constants():
+        return absent.protocol(kind)
 
 
 @pytest.mark.slow

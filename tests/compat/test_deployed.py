@@ -14,6 +14,7 @@ from tests.compat import deployed, resumed, serialized
 from tests.compat.serialized import LAST, STEPS, arrays
 from tests.compat.test_serialized import assert_equal, migrated, unchanged
 from tests.compat.test_stored_data import assert_agrees
+from tests.compat.test_systems import released_constants
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +34,8 @@ def unpickled(path):
 @pytest.mark.parametrize("name", deployed.METHODS)
 def test_clients_keep_their_solutions_and_resume_with_their_buffers(name, top):
     stored, solutions, last = unpickled(top / "ends")[name]
-    protocol, directory = deployed.protocol(name), top / name
+    with released_constants():
+        protocol, directory = deployed.protocol(name), top / name
     assert_equal(deployed.solutions(protocol, directory), solutions)
     assert_equal(resumed.serve(protocol, directory, 2)[1], stored)
     reports, found = resumed.serve(protocol, directory, 4)

@@ -3,7 +3,6 @@
 Every file is opened. Of the checkpoints with one layout, only the first is resumed.
 """
 
-import contextlib
 import doctest
 import functools
 import itertools
@@ -22,11 +21,16 @@ import pytest
 from flax import serialization
 
 import dbojax as dbo
+from dbojax._systems.c2dfb import local_gossip
 from dbojax.channels import _drift
 from tests.compat import serialized
 from tests.compat.serialized import LAST, SHIFTS, arrays, as_nnx, four
 from tests.compat.test_stored_data import assert_agrees
-from tests.compat.test_systems import released_rule, without_restarts
+from tests.compat.test_systems import (
+    released_constants,
+    released_rule,
+    without_restarts,
+)
 
 pytestmark = pytest.mark.slow
 DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6", "v0_7")
@@ -67,7 +71,15 @@ def recipes():
 
 def with_released_gossip(step):
     """Return a step with the constants of the releases, whose noise could grow."""
-    return mock.patch.multiple(_drift, KEPT=1, graph_gain=lambda *_: 0.75)(step)
+    on_link = _drift.on_link
+    return mock.patch.object(local_gossip, "_PROBE", 1)(
+        mock.patch.multiple(
+            _drift,
+            KEPT=1,
+            graph_gain=lambda *_: 0.75,
+            on_link=lambda *given, weight, **named: on_link(*given, **named),
+        )(step)
+    )
 
 
 @functools.cache
@@ -76,7 +88,7 @@ def start(name, place):
     options = {"chunks": True} if place == "chunks" else {}
     if "lower_step" in name:  # the release's default
         options["penalty"] = 1.0 if name == "c2dfb_plus+lower_step" else 2.0
-    with contextlib.nullcontext() if "penalty" in options else released_rule():
+    with released_constants() if "penalty" in options else released_rule():
         step, state = serialized.start(name, mesh, **options)
     if name.startswith("c2dfb_plus") and "local_steps" in name:
         step = with_released_gossip(step)
@@ -211,10 +223,13 @@ def test_memories_of_d_y_serve_the_link_that_sends_its_gap_to_d_z(top):
     assert apart < 0.02 * moved
 
 
-def test_a_state_with_local_steps_on_a_graph_resumes_with_todays_gossip(top, resume):
-    step, start = serialized.start(name := "c2dfb_plus+local_steps")
+@pytest.mark.parametrize(
+    "name", ["c2dfb_plus", "c2dfb_plus+local_steps", "ef_soba_plus"]
+)
+def test_a_state_resumes_with_todays_rule(name, top, resume):
+    step, start = serialized.start(name)
     step = jax.jit(step)
-    for release in "v0_9", "v0_10":
+    for release in "v0_9", "v0_10", "v0_14":
         _, history = resume(top / release / name / "one", step, start)
         assert history["upper"][-1] < history["upper"][LAST - 1]
 

@@ -50,13 +50,20 @@ def renumbered(arrays, directory):
     }
 
 
+def released_constants(**changes):
+    """Build the "+" forms with the constants of x that 1e78e63b had."""
+    changes |= {"lag_f": np.inf, "patience": 1e30}
+    names = "SERVER", "GRAPH", "PENALIZED"
+    own = {name: getattr(upper, name)._replace(**changes) for name in names}
+    return mock.patch.multiple(upper, BRISK=own["SERVER"], LOCAL=own["SERVER"], **own)
+
+
 @contextlib.contextmanager
 def released_rule():
     """Build the "+" forms with the rule with which the releases recorded them."""
     names = "SERVER", "GRAPH"
-    of_x = {name: getattr(upper, name)._replace(brake=1) for name in names}
     of_y = {name: getattr(automatic, name)._replace(lead=1) for name in names}
-    with mock.patch.multiple(upper, **of_x), mock.patch.multiple(automatic, **of_y):
+    with released_constants(brake=1), mock.patch.multiple(automatic, **of_y):
         yield
 
 

@@ -10,6 +10,7 @@ from scipy.linalg import expm
 
 import dbojax as dbo
 from dbojax._systems.step_sizes import measurements
+from dbojax._systems.step_sizes import upper as of_x
 from tests.reference import plus
 
 N, STEPS, RING = 4, 60, dbo.topology.ring(4)
@@ -84,6 +85,18 @@ def assert_same(
 def test_the_rule(graph, key):
     method = dbo.algorithms.ef_soba_plus(PROBLEM, STEPS, compressor=None, graph=graph)
     assert_same(method, plus.ef_soba_plus, key, 0)
+
+
+@pytest.mark.parametrize("worker", [Worker, Reading])
+def test_the_hurry_of_a_large_x(worker, key, monkeypatch):
+    def upper(x, y, b):
+        direct = 50 * jnp.sum(jnp.hstack(x) ** 2) if worker is Reading else 0
+        return PROBLEM.upper(x, y, b) + direct
+
+    monkeypatch.setattr(of_x, "_FEW", 1)  # five entries then count as many
+    problem = PROBLEM._replace(upper=upper)
+    method = dbo.algorithms.ef_soba_plus(problem, STEPS, compressor=None)
+    assert_same(method, plus.ef_soba_plus, key, 0, worker=worker, few=1)
 
 
 def test_compressed_ef_soba_plus(key):
