@@ -10,8 +10,8 @@ import pytest
 
 from dbojax.distributed import rounds
 from tests.compat import absent
+from tests.compat.rules import released_constants
 from tests.compat.test_serialized import assert_equal
-from tests.compat.test_systems import released_constants
 
 
 @functools.cache

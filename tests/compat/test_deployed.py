@@ -11,10 +11,10 @@ import pytest
 
 import dbojax as dbo
 from tests.compat import deployed, resumed, serialized
+from tests.compat.rules import released_constants
 from tests.compat.serialized import LAST, STEPS, arrays
 from tests.compat.test_serialized import assert_equal, migrated, unchanged
 from tests.compat.test_stored_data import assert_agrees
-from tests.compat.test_systems import released_constants
 
 pytestmark = pytest.mark.slow
 

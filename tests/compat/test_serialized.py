@@ -24,13 +24,10 @@ import dbojax as dbo
 from dbojax._systems.c2dfb import local_gossip
 from dbojax.channels import _drift
 from tests.compat import serialized
+from tests.compat.rules import released_constants, released_rule
 from tests.compat.serialized import LAST, SHIFTS, arrays, as_nnx, four
 from tests.compat.test_stored_data import assert_agrees
-from tests.compat.test_systems import (
-    released_constants,
-    released_rule,
-    without_restarts,
-)
+from tests.compat.test_systems import without_restarts
 
 pytestmark = pytest.mark.slow
 DATA, RELEASES = Path(__file__).parent, ("v0_5", "v0_6", "v0_7")

@@ -7,7 +7,6 @@ import re
 import shutil
 import zipfile
 from pathlib import Path
-from unittest import mock
 
 import chex
 import numpy as np
@@ -16,8 +15,8 @@ from etils import epath
 
 from dbojax._checkpoint import listing, loading
 from dbojax._runner.history import _UNUSED
-from dbojax._systems.step_sizes import automatic, upper
 from tests.compat import resumed, systems
+from tests.compat.rules import released_constants, released_rule
 from tests.compat.test_stored_data import assert_agrees
 
 pytestmark = pytest.mark.slow
@@ -48,23 +47,6 @@ def renumbered(arrays, directory):
     return model | {
         f"[1][{i}]": a for i, a in enumerate(without_restarts(own).values())
     }
-
-
-def released_constants(**changes):
-    """Build the "+" forms with the constants of x that 1e78e63b had."""
-    changes |= {"lag_f": np.inf, "patience": 1e30}
-    names = "SERVER", "GRAPH", "PENALIZED"
-    own = {name: getattr(upper, name)._replace(**changes) for name in names}
-    return mock.patch.multiple(upper, BRISK=own["SERVER"], LOCAL=own["SERVER"], **own)
-
-
-@contextlib.contextmanager
-def released_rule():
-    """Build the "+" forms with the rule with which the releases recorded them."""
-    names = "SERVER", "GRAPH"
-    of_y = {name: getattr(automatic, name)._replace(lead=1) for name in names}
-    with released_constants(brake=1), mock.patch.multiple(automatic, **of_y):
-        yield
 
 
 def assert_opens_whole(new, old):
@@ -144,7 +126,8 @@ def test_minimize_resumes(name, recorded):
 @pytest.mark.parametrize("name", systems.PROTOCOLS)
 def test_a_server_and_its_clients_resume(name, recorded):
     directory, (half, whole) = recorded(f"rounds/{name}")
-    protocol = systems.PROTOCOLS[name]()
+    with released_constants():
+        protocol = systems.PROTOCOLS[name]()
     if name == "ef_soba_plus":
         half, whole = (renumbered(each, directory) for each in (half, whole))
     assert_opens_whole(systems.served(protocol, directory, 0), half)

@@ -55,11 +55,9 @@ def lossy(delta):
     return compressor, {"C": twin, "delta": delta}
 
 
-def assert_same(
-    method, loop, key, stream, d=6, atol=1e-5, worker=Worker, steps=STEPS, **options
-):
+def assert_same(method, loop, key, stream, d=6, atol=1e-5, worker=Worker, **options):
     """Compare all iterates; the method folds `stream` into the keys of its probes."""
-    rng, keys = np.random.default_rng(0), jax.random.split(key, steps)
+    rng, keys = np.random.default_rng(0), jax.random.split(key, STEPS)
     roots = rng.normal(size=(N, d, d)) * np.geomspace(1, 9, d)
     data = roots.mT @ roots, 30 * rng.normal(size=(N, d, 5)), rng.normal(size=(N, d))
     x, y = (rng.normal(size=3), np.zeros(2)), rng.normal(size=d)
@@ -99,12 +97,13 @@ def test_the_hurry_of_a_large_x(worker, key, monkeypatch):
     assert_same(method, plus.ef_soba_plus, key, 0, worker=worker, few=1)
 
 
-def test_compressed_ef_soba_plus(key):
+def test_compressed_ef_soba_plus(key, monkeypatch):
+    for side in of_x, plus:  # or x would wait for this y throughout
+        monkeypatch.setattr(side, "BRISK", side.BRISK._replace(patience=1e30))
     compressor, twin = lossy(0.58)  # below 0.6, the rates are lowered
-    steps = 90  # x waits for y during the first 60
-    method = dbo.algorithms.ef_soba_plus(PROBLEM, steps, compressor=compressor)
+    method = dbo.algorithms.ef_soba_plus(PROBLEM, STEPS, compressor=compressor)
     # The contraction is measured in float32, too.
-    assert_same(method, plus.ef_soba_plus, key, 0, d=12, atol=1e-4, steps=steps, **twin)
+    assert_same(method, plus.ef_soba_plus, key, 0, d=12, atol=1e-4, **twin)
 
 
 # The first contraction gives a consensus step below 0.6, which lowers the step sizes.
