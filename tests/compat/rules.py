@@ -3,9 +3,11 @@
 import contextlib
 from unittest import mock
 
+import jax.numpy as jnp
 import numpy as np
 
-from dbojax._systems.step_sizes import automatic, upper
+from dbojax import _joined
+from dbojax._systems.step_sizes import automatic, penalized, upper
 
 
 def released_constants(**changes):
@@ -23,3 +25,25 @@ def released_rule():
     of_y = {name: getattr(automatic, name)._replace(lead=1) for name in names}
     with released_constants(brake=1), mock.patch.multiple(automatic, **of_y):
         yield
+
+
+def released_denominator(state, c):
+    """Return `Upper.denominator`, but 1 for a leaf that has not been heard."""
+
+    def of_leaf(square):
+        root = jnp.sqrt(square)
+        root += c.floor * jnp.sqrt(square.mean())
+        return jnp.where(root > 0, root, 1)
+
+    return _joined.map_leaves(of_leaf, state.square)
+
+
+def released_residual():
+    """Let local steps on a graph count a correction as a residual of the penalty."""
+    received = penalized.Penalized.received
+
+    def with_residual(rule, numbers, is_mean):
+        found = received(rule, numbers, is_mean)
+        return found._replace(values=found.values._replace(y=numbers.values.y))
+
+    return mock.patch.object(penalized.Penalized, "received", with_residual)

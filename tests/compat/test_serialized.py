@@ -24,7 +24,7 @@ import dbojax as dbo
 from dbojax._systems.c2dfb import local_gossip
 from dbojax.channels import _drift
 from tests.compat import serialized
-from tests.compat.rules import released_constants, released_rule
+from tests.compat.rules import released_constants, released_residual, released_rule
 from tests.compat.serialized import LAST, SHIFTS, arrays, as_nnx, four
 from tests.compat.test_stored_data import assert_agrees
 from tests.compat.test_systems import without_restarts
@@ -69,14 +69,14 @@ def recipes():
 def with_released_gossip(step):
     """Return a step with the constants of the releases, whose noise could grow."""
     on_link = _drift.on_link
-    return mock.patch.object(local_gossip, "_PROBE", 1)(
-        mock.patch.multiple(
-            _drift,
-            KEPT=1,
-            graph_gain=lambda *_: 0.75,
-            on_link=lambda *given, weight, **named: on_link(*given, **named),
-        )(step)
+    links = mock.patch.multiple(
+        _drift,
+        KEPT=1,
+        graph_gain=lambda *_: 0.75,
+        on_link=lambda *given, weight, **named: on_link(*given, **named),
     )
+    probe = mock.patch.object(local_gossip, "_PROBE", 1)
+    return links(probe(released_residual()(step)))
 
 
 @functools.cache

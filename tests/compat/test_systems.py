@@ -15,8 +15,9 @@ from etils import epath
 
 from dbojax._checkpoint import listing, loading
 from dbojax._runner.history import _UNUSED
+from dbojax._systems.step_sizes import upper
 from tests.compat import resumed, systems
-from tests.compat.rules import released_constants, released_rule
+from tests.compat.rules import released_constants, released_denominator, released_rule
 from tests.compat.test_stored_data import assert_agrees
 
 pytestmark = pytest.mark.slow
@@ -124,7 +125,8 @@ def test_minimize_resumes(name, recorded):
 
 
 @pytest.mark.parametrize("name", systems.PROTOCOLS)
-def test_a_server_and_its_clients_resume(name, recorded):
+def test_a_server_and_its_clients_resume(name, recorded, monkeypatch):
+    monkeypatch.setattr(upper.Upper, "denominator", released_denominator)
     directory, (half, whole) = recorded(f"rounds/{name}")
     with released_constants():
         protocol = systems.PROTOCOLS[name]()
