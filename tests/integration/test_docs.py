@@ -315,11 +315,10 @@ def test_the_readme_divides_the_saving_as_the_ranking_does():
     rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in rows]
     factors = [int(each) for row in rows for each in row[3].split(" to ")]
     assert f"on digits with {min(factors)} to {max(factors)} times fewer bytes" in text
-    server, rings = (
-        [float(row[4]) for row in rows if network in row[0]]
-        for network in ("server", "ring")
-    )
-    assert min(server) == 0.5 < max(server) < 1  # up to twice the bytes
+    rings = [float(row[4]) for row in rows if "ring" in row[0]]
+    larger = read("../benchmarks/results/realistic")
+    ratio = float(re.search(r"geometric mean of \*\*(\S+)\*\*", larger)[1])
+    assert f"needs about {ratio:.1f} times a tuned SOBA's bytes" in text
     assert min(rings) == 1
     assert f"ties or needs up to {max(rings)} times fewer" in text
     least = min(float(row[6]) / float(row[5]) for row in rows)

@@ -2,7 +2,7 @@
 
     python -m benchmarks.ranking.realistic [--problems NAME ...] [--save]
 
-It downloads its data, and takes about 40 CPU minutes. Most of that is the rival's
+It downloads its data, and takes about 35 CPU minutes. Most of that is the rival's
 search, whose results are kept in results/ranking/realistic; delete them to repeat it.
 The page of results states the method.
 """
