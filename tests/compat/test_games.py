@@ -8,6 +8,7 @@ import pytest
 
 import dbojax as dbo
 from tests.compat import games
+from tests.compat.rules import released_constants
 from tests.compat.serialized import LAST, SHIFTS, STEPS, arrays
 from tests.compat.test_serialized import assert_equal, migrated, unchanged, unpack
 from tests.compat.test_stored_data import assert_agrees
@@ -20,7 +21,8 @@ def test_a_state_opens_and_ends_where_the_release_ends(
     release, name, place, tmp_path, resume
 ):
     directory = unpack(release, "games", tmp_path / "stored") / name / place
-    step, like, mesh = games.start(name, place)
+    with released_constants():
+        step, like, mesh = games.start(name, place)
     half, end = pickle.loads((directory / "arrays").read_bytes())
     _, state = dbo.restore(directory / "run", like)
     # The state of `local_updates` has gained fields, so only its pickle opens as it is.

@@ -102,21 +102,18 @@ def test_the_advice_on_the_penalty_helps_on_a_complete_graph(key):
 
 
 @pytest.mark.slow
-def test_local_steps_that_end_short_are_named(key):
+def test_local_steps_converge_beside_hubs_and_report_their_drift(key):
     graph = nx.davis_southern_women_graph()
     method = A.c2dfb_plus(PROBLEM, 300, graph=graph, local_steps=10)
     state, history = dbo.run(method, key, first(method), TASK.batch, 300)
-    assert left(state) > 0.05
+    assert left(state) < 0.005
     y = np.asarray(state.y)
     drift = np.sqrt(y.var(0).sum()) / np.linalg.norm(y.mean(0))
     np.testing.assert_allclose(history["progress_drift"][-1], drift, 1e-5)
-    [finding] = [text for text in history.problems() if "disagree" in text]
-    assert "mean of y" in finding
-    assert "`ef_soba_plus(graph=...)`" in finding
 
 
 @pytest.mark.slow
-def test_local_steps_that_end_short_on_the_karate_club_are_named(key):
+def test_local_steps_converge_on_the_karate_club(key):
     n, rng = 34, np.random.default_rng(0)
     m = rng.normal(size=(n, 10, 5))
     a = np.einsum("nki,nkj->nij", m, m) / 10 + 0.2 * np.eye(5)
@@ -135,8 +132,8 @@ def test_local_steps_that_end_short_on_the_karate_club_are_named(key):
     state = method.init(jnp.zeros((n, 3), "f4"), jnp.zeros((n, 5), "f4"))
     data = tuple(v.astype("f4") for v in (a, b, c, t))
     state, history = dbo.run(method, key, state, data, 1000)
-    assert np.linalg.norm(state.x.mean(0) - best) > 0.05 * np.linalg.norm(best)
-    assert any("mean of y" in text for text in history.problems())
+    assert np.linalg.norm(state.x.mean(0) - best) < 0.05 * np.linalg.norm(best)
+    assert not history.problems()
 
 
 def test_the_findings_on_disagreement():

@@ -252,7 +252,8 @@ def test_a_z_that_diverges_is_named_and_lower_step_repairs_it():
         )
         return solved(method, 0.0, np.zeros(2), dbo.Batch(np.ones(4), np.zeros(4)), 200)
 
-    [said] = run()[1].problems()
+    said, waiting = run()[1].problems()
+    assert "still waiting" in waiting
     assert "g is not convex" in said
     assert "`lower_step`" in said
     state, history = run(lower_step=0.4)
