@@ -81,7 +81,7 @@ METHODS = {
     ),
     "ef_soba_plus, replicas": lambda: A.ef_soba_plus(PROBLEM, ROUNDS, participants=2),
     "ef_soba_plus with a field, replicas": lambda: A.ef_soba_plus(
-        GAME, ROUNDS, participants=2
+        GAME, ROUNDS, participants=2, reach=2
     ),
     "soba with a field": lambda: A.soba(
         GAME, channel=CH.server(), participants=2, **STEPS
