@@ -11,6 +11,7 @@ import pytest
 
 import dbojax as dbo
 from tests.compat import stars
+from tests.compat.rules import released_constants
 from tests.compat.serialized import LAST, STEPS, arrays
 from tests.compat.test_serialized import assert_equal, migrated, read, unchanged, unpack
 from tests.compat.test_stored_data import assert_agrees
@@ -23,6 +24,12 @@ RELEASED_TREE = {"momentum": 0}
 @pytest.fixture(scope="module")
 def top(tmp_path_factory):
     return unpack("v0_11", "stars", tmp_path_factory.mktemp("stars"))
+
+
+@pytest.fixture(autouse=True)
+def _released_rule():
+    with released_constants():
+        yield
 
 
 def test_every_file_gives_the_stored_state(name, top):
