@@ -236,14 +236,21 @@ def cost_to(
     A seed that diverges or collapses afterwards has not arrived. The default cost
     counts all links in both directions.
     """
-    arrived = sign(outcome, score) * (outcome.column(score) - target) >= 0
+    arrived = _meets(outcome, score, outcome.column(score), target)
     broken = diverged(outcome, score) | collapsed(outcome, score)
     return np.where(arrived & ~broken[None], outcome.column(cost), math.inf).min(0)
 
 
 def ends_short(outcome: _Outcome, score: str, target: float) -> bool:
     """Return whether no seed ends at a target, although some may have passed it."""
-    return bool((sign(outcome, score) * (final(outcome, score) - target) < 0).all())
+    return not _meets(outcome, score, final(outcome, score), target).any()
+
+
+def _meets(
+    outcome: _Outcome, score: str, values: np.ndarray, target: float
+) -> np.ndarray:
+    """Return which values reach a target; equal shares may differ by their rounding."""
+    return sign(outcome, score) * (values - target) >= -1e-6 * is_percent(score)
 
 
 def median(values: np.ndarray) -> float:

@@ -68,11 +68,23 @@ def test_stored_results_give_the_same_figures(swept, tmp_path):
         plot(tmp_path, NORM)
 
 
-def test_a_seed_that_diverged_is_counted_in_the_legend(tmp_path):
-    rows = "experiment,method,seed,step,loss e,m,0,1,4 e,m,0,2,2 e,m,1,1,inf"
+def test_a_seed_that_diverged_counts_as_in_the_tables(tmp_path):
+    rows = "experiment,method,seed,step,validation_loss e,m,0,1,4 e,m,0,2,2 e,m,1,1,inf"
+    name = "m (1 of 2 runs diverged)"
     (tmp_path / "results.csv").write_text(rows.replace(" ", "\n"))
-    [panel] = lines(plot(tmp_path, "loss"))
-    assert panel["m (gaps in 1 of 2 seeds)"].tolist() == [[1, 4], [2, 2]]
+    [panel] = lines(plot(tmp_path, "validation_loss"))
+    assert np.isnan(panel[f"{name} (values are missing)"][:, 1]).all()  # no start
+    rows += " e,m,0,0,8 e,m,1,0,6"
+    (tmp_path / "results.csv").write_text(rows.replace(" ", "\n"))
+    figure = plot(tmp_path, "validation_loss")
+    assert lines(figure)[0][name].tolist() == [[0, 7], [1, 5], [2, 4]]
+    assert figure.axes[0].get_ylabel().endswith("median and range of 2 seeds")
+
+
+def test_the_last_value_before_a_divergence_does_not_flatten_the_lines(tmp_path):
+    rows = "experiment,method,seed,step,loss e,m,0,1,4 e,m,1,1,3 e,m,2,1,1e30"
+    (tmp_path / "results.csv").write_text(rows.replace(" ", "\n"))
+    assert plot(tmp_path, "loss").axes[0].get_ylim() == (2, 8)
 
 
 def test_a_goal_that_is_only_passed_is_marked(swept):

@@ -63,6 +63,19 @@ def test_two_methods_reach_the_default_goal():
     assert statistics.default_goal([rows[0], broken], SCORE) == pytest.approx(0.882)
 
 
+def test_rounding_does_not_decide_who_reaches_a_goal():
+    low, high = np.float32(50 / 60), np.nextafter(np.float32(50 / 60), 1)
+    rows = toys.outcome("low", [low, 0.9]), toys.outcome("high", [high, 0.9])
+    comparison = table(*rows, goal=float(high))
+    assert column(comparison, "MB to 83.3 %") == ["1", "1"]
+
+
+def test_the_legend_says_that_half_of_the_seeds_are_too_few():
+    comparison = table(toys.outcome("half", [0.5, 0.9], [0.5, 0.6]), goal=0.8)
+    assert column(comparison, "MB to") == ["never"]
+    assert "Never: at most half of the seeds" in tables.legend(comparison)
+
+
 def test_each_of_many_notes_has_its_own_mark():
     cells = [["method", "notes"], *([f"m{k}", f"note {k}"] for k in range(120))]
     _, marks, notes = formats.footnoted(cells)

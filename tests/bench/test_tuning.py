@@ -51,6 +51,18 @@ def test_a_row_and_its_control_try_the_same_consensus_steps(runs):
         assert len({each.values[name] for each in row.tries}) > 1
 
 
+def test_a_point_that_has_passed_all_seeds_is_not_blamed_for_its_neighbors():
+    found = tuning._Search(START | {"gamma": 0.3}, {}, None, lambda _: True, False)
+    found.untrained = dict.fromkeys(range(tuning.SEED, tuning.SEED + 8), 100.0)
+    between = 0, (0.0, 0.0, 1.0)
+    for place in (0.0, 0.0, 0.0), (0.0, 1.0, 2.0):
+        found.record((0, place), tuning.SEED, math.inf, None)
+    for seed in found.untrained:
+        assert found.is_unsafe(between)
+        found.record(between, seed, 1.0, None)
+    assert found.winner() == between
+
+
 @pytest.mark.parametrize("runs", [20, 60, None])
 def test_a_flat_loss_gets_the_small_end_of_its_plateau(runs):
     def loss(seed, upper_step):  # a seed of the table might fail from 1e4 on

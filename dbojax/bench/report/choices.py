@@ -30,7 +30,10 @@ def captioned(group: Sequence[Comparison]) -> Iterator[tuple[str, tables.Cells]]
     """Yield a table of the tuned rows for each score that tuned some."""
     found: dict[str, tables.Cells] = {}
     has_gamma = (is_gamma(o.keywords.get("gamma")) for c in group for o in c.outcomes)
-    said = ". These scores are on the seeds of the results, not of the tuning."
+    said = (
+        ", avoids values near a failed trial, and takes the smaller steps of a tie. "
+        "The table has that score on the seeds of the results, not of the tuning."
+    )
     said += " Gamma is the consensus step of compressed gossip." * any(has_gamma)
     for outcome, swept in tuned(group):
         score = outcome._search.score if outcome._search else ""

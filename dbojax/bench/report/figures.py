@@ -133,7 +133,8 @@ def draw_tuning(where: str, outcome: Outcome, ax: Any) -> None:
     columns = [np.array(column) for column in zip(*best, strict=True)]
     losses, star = np.array([*best.values()]), tuple(chosen.values())
     learns, is_finite = losses < search.start, np.isfinite(losses)
-    if len(chosen) == 1:  # those that do not learn stand at the loss of the start
+    if len(chosen) == 1:
+        labels[-1] += "\n(failed trials: at the start)" * (not learns.all())
         columns.append(np.minimum(losses, search.start))
         star += (min(best[star], search.start),)
     colored = {"s": 22, "c": losses[learns], "cmap": "viridis_r", "linewidths": 0}
@@ -265,12 +266,15 @@ def _legends(drawn: Any, axes: list[Any], columns: int) -> int:
             handles, labels, loc="outside lower center", ncols=across, **options
         )
         return _trees.ceil_div(len(labels), across) + 1
-    counts, place = [], {"loc": "upper center", "bbox_to_anchor": (0.42, -0.26)}
+    counts = []
     for ax, (handles, labels) in zip(axes, entries, strict=True):
         wrapped = [textwrap.fill(label, 36) for label in labels]  # to the panel's width
         counts.append(sum(label.count("\n") + 1 for label in wrapped))
         if labels and not ax.get_legend():
-            ax.legend(handles, wrapped, **place, **options)
+            below = 0.42, -0.26 - 0.1 * ax.get_xlabel().count("\n")
+            ax.legend(
+                handles, wrapped, loc="upper center", bbox_to_anchor=below, **options
+            )
     return sum(max(counts[k : k + columns]) for k in range(0, len(axes), columns))
 
 
@@ -315,8 +319,12 @@ def title(text: str) -> str:
 def score_label(comparison: Comparison) -> str:
     """Return the label of an axis with the main score."""
     seeds = len(comparison.outcomes[0].curves)
-    statistic = f"\nmedian and range of {seeds} seeds" * (seeds > 1)
-    return for_figure(tables.score_title(comparison.score)) + statistic
+    return for_figure(tables.score_title(comparison.score)) + statistic(seeds)
+
+
+def statistic(seeds: int) -> str:
+    """Return the line of an axis's label that explains its lines and bands."""
+    return f"\nmedian and range of {seeds} seeds" * (seeds > 1)
 
 
 def _score_axis(ax: Any, comparison: Comparison) -> None:
@@ -325,9 +333,14 @@ def _score_axis(ax: Any, comparison: Comparison) -> None:
 
 
 def scale_by_range(ax: Any, score: str) -> None:
-    """Make the axis of a score logarithmic if it spans a decade, apart from zeros."""
+    """Make the axis of a score logarithmic if it spans a decade, apart from zeros.
+
+    A band that rises far above all lines, as before a divergence, leaves the axes.
+    """
     values = np.concatenate([[], *(line.get_ydata() for line in ax.lines)])
     values = values[np.isfinite(values) & (values != 0)]
+    if len(values) and 0 < 100 * values.max() < ax.dataLim.y1:
+        ax.set_ylim(values.min() - abs(values.min()) / 2, 2 * values.max())
     if (
         len(values)
         and not statistics.is_percent(score)

@@ -15,7 +15,14 @@ from dbojax import plots
 from dbojax._helpers import _check
 from dbojax._helpers._text import for_figure
 from dbojax.bench import _budget, _names, statistics
-from dbojax.bench._outcomes import COSTS, ESTIMATE, IN_LABELS, Tables, in_title
+from dbojax.bench._outcomes import (
+    COSTS,
+    ESTIMATE,
+    IN_LABELS,
+    Outcome,
+    Tables,
+    in_title,
+)
 from dbojax.bench.report import colors, figures, stored, tables
 from dbojax.bench.report.stored import Row
 
@@ -42,8 +49,8 @@ def plot(
 
     Each pair of an x and a y gets a panel for each experiment. It has a line for each
     method and each point of a sweep: the median over the seeds, and their range.
-    It starts at the untrained model. The legend counts the seeds that lack a value,
-    e.g. after they diverged.
+    It starts at the untrained model. As in the tables, a seed that diverged counts as
+    that model. Where it has no such value, as in a true score, the line has a gap.
 
     Args:
         results: those of :func:`run`, or its directory ``out``. If the directory lacks
@@ -135,12 +142,33 @@ def _grouped(rows: Iterable[Any], key: Callable[[Any], Hashable]) -> list[list[A
     return list(groups.values())
 
 
+def _runs(rows: list[Row]) -> list[list[Row]]:
+    return _grouped(sorted(rows, key=lambda row: row["step"]), lambda row: row["seed"])
+
+
 def _table(rows: list[Row], name: str) -> np.ndarray:
     """Return a column of one method's runs as ``(evaluations, seeds)``."""
-    runs = _grouped(sorted(rows, key=lambda row: row["step"]), lambda row: row["seed"])
-    each = ([row.get(name, np.nan) for row in run] for run in runs)
+    each = ([row.get(name, np.nan) for row in run] for run in _runs(rows))
     values = np.array(list(itertools.zip_longest(*each, fillvalue=np.nan)), float)
     return np.ma.masked_invalid(values * tables.scale_of(name))
+
+
+def _scores(rows: list[Row], name: str) -> tuple[np.ndarray, int]:
+    """Return `_table` as the tables count a score, and the number of diverged seeds."""
+    runs, score = _runs(rows), name.removesuffix(_GAP)
+    curves = [
+        {"validation_loss": [run[-1].get("validation_loss", 0)]}
+        | {score: [row.get(name, np.nan) for row in run]}
+        for run in runs
+    ]
+    starts = [{score: np.nan if r[0]["step"] else r[0].get(name, np.nan)} for r in runs]
+    outcome = Outcome("", "", False, (0, 0), [], curves, starts)
+    diverged = statistics.diverged(outcome).sum()
+    if name in (*COSTS, ESTIMATE, _CALLS):
+        return _table(rows, name), diverged
+    values = tables.scale_of(name) * statistics.over_time(outcome, score)
+    # The other seeds alone would flatter a method.
+    return np.ma.mask_rows(np.ma.masked_invalid(values)), diverged
 
 
 def _lines(rows: list[Row], swept: list[str], x: str) -> list[Line]:
@@ -189,18 +217,22 @@ def _draw(
 ) -> None:
     for label, points in lines:
         number = numbers[label]
+        scores, diverged = zip(*(_scores(own, y) for own in points), strict=True)
         if x in swept:
             xs = figures.swept_axis(ax, [own[0][x] for own in points])
-            ys = np.ma.stack([_table(own, y)[-1] for own in points])[np.argsort(xs)]
+            ys = np.ma.stack([own[-1] for own in scores])[np.argsort(xs)]
             xs = np.sort(xs)
         else:
-            xs, ys = np.ma.median(_table(points[0], x), 1), _table(points[0], y)
+            xs, ys = np.ma.median(_table(points[0], x), 1), scores[0]
+        if any(diverged):
+            label += f" ({sum(diverged)} of {len(points) * ys.shape[1]} runs diverged)"
         if x in (_CALLS, *_KINDS) and np.ma.getmaskarray(xs)[-1]:
             label += " (calls not counted)"
         draw = figures.points if isinstance(points[0][0].get(x), str) else plots.band
         _line(functools.partial(draw, ax), number, xs, ys, _names.for_print(label))
-    labels = (for_figure(_TITLES.get(n) or _title(n)) for n in (x, y))
-    ax.set(xlabel=next(labels), ylabel=next(labels), title=figures.title(title))
+    xlabel, ylabel = (for_figure(_TITLES.get(n) or _title(n)) for n in (x, y))
+    ylabel += figures.statistic(len(_runs(lines[0][1][0])))
+    ax.set(xlabel=xlabel, ylabel=ylabel, title=figures.title(title))
     figures.scale_by_range(ax, y)
     ends = [np.ma.filled(line.get_xdata(), 0).max() for line in ax.lines]
     ends = [end for end in ends if end > 0]
@@ -215,10 +247,10 @@ def _title(name: str) -> str:
 
 
 def _line(draw: Callable, number: int, xs: Any, ys: Any, label: str) -> None:
-    if lacking := np.ma.getmaskarray(ys).any(0).sum():
-        label += f" (gaps in {lacking} of {ys.shape[1]} seeds)"
+    if np.ma.getmaskarray(ys).any():
+        label += " (values are missing)"
     elif not ys.any():
-        label += " (0)"
+        label += " (always 0)"
     every, is_control = max(1, len(xs) // 5), ", x frozen" in label
     style = plots.line_style(number) | {
         "linestyle": ":" if is_control else _DASHES[number % len(_DASHES)],
