@@ -102,10 +102,12 @@ RAGGED = dbo.Problem(
 FEW = {"upper_step": 0.02, "lower_step": 0.02, "participants": 3}
 MANY = {
     "ef14": lambda n: A.soba(RAGGED, channel=C.ef14(TOP), **FEW),
-    "plus": lambda n: A.ef_soba_plus(RAGGED, 9, participants=3, compressor=None),
-    "personal": lambda n: A.personal(RAGGED, channel=C.server(), **FEW),
+    "plus": lambda n: A.ef_soba_plus(RAGGED, 11, participants=3, compressor=None),
+    "personal": lambda n: A.personal(
+        RAGGED, channel=C.server(), upper_step=0.02, participants=3
+    ),
     "local steps": lambda n: A.ef_soba_plus(
-        RAGGED, 9, participants=3, compressor=None, local_steps=2
+        RAGGED, 11, participants=3, compressor=None, local_steps=2
     ),
     "composed local steps": lambda n: compose(
         RAGGED,

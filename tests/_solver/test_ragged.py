@@ -106,6 +106,6 @@ def test_iterates_of_other_data_are_not_selected(tmp_path):
     first = solve(old, method=SOBA, steps=100, checkpoint=tmp_path)
     again = functools.partial(solve, new, method=SOBA, steps=200)
     assert again(resume=first).x > 9
-    with pytest.raises(ValueError, match=r"holds a run with .*result as `resume`"):
+    with pytest.raises(ValueError, match=r"holds a run with .*from the `x` and `y`"):
         again(checkpoint=tmp_path)
     assert solve(old, method=SOBA, steps=100, checkpoint=tmp_path).x == first.x

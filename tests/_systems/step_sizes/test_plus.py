@@ -168,7 +168,8 @@ def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatc
     signs = jnp.resize(signs, 100)
     options = {"graph": dbo.topology.ring(2), "compressor": None, "upper_step": 0.01}
     method = A.c2dfb_plus(problem, 100, **options)
-    x, *_ = reported(method, 100, lambda key, t: jnp.full(2, signs[t]), 0.0, 1.0)
+    # All ten inner rounds of a step get its sign.
+    x, *_ = reported(method, 100, lambda key, t: jnp.full(2, signs[t // 10]), 0.0, 1.0)
     assert np.abs(x).max() < 0.2
 
 
@@ -268,13 +269,13 @@ def test_the_measured_contraction_is_the_typical_one():
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_a_run_resumes_on_eight_devices_as_it_goes_on_one(form, tmp_path):
-    task, mesh = conditioned(N), dbo.mesh(N)
-    method = FORMS[form](task.problem, 10, bounds=(None, 3e-4))
+    task, mesh = conditioned(N, condition=2.0), dbo.mesh(N)  # x soon stops waiting
+    method = FORMS[form](task.problem, 30, bounds=(None, 3e-4))
     start = method.init(*dbo.replicate((task.x0, task.y0), N))
-    whole, _ = dbo.run(method, KEY, start, task.batch, 6, every=3)
+    whole, _ = dbo.run(method, KEY, start, task.batch, 24, every=3)
     start = dbo.start(method, task.x0, task.y0, mesh, N)
     batch = dbo.place(task.batch, mesh)
-    for steps in 3, 6:
+    for steps in 12, 24:
         end, _ = dbo.run(method, KEY, start, batch, steps, every=3, checkpoint=tmp_path)
     assert len(end.x.sharding.device_set) == N
     assert whole.x.max() == 3e-4
