@@ -94,10 +94,7 @@ def ranked(
 def rows_of(
     results: dbo.bench.Results, goals: dict[str, float]
 ) -> list[dict[str, str]]:
-    """Join the comparisons of each task and network, whose runs have the same data.
-
-    A later row replaces an earlier one of the same name.
-    """
+    """Join the comparisons of each task and network, whose runs have the same data."""
     joined = collections.defaultdict(dict)
     for comparison in results.comparisons:
         e = comparison.experiment

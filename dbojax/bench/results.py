@@ -60,7 +60,8 @@ class Results(Tables):
       such as ``data`` and ``partition``.
     - In ``results.csv``, ``total_megabytes`` is the tables' *MB*. The column
       ``megabytes``, which is the default of ``Outcome.cost_to``, counts only what one
-      node sends over one link.
+      node sends over one link. Of clients, that is the mean one if the task has a
+      network that they cut, and otherwise the largest.
     """
 
     def to_frame(self) -> Any:

@@ -123,6 +123,7 @@ def test_the_share_of_a_dense_downlink_is_measured_once(tmp_path, monkeypatch):
     share = 20 * 4 * 3 * 100 * 4 / (1e6 * outcome.mean("total_megabytes"))
     assert share > 0.8
     note = f"{100 * share:.0f} % of its bytes bypass the compressor"
+    note += ", dense or in a fixed format"
     assert outcome.notes == (note,)
     assert note in str(results)
     monkeypatch.setattr(Trainer, "_bypassing", None)

@@ -337,7 +337,9 @@ def test_clients_hold_rows_of_a_linear_model_on_sparse_data(tmp_path):
     method, _ = bench.run(experiment).comparisons[0].outcomes
     assert method.final("test_accuracy") == 1
     whole = 8 * (8 + 2 * 8 * 2)  # bytes of x, y and z
-    assert method.final("megabytes") == pytest.approx(10 * whole * 6 / 11 / 1e6)
+    # All eleven download it, and ten of them upload half.
+    assert method.final("total_megabytes") == pytest.approx(10 * whole * 17 / 1e6)
+    assert method.final("megabytes") == pytest.approx(10 * whole / 1e6)
 
 
 @pytest.mark.slow

@@ -51,16 +51,34 @@ def test_a_row_and_its_control_try_the_same_consensus_steps(runs):
         assert len({each.values[name] for each in row.tries}) > 1
 
 
-def test_a_point_that_has_passed_all_seeds_is_not_blamed_for_its_neighbors():
-    found = tuning._Search(START | {"gamma": 0.3}, {}, None, lambda _: True, False)
-    found.untrained = dict.fromkeys(range(tuning.SEED, tuning.SEED + 8), 100.0)
-    between = 0, (0.0, 0.0, 1.0)
-    for place in (0.0, 0.0, 0.0), (0.0, 1.0, 2.0):
-        found.record((0, place), tuning.SEED, math.inf, None)
-    for seed in found.untrained:
-        assert found.is_unsafe(between)
-        found.record(between, seed, 1.0, None)
-    assert found.winner() == between
+def test_divergences_on_either_side_exclude_a_point_only_at_their_consensus_step():
+    def is_excluded(*diverged):  # in half decades: upper step, lower step, gamma
+        found = tuning._Search(START | {"gamma": 0.3}, {}, None, lambda _: True, False)
+        for place in diverged:
+            found.record((0, place), tuning.SEED, math.inf, None)
+        return found.is_unsafe((0, (1, 0, 0)))
+
+    assert is_excluded((0, -1, 0), (1, 1, 0))
+    assert not is_excluded((0, -1, -1), (1, 1, 0))
+    assert not is_excluded((2, -1, 0), (1, 1, 0))
+
+
+@pytest.mark.parametrize(("unlucky", "chosen"), [(0, 31.6), (4, 10)])
+def test_a_limit_that_depends_on_the_seed_is_kept_at_a_distance(unlucky, chosen):
+    def loss(seed, upper_step):  # a third of the step costs 3 %, and a tenth 14 %
+        fails = upper_step > 200 or (upper_step > 50 and seed == unlucky)
+        return math.inf if fails else (1 + 0.5 / upper_step) * (1 + seed / 50)
+
+    assert search(loss, {"upper_step": 1.0}).values == {"upper_step": chosen}
+
+
+@pytest.mark.parametrize(("late", "chosen"), [(1.5, 1), (40, 0.316)])
+def test_a_seed_that_ends_far_above_the_first_excludes_its_point(late, chosen):
+    def loss(seed, lower_step):
+        usual = {1: 1, 0.316: 1.2}.get(lower_step, 50) + seed / 50
+        return late if (seed, lower_step) == (6, 1) else usual
+
+    assert search(loss, {"lower_step": 0.1}).values == {"lower_step": chosen}
 
 
 @pytest.mark.parametrize("runs", [20, 60, None])

@@ -270,7 +270,7 @@ def test_ef_soba_plus_has_two_collectives_and_the_iterates_of_one_device(key):
     ends = []
     for state, batch in (method.init(*dbo.replicate((x, y), N)), data), start:
         step = without_metrics(method, key, state, batch)
-        for t in range(6):
+        for t in range(9):
             state = jax.device_put(state, step.input_shardings[0][1])
             state = step(jax.random.fold_in(key, t), state, batch)
         ends.append(state)

@@ -62,7 +62,7 @@ METHODS = {
     "fg2u_plus": lambda: row("fg2u_plus_both"),
     "ef_soba_plus": lambda: row("ef_soba_plus"),
     "dense Adam": lambda: A.single_level(PROBLEM, optax.adam(0.1)),
-    "rabo": lambda: row("rabo:error_feedback=true+top_k:0.5"),
+    "rabo": lambda: row("rabo:error_feedback=true:rescale=false+top_k:0.5"),
     "a penalty": lambda: A.ef_soba_plus(PROBLEM, 40, lower_step=0.05),
     "a black box": lambda: A.fg2u(
         dbo.Problem(upper),

@@ -13,6 +13,7 @@ PROCESS = """
 import json, os, runpy, signal, sys
 import jax, numpy as np, pytest, dbojax as dbo
 from benchmarks.performance.network.worker import example, sent
+from dbojax._runner.callbacks import Watcher
 
 _, root, how = sys.argv
 opened = set()
@@ -31,7 +32,7 @@ def trained(name):
     return leaves, names["history"], sent() - before
 
 if how == "killed":
-    dbo.progress = lambda: dbo.runner.callbacks.Watcher(die)
+    dbo.progress = lambda: Watcher(die)
 (resumed, _, rest), (whole, history, size) = trained("killed"), trained("whole")
 assert all(map(np.array_equal, resumed, whole))
 assert {name[-9:] for name in opened if name[-9:-5] == "site"} == {f"site{me}.npz"}
