@@ -10,8 +10,7 @@ from typing import NamedTuple
 from dbojax.bench import _earlier
 from dbojax.bench.experiment import Experiment
 
-# `dbojax bench --tune auto` finds these `step_sizes`, or a neighbor that is not clearly
-# better on the eight seeds of the tuning.
+# `dbojax bench --tune auto` finds these `step_sizes`.
 _tuned = functools.partial(Experiment, tune="auto")
 _TUNED_SYSTEMS = (
     _tuned(
@@ -22,7 +21,7 @@ _TUNED_SYSTEMS = (
         step_sizes={
             "c2dfb": (10000.0, 0.316),
             "c2dfb+none": (10000.0, 0.316),
-            "frozen c2dfb": (0.0, 1.0),
+            "frozen c2dfb": (0.0, 0.316),
         },
     ),
     _tuned(
@@ -50,10 +49,10 @@ _TUNED_SYSTEMS = (
         batch_size=32,
         steps=60,
         step_sizes={
-            "rabo": (10.0, 0.0316),
-            "rafbo": (3.16, 0.316),
-            "rabo_full": (31.6, 0.01),
-            "rafbo_full": (10.0, 0.1),
+            "rabo": (31.6, 0.01),
+            "rafbo": (316.0, 0.00316),
+            "rabo_full": (1.0, 0.316),
+            "rafbo_full": (31.6, 0.0316),
             "rafbo_plus": (31.6, 0.0316),
             "rafbo_plus_both": (100.0, 0.01),
             "frozen rabo": (0.0, 1.0),
@@ -92,7 +91,7 @@ _TUNED_SYSTEMS = (
         step_sizes={
             "cd_adam": (0.0, 0.01),
             "amsgrad": (0.0, 0.1),
-            "cd_adam_plus": (0.0, 0.1),
+            "cd_adam_plus": (0.0, 0.0316),
         },
     ),
 )
