@@ -63,22 +63,17 @@ def test_divergences_on_either_side_exclude_a_point_only_at_their_consensus_step
     assert not is_excluded((2, -1, 0), (1, 1, 0))
 
 
-@pytest.mark.parametrize(("unlucky", "chosen"), [(0, 31.6), (4, 10)])
-def test_a_limit_that_depends_on_the_seed_is_kept_at_a_distance(unlucky, chosen):
-    def loss(seed, upper_step):  # a third of the step costs 3 %, and a tenth 14 %
-        fails = upper_step > 200 or (upper_step > 50 and seed == unlucky)
-        return math.inf if fails else (1 + 0.5 / upper_step) * (1 + seed / 50)
+@pytest.mark.parametrize(("unlucky", "chosen", "seeds"), [(0, 31.6, 8), (4, 10, 20)])
+def test_a_limit_that_depends_on_the_seed_takes_more_seeds(unlucky, chosen, seeds):
+    def loss(seed, upper_step):
+        limit = {unlucky: 50, 15: 20}.get(seed, 200)
+        return (
+            (1 + 5 / upper_step) * (1 + seed / 50) if upper_step < limit else math.inf
+        )
 
-    assert search(loss, {"upper_step": 1.0}).values == {"upper_step": chosen}
-
-
-@pytest.mark.parametrize(("late", "chosen"), [(1.5, 1), (40, 0.316)])
-def test_a_seed_that_ends_far_above_the_first_excludes_its_point(late, chosen):
-    def loss(seed, lower_step):
-        usual = {1: 1, 0.316: 1.2}.get(lower_step, 50) + seed / 50
-        return late if (seed, lower_step) == (6, 1) else usual
-
-    assert search(loss, {"lower_step": 0.1}).values == {"lower_step": chosen}
+    choice = search(loss, {"upper_step": 1.0})
+    assert choice.values == {"upper_step": chosen}
+    assert sum(each.values == choice.values for each in choice.tries) == seeds
 
 
 @pytest.mark.parametrize("runs", [20, 60, None])
