@@ -15,7 +15,8 @@ def released_constants(**changes):
     changes |= {"lag_f": np.inf, "patience": 1e30}
     names = "SERVER", "GRAPH", "PENALIZED"
     own = {name: getattr(upper, name)._replace(**changes) for name in names}
-    return mock.patch.multiple(upper, BRISK=own["SERVER"], LOCAL=own["SERVER"], **own)
+    own |= dict.fromkeys(["BRISK", "LOCAL", "FIELD"], own["SERVER"])
+    return mock.patch.multiple(upper, **own)
 
 
 @contextlib.contextmanager

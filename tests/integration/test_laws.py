@@ -26,6 +26,7 @@ RATES, PLUS = (
     {"upper_step": 0.3, "lower_step": 0.2},
     {"steps": STEPS, "compressor": None},
 )
+SOLVED = {"channel": SERVER, "upper_step": 0.3}  # of `personal`, which solves for y
 SLOW = {"upper_step": 0.1, "lower_step": 0.1}
 WHOLE, HALF = {"capacities": [1.0] * N}, {"participants": 2}
 NOISY_LAWS = "empty", "by size", "moved", "apart"
@@ -134,9 +135,9 @@ ROWS = {
         lambda: {"channel": gossip(dbo.topology.complete(N))} | decaying(), noisy=True
     ),
     "ma_soba": Row(served),
-    "personal": Row(served, personal=True, feed=keyed),
+    "personal": Row(lambda: SOLVED, personal=True, feed=keyed),
     "personal/hyper": Row(unrolled, personal=True),
-    "personal/noisy": noisy(lambda: served() | decaying() | HALF, True),
+    "personal/noisy": noisy(lambda: SOLVED | HALF | {"upper_step": decay(0.05)}, True),
     "rabo": Row(lambda: WHOLE | RATES, personal=True),
     "rabo/noisy": noisy(
         lambda: WHOLE | RATES | HALF | {"upper_step": decay(0.05)}, True
@@ -237,13 +238,18 @@ def test_a_method(name, key):
     start, step = method.init(*dbo.replicate((X0, Y0), N)), jax.jit(method.step)
     if "participants" in row.options():  # `jit` would hide the fast path from `run`
         step = method
+    # This last y scatters by a third of its size, so it is averaged while x rests.
+    watched = {"every": 20, "evaluate": lambda state: {"y": method.solution(state)[1]}}
+    watched = watched if name == "ef_soba_plus/noisy" else {}
 
     def measure(law):
         steps = NOISY_STEPS if row.noisy else STEPS
         given = step, key, start, row.feed(sites.data_of(law)), steps
         if name in AVERAGED:
-            state, history = dbo.run(*given, seeds=8, measure=10)
+            state, history = dbo.run(*given, seeds=8, measure=10, **watched)
             ends = dict(zip("xy", map(np.asarray, method.solution(state)), strict=True))
+            if watched:
+                ends["y"] = np.nanmean(history["y"][-steps // 10 :], 0)
             noise = {f"noise {n}": a.std(0, ddof=1) / 8**0.5 for n, a in ends.items()}
             said = history.problems()
             if name == "c2dfb_plus/noisy" and law is LAWS["moved"]:
@@ -276,7 +282,7 @@ def minimize(personal, law):
 
 
 def true_scores(personal, law):
-    method = (A.personal if personal else A.soba)(PROBLEM, **served())
+    method = A.personal(PROBLEM, **SOLVED) if personal else A.soba(PROBLEM, **served())
     evaluate = dbo.true_scores(PROBLEM, method, sites.data_of(law))
     found = evaluate(method.init(*dbo.replicate((X0, Y0), N)))
     return {"F": found["true_loss"], "norm": found["true_hypergradient_norm"]}, {}, []

@@ -53,7 +53,9 @@ def test_each_site_may_have_a_sparse_matrix(kind, devices):
 @pytest.mark.parametrize(
     "build",
     [
-        functools.partial(A.personal, channel=SERVER, participants=2, **STEPS),
+        functools.partial(
+            A.personal, channel=SERVER, participants=2, upper_step=STEPS["upper_step"]
+        ),
         functools.partial(
             dbo.federated.rabo,
             capacities=[1, 1, 0.5, 0.5],
