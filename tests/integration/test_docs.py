@@ -319,8 +319,7 @@ def test_the_readme_divides_the_saving_as_the_ranking_does():
     larger = read("../benchmarks/results/realistic")
     ratio = float(re.search(r"geometric mean of \*\*(\S+)\*\*", larger)[1])
     assert f"needs about {ratio:.1f} times a tuned SOBA's bytes" in text
-    assert min(rings) == 1
-    assert f"ties or needs up to {max(rings)} times fewer" in text
+    assert f"needs {min(rings)} to {max(rings)} times fewer" in text
     least = min(float(row[6]) / float(row[5]) for row in rows)
     assert f"at least {int(least)} times more bytes" in text
 

@@ -31,7 +31,7 @@ def captioned(group: Sequence[Comparison]) -> Iterator[tuple[str, tables.Cells]]
     found: dict[str, tables.Cells] = {}
     has_gamma = (is_gamma(o.keywords.get("gamma")) for c in group for o in c.outcomes)
     said = (
-        ", avoids values near a failed trial, and takes the smaller steps of a tie. "
+        ". It avoids values near a failed trial, and takes the smaller steps of a tie. "
         "The table has that score on the seeds of the results, not of the tuning."
     )
     said += " Gamma is the consensus step of compressed gossip." * any(has_gamma)
