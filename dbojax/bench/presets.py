@@ -10,7 +10,8 @@ from typing import NamedTuple
 from dbojax.bench import _earlier
 from dbojax.bench.experiment import Experiment
 
-# `dbojax bench --tune auto` finds these `step_sizes`.
+# For the rows of the default benchmark, `dbojax bench --tune auto` finds these
+# `step_sizes`.
 _tuned = functools.partial(Experiment, tune="auto")
 _TUNED_SYSTEMS = (
     _tuned(
@@ -51,7 +52,7 @@ _TUNED_SYSTEMS = (
         step_sizes={
             "rabo": (31.6, 0.01),
             "rafbo": (316.0, 0.00316),
-            "rabo_full": (1.0, 0.316),
+            "rabo_full": (100.0, 0.00316),
             "rafbo_full": (31.6, 0.0316),
             "rafbo_plus": (31.6, 0.0316),
             "rafbo_plus_both": (100.0, 0.01),

@@ -288,9 +288,8 @@ def test_the_headline_of_the_readme_is_that_of_the_suite():
         lost[pair.title] = float(largest.split(",")[0])
         ratios += map(int, re.findall(r"\d+", fewer))
     assert f"{min(ratios)} to {max(ratios)} times fewer bytes" in README
-    small = lost.pop("RAFBO+")
-    assert f"at most {max(lost.values())} points of accuracy, and" in text
-    assert f"the fifth at most {small}." in text
+    named = "RAFBO+ {}, and EF-SOBA+ {}.".format(*map(lost.pop, ("RAFBO+", "EF-SOBA+")))
+    assert f"at most {max(lost.values())} points of accuracy, {named}" in text
     with (DOCS.parent / "benchmarks/results/suite.csv").open(encoding="utf-8") as file:
         rows = [row for row in csv.DictReader(file) if row["part"] == "rafbo"]
     ours, uncompressed = (
