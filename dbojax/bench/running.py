@@ -90,7 +90,8 @@ def run(
         progress: show what was read from files, the present phase, the progress and the
             time left. By default, only a notebook shows all of them, and a script the
             progress. Unless this is False, a large benchmark first times a few steps of
-            each method, and prints the runs, minutes and memory that it needs.
+            each method, and prints the runs, minutes and memory that it needs. It
+            does not if ``out`` has runs of every method.
         executor: computes the runs, e.g. Dask's ``client.get_executor()``. ``"ray"`` is
             the cluster that this process has joined, or that of ``RAY_ADDRESS``. By
             default each CPU core of this host gets a worker process.
@@ -170,7 +171,8 @@ def compare(
             directory.claimed(None if dry_run else path, names)
         )
         if estimates is None:
-            estimates = progress is not False and _costs.is_long(jobs)
+            is_resumed = resume and all(store.names(row.group) for row in rows)
+            estimates = not (progress is False or is_resumed) and _costs.is_long(jobs)
         if dry_run or (estimates and executor is None):  # a cluster has other devices
             titles = (
                 e.title or f"experiment {k}" for k, e in enumerate(experiments, 1)

@@ -200,6 +200,13 @@ def test_a_dry_run_prints_the_cost_and_touches_nothing(tmp_path, monkeypatch, ca
     assert not [*tmp_path.iterdir()]
 
 
+def test_a_resumed_run_is_not_timed_again(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(_costs, "_LONG", 0)
+    for resume, is_timed in (True, True), (True, False), (False, True):
+        bench.run(toys.experiment(), out=tmp_path, resume=resume)
+        assert ("Estimated cost" in capsys.readouterr().out) == is_timed
+
+
 @pytest.mark.parametrize("progress", [None, False])
 def test_a_long_run_tells_its_cost_and_progress_to_a_log(progress, monkeypatch, capsys):
     assert not _costs.is_long([*running.jobs_of(toys.experiment())])
