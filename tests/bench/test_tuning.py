@@ -63,6 +63,16 @@ def test_divergences_on_either_side_exclude_a_point_only_at_their_consensus_step
     assert not is_excluded((2, -1, 0), (1, 1, 0))
 
 
+def test_divergences_by_two_different_values_do_not_exclude_the_best_point():
+    def loss(seed, upper_step, lower_step, linear_step):
+        if lower_step < 0.02 or linear_step > 0.2:
+            return math.inf
+        return bowl(seed, upper_step, lower_step) + 0.1 / linear_step
+
+    start = {"upper_step": 316.0, "lower_step": 0.0316, "linear_step": 0.1}
+    assert search(loss, start).values == start
+
+
 @pytest.mark.parametrize(("unlucky", "chosen", "seeds"), [(0, 31.6, 8), (4, 10, 20)])
 def test_a_limit_that_depends_on_the_seed_takes_more_seeds(unlucky, chosen, seeds):
     def loss(seed, upper_step):
