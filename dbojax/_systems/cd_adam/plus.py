@@ -123,7 +123,9 @@ def cd_adam_plus(
     times the bytes, and so does the baseline that :func:`sent` then reports.
 
     Entries without a gradient, such as unused rows of an embedding, do not drift: the
-    default C keeps zeros, and e returns the noise of C' in the next step.
+    default C keeps zeros, and e returns the noise of C' in the next step. Marking the
+    zeros takes one of the two bits in their blocks, which can slow a short run. If such
+    entries may drift, pass ``compressor=blockwise(4, 128, unbiased=True)``.
 
     A leaf stays exactly fixed if ``optimizer`` freezes it, as ``optax.freeze``,
     ``optax.selective_transform`` and ``optax.set_to_zero`` do: neither its gradient nor
