@@ -96,24 +96,7 @@ _TUNED_SYSTEMS = (
         },
     ),
 )
-_TUNED = (
-    *_TUNED_SYSTEMS,
-    *(_tuned(**fields) for fields in _earlier.TUNED),
-    _tuned(
-        task="representation",
-        data="mnist",
-        methods=("c2dfb", "ma_dsbo", "mdbo"),
-        compressor="top_k:0.3",
-        batch_size=64,
-        steps=400,
-        step_sizes={
-            "c2dfb": (0.1, 0.01),
-            "ma_dsbo": (0.316, 0.001),
-            "mdbo": (0.000316, 1.0),
-            "frozen c2dfb": (0.0, 0.316),
-        },
-    ),
-)
+_TUNED = (*_TUNED_SYSTEMS, *(_tuned(**fields) for fields in _earlier.TUNED))
 
 # The five systems on digits, each with its uncompressed or full-size baseline.
 SYSTEMS = tuple(

@@ -33,17 +33,18 @@ _TARGETS = {"mnist": 0.8, "few-posts": 0.25, "newsgroups": races.TARGET}
 # Of x, y and z (`linear_step`), stored for the default size. MDBO has no z.
 _MNIST_STEPS = {
     "c2dfb": (0.1, 0.01, 0.01),
-    "ma_dsbo": (3.16, 0.1, 0.01),
+    # From another path of the search; `--tune` ends at a worse validation loss.
+    "ma_dsbo": (3.16, 0.1, 0.00316),
     "mdbo": (0.001, 0.316),
-    "frozen c2dfb": (0.0, 0.1, 0.316),
-    "frozen ma_dsbo": (0.0, 0.1, 0.1),
-    "frozen mdbo": (0.0, 3.16),
+    "frozen c2dfb": (0.0, 0.01, 0.316),
+    "frozen ma_dsbo": (0.0, 0.1, 0.01),
+    "frozen mdbo": (0.0, 1.0),
 }
 _FEW_POSTS_STEPS = {
     "c2dfb": (316.0, 100.0, 100.0),
     "ma_dsbo": (1000.0, 100.0, 10.0),
     "mdbo": (3160.0, 100.0),
-    "frozen c2dfb": (0.0, 100.0, 100.0),
+    "frozen c2dfb": (0.0, 10.0, 100.0),
 }
 
 # Optional parts try our adaptive form, untuned, on other data, graphs and partitions.

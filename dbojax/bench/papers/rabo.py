@@ -56,9 +56,9 @@ _FEW_SHOT = Experiment(
     controls="none",
     step_sizes=stored_steps(
         {
-            "rabo": (316.0, 0.1, 0.00316, "static"),
+            "rabo": (31600.0, 0.1, 0.1, "staggered"),
             "rabo_capable": (3.16, 0.01, 0.1),
-            "rafbo": (10.0, 0.1, 1.0, "staggered"),
+            "rafbo": (3.16, 0.0316, 1.0, "staggered"),
             "rafbo_capable": (1.0, 0.0316, 0.0316),
         }
     ),
@@ -78,9 +78,9 @@ LOSS_TUNING = Experiment(
     evaluations=6,
     step_sizes=stored_steps(
         {
-            "rafbo": (0.1, 1.0, 0.1, "static"),
+            "rafbo": (0.316, 1.0, 0.1, "static"),
             "rafbo_capable": (0.0316, 1.0, 0.0316),
-            "rafbo_full": (0.1, 1.0, 0.1),
+            "rafbo_full": (0.1, 1.0, 0.316),
             "frozen rafbo": (0.0, 1.0, 0.316, "static"),
         }
     ),
