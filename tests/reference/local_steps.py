@@ -13,6 +13,7 @@ from tests.reference.plus import (
     Swinging,
     avg,
     first_weights,
+    grown,
     measure,
     normalized,
     penalized,
@@ -120,6 +121,7 @@ class PenalizedSite(Site):
             own.observe(n, 0, 0, np.zeros(3), 0, beta)
             own.p = min(own.p, common.p)
             weight = self.weight if t else self.first_weight
+            weight *= grown(n, own.N, self.is_default, 2)
             point = v["x"], v["y"], v["z"]
             directions = penalized(self.node, *point, weight, self.is_default)
             for m, d in zip("xyz", directions, strict=True):
@@ -149,7 +151,7 @@ def setting(nodes, x, y, leaves, signs, delay=0, **penalty):
     sites = [site(node, x, d, leaves, N, K, **penalty) for node in nodes]
     if penalty:
         first = signs[0, :, 0]
-        weights, agreed = first_weights(nodes, x, y, first, penalty["weight"], 2)
+        weights, agreed = first_weights(nodes, x, y, first, penalty["weight"])
         for site, own in zip(sites, weights, strict=True):
             site.first_weight, site.weight = own, agreed
     return sites, Monitor(c, N), start

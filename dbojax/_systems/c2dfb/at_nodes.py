@@ -65,7 +65,8 @@ class Nodes:
         self, phase: Phase, key: jax.Array, state: BilevelState, memory: _RuleState
     ) -> Stages[tuple[BilevelState, Traffic, Tree]]:
         """Run a phase; return the state, one round's traffic, and x's direction."""
-        own = self.channels.rule.memory(memory.monitor.curvatures)
+        elapsed = self.channels.plan.elapsed(state.step)
+        own = self.channels.rule.memory(memory.monitor.curvatures, elapsed)
         state = state._replace(memory=for_each(state, own))
         return (yield from stages(self._run, phase, key, state, self.batch))
 

@@ -147,7 +147,7 @@ class Automatic(Rule):
     ) -> tuple[Curvatures, Tree]:
         return known, ()
 
-    def memory(self, known: Curvatures) -> State:
+    def memory(self, known: Curvatures, elapsed: jax.Array) -> State:
         return ()
 
     def weight(self, age: jax.Array) -> jax.Array:
