@@ -128,8 +128,8 @@ class Outcome:
         return np.array([curve[name][-1] for curve in self.finished])
 
     def cost_to(self, score: str, target: float, cost: str = "megabytes") -> float:
-        """Return the cost until the median seed reaches a target, or inf."""
-        return statistics.median(statistics.cost_to(self, score, target, cost))
+        """Return the cost until over half of the seeds reach a target, or inf."""
+        return statistics.of_most(statistics.cost_to(self, score, target, cost))
 
     def mean(self, name: str) -> float:
         """Return the mean last value of the runs that did not diverge, or NaN."""

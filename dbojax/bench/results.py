@@ -27,9 +27,10 @@ class Results(Tables):
       but each has its own best row.
     - The *best constant prediction* is the largest class or the mean target of each
       seed's test rows. It is unknown for ``few_shot`` and for your own tasks.
-    - *MB to* is the cost of the median seed. It says "in passing" if no seed ends at
-      the goal. Its header has the goal with enough digits to be true of all rows. The
-      cost is that of an evaluation, and so an upper bound.
+    - *MB to* is the cost of the median seed, or of the slower of two middle ones. It
+      says "in passing" if no seed ends at the goal. Its header has the goal with enough
+      digits to be true of all rows. The cost is that of an evaluation, and so an upper
+      bound.
     - A gain over a frozen x counts if it exceeds two standard errors, and 0.1 % of the
       row's progress. Otherwise the row is *not clearly better*.
     - If a method communicates at random, its costs are the medians of the seeds. Notes

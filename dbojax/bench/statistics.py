@@ -258,6 +258,11 @@ def median(values: np.ndarray) -> float:
     return float(np.median(values))
 
 
+def of_most(costs: np.ndarray) -> float:
+    """Return the cost by which over half of the seeds have arrived."""
+    return float(np.quantile(costs, 0.5, method="higher"))
+
+
 def at_start(outcome: Any, title: str) -> Any:
     """Return the untrained models of a method's seeds as a rival."""
     curves = [
@@ -308,7 +313,7 @@ def default_goal(table: Sequence[_Outcome], score: str) -> float | None:
     """Return the goal of the best row whose goal two methods reach, or else one."""
 
     def arrivals(goal: float) -> int:
-        costs = ((o, median(cost_to(o, score, goal, "step"))) for o in table)
+        costs = ((o, of_most(cost_to(o, score, goal, "step"))) for o in table)
         return len({o.title for o, cost in costs if cost < math.inf and not o.control})
 
     rows = sorted(table, key=lambda o: -sign(o, score) * final(o, score).mean())
@@ -478,7 +483,7 @@ def cheaper(
     A rival that never arrives counts with all that it has spent. If that is too little
     for the factor, or if neither arrives, the claim is inconclusive.
     """
-    own, theirs = (median(cost_to(o, score, target, cost)) for o in (ours, rival))
+    own, theirs = (of_most(cost_to(o, score, target, cost)) for o in (ours, rival))
     bound = theirs if math.isfinite(theirs) else spent(rival, cost)
     held = factor * own <= bound or (False if math.isfinite(theirs) else None)
     evidence = (

@@ -143,6 +143,12 @@ def test_a_gap_is_the_distance_from_the_best_of_each_seed(sign):
     assert (a.get_ydata().tolist(), b.get_ydata().tolist()) == ([19, 3, 4], [19, 1, 0])
 
 
+def test_the_peak_of_one_seed_does_not_flatten_the_curves():
+    runs = [3, 1, 1], [3, 1, 1], [3, 250, 2]
+    results = made_up([toys.outcome("a", *runs, score="loss", start=4)])
+    assert 4 < plot(results, "loss").axes[0].get_ylim()[1] < 10
+
+
 def test_a_method_has_one_color_and_a_row_of_panels_has_one_score():
     names = ["a", "b", "A+"], ["b", "B+", "c", "frozen b"], ["c", "a"]
     results = made_up(*([toys.outcome(n, [0.5, 0.6]) for n in own] for own in names))

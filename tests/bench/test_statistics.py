@@ -23,6 +23,15 @@ def test_no_seed_leaves_the_statistics():
     assert s.failures(SHAKY, SCORE) == "1 of 3 seeds diverged, 1 of 3 seeds collapsed"
 
 
+@pytest.mark.parametrize(
+    ("arrivals", "wanted"),
+    [([3], 3), ([3, 1], 3), ([1, INF, 2], 2), ([INF, 1, 4, 2], 4), ([1, INF], INF)],
+)
+def test_a_cost_is_that_by_which_over_half_of_the_seeds_have_arrived(arrivals, wanted):
+    runs = ([0.9 if k >= at else 0.5 for k in range(1, 5)] for at in arrivals)
+    assert outcome("a", *runs).cost_to(SCORE, 0.8, "total_megabytes") == wanted
+
+
 def test_costs_count_both_directions_unless_asked():
     assert s.cost_to(GOOD, SCORE, 0.8).tolist() == [2, 1, 2]
     assert s.cost_to(GOOD, SCORE, 0.8, "megabytes").tolist() == [0.1, 0.05, 0.1]

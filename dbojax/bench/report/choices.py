@@ -31,14 +31,14 @@ def captioned(group: Sequence[Comparison]) -> Iterator[tuple[str, tables.Cells]]
     found: dict[str, tables.Cells] = {}
     has_gamma = (is_gamma(o.keywords.get("gamma")) for c in group for o in c.outcomes)
     said = (
-        ". It avoids values near a failed trial, and takes the smaller steps of a tie. "
-        "The table has that score on the seeds of the results, not of the tuning."
+        ". It avoids values that diverged, and takes the smaller steps of a tie. The "
+        "last columns have that score on the seeds of the results, not of the tuning."
     )
     said += " Gamma is the consensus step of compressed gossip." * any(has_gamma)
     for outcome, swept in tuned(group):
         score = outcome._search.score if outcome._search else ""
         verb = "maximizes" if statistics.sign(outcome, score) > 0 else "minimizes"
-        caption = f"Tuning {verb} the {score.replace('_', ' ')}"
+        caption = f"Chosen values. Tuning {verb} the {score.replace('_', ' ')}"
         if score == _truth.NORM:
             caption += ", among the step sizes with nearly the least true loss"
         upper, lower = map(bool, outcome.step_sizes)

@@ -339,7 +339,7 @@ def scale_by_range(ax: Any, score: str) -> None:
     """
     values = np.concatenate([[], *(line.get_ydata() for line in ax.lines)])
     values = values[np.isfinite(values) & (values != 0)]
-    if len(values) and 0 < 100 * values.max() < ax.dataLim.y1:
+    if len(values) and 0 < 10 * values.max() < ax.dataLim.y1:
         ax.set_ylim(values.min() - abs(values.min()) / 2, 2 * values.max())
     if (
         len(values)
