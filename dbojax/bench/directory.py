@@ -26,10 +26,12 @@ _VERSIONS = "/"  # in that list, where no file can have this name
 
 
 def versions() -> dict[str, str]:
-    """Return the versions of the packages on which results depend."""
-    libraries = "jax", "jaxlib", "optax", "flax", "numpy"
-    found = {name: importlib.metadata.version(name) for name in libraries}
-    return {"dbojax": dbojax.__version__} | found
+    """Return the versions of the installed packages on which results depend."""
+    found = {"dbojax": dbojax.__version__}
+    for name in "jax", "jaxlib", "optax", "flax", "numpy":
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            found[name] = importlib.metadata.version(name)
+    return found
 
 
 class Directory:
