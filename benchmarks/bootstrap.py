@@ -17,8 +17,8 @@ VENV = ROOT / ".venv"
 
 def ensure(*extras):
     """Return if the dependencies of these extras are installed; else use `.venv`."""
-    if sys.version_info < (3, 11):  # noqa: UP036
-        sys.exit(f"dbojax needs Python 3.11 or later, got {sys.version.split()[0]}.")
+    if sys.version_info < (3, 14):
+        sys.exit(f"dbojax needs Python 3.14 or later, got {sys.version.split()[0]}.")
     lacking = ", ".join(sorted(set(missing(extras))))
     if not lacking:
         return

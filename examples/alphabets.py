@@ -177,7 +177,7 @@ def main() -> None:
     for name, network in ("untrained", first), ("shared", x):
         heads = fitted(network, [alphabet[:, :5] for alphabet in new])
         tests = [embedded(network, alphabet[:, 5:]) for alphabet in new]
-        score = np.mean(list(map(accuracy, tests, heads)))
+        score = np.mean(list(map(accuracy, tests, heads, strict=True)))
         print(f"New alphabets, 5-shot, {name} network: {score:.1%}")
 
 

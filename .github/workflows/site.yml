@@ -21,7 +21,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install ".[docs,bench]"
       - run: python -m sphinx -q -W --keep-going -d "$RUNNER_TEMP/doctrees" docs "$RUNNER_TEMP/site"
       - uses: actions/upload-pages-artifact@v3

@@ -1,4 +1,4 @@
-# Every check, also with the newest JAX, which can break us without a commit of ours.
+# Every check, with the newest libraries, which can break us without a commit of ours.
 name: Weekly
 
 on:
@@ -17,10 +17,10 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          # The last one is `python3`; the script finds the other for the newest JAX.
+          # The last one is `python3`; the script finds the other for the stages that need no Ray.
           python-version: |
             3.x
-            3.11
+            3.14
       # The tests of Flower and Ray run in user namespaces, which Ubuntu restricts.
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --all

@@ -142,7 +142,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for version, own in versions.items() if drawn else ():
             print(f"The survey: {version}", file=sys.stderr)
             left[version] = measured(*own, sets, options.out)
-    rows = [row for own in map(compared, programs, before, after) for row in own]
+    rows = [
+        row
+        for own in map(compared, programs, before, after, strict=True)
+        for row in own
+    ]
     rows += [
         row
         for program, result in zip(drawn, left.get("after", ()), strict=True)

@@ -20,8 +20,6 @@ _MODULES = {module.__name__: module for module in (training, survey)}
 _LIBRARIES = "jax", "jaxlib", "optax", "flax", "numpy"
 # Compiling takes most of the time of such small programs.
 _FLAGS = "--xla_backend_optimization_level=1 --xla_cpu_multi_thread_eigen=false"
-if jax.__version__.startswith("0.10."):  # later ones refuse it
-    _FLAGS += " --xla_cpu_use_fusion_emitters=false"
 
 
 def results_of(

@@ -157,7 +157,9 @@ def _solver(p: Program) -> Callable:
 
         def step(state: Any, key: jax.Array) -> tuple[Any, None]:
             *keys, key = jax.random.split(key, 3)
-            return method.step(key, state, dbo.Batch(*map(some, keys, data)))[0], None
+            return method.step(
+                key, state, dbo.Batch(*map(some, keys, data, strict=True))
+            )[0], None
 
         last, _ = jax.lax.scan(step, start, jax.random.split(key, STEPS))
         return method.solution(last)[0].reshape(-1, DX)

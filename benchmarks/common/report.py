@@ -37,7 +37,7 @@ def revision():
     try:
         commit = git("rev-parse", "--short=8", "HEAD")
         changes = git("status", "--porcelain", "--", "dbojax")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return dbo.__version__
     return f"at commit {commit}" + " with uncommitted changes" * bool(changes)
 

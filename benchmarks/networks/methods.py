@@ -19,7 +19,7 @@ class End(NamedTuple):
     history: dbo.History
     megabytes: float
 
-    def after(self, first: "End") -> "End":
+    def after(self, first: End) -> End:
         return self._replace(megabytes=first.megabytes + self.megabytes)
 
 

@@ -115,7 +115,9 @@ def timed(program: Program, done: jax.stages.Compiled) -> float:
 
     @jax.jit(out_shardings=[leaf.sharding for leaf in leaves])
     def arguments(key):
-        return list(map(filled, leaves, jax.random.split(key, len(leaves))))
+        return list(
+            map(filled, leaves, jax.random.split(key, len(leaves)), strict=True)
+        )
 
     def once(seed):  # with new arguments, since some are donated
         args = jax.block_until_ready(arguments(jax.random.key(seed)))

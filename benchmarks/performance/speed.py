@@ -52,7 +52,9 @@ def rows(timings, before):
     for name, (seconds, ratios) in timings.items():
         what, beside = name.split(" / ")
         known = before.get(name)
-        slower = known and all(map(is_slower, measured(seconds, ratios), known))
+        slower = known and all(
+            map(is_slower, measured(seconds, ratios), known, strict=True)
+        )
         lines.append(
             {
                 "what": what,

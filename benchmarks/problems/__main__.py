@@ -85,7 +85,7 @@ def rows_of(name, methods):
         try:
             closed = referee.score(x, y)["closed"]
             further = referee.further(x, y) if status == "success" else np.nan
-        except (ValueError, np.linalg.LinAlgError):  # the referee overflows at x
+        except ValueError, np.linalg.LinAlgError:  # the referee overflows at x
             closed = further = np.nan
         cost = (traffic.rounds, traffic.total) if traffic else (np.nan, np.nan)
         yield Row(name, method, status, closed, further, *cost)

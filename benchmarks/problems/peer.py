@@ -36,7 +36,9 @@ def solve(case):
 
     def loss(x, y):
         if not case.personal:
-            return solved(*map(pooled, (case.upper, case.lower), case.data), x, y)
+            return solved(
+                *map(pooled, (case.upper, case.lower), case.data, strict=True), x, y
+            )
         one = functools.partial(solved, own(case.upper), own(case.lower), x)
         values, y = jax.vmap(one)(y, *jax.device_put(case.data))
         return values.mean(), y

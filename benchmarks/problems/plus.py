@@ -98,7 +98,7 @@ def closed(referee: problems.Referee, point: tuple) -> float:
     """Return the fraction of the gap that x closes; minus infinity if it diverged."""
     try:
         return float(np.nan_to_num(referee.score(*point)["closed"], nan=-np.inf))
-    except (ValueError, np.linalg.LinAlgError):  # the referee overflows at x
+    except ValueError, np.linalg.LinAlgError:  # the referee overflows at x
         return -np.inf
 
 

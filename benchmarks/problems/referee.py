@@ -32,7 +32,7 @@ class Referee:
             each = jax.vmap(loss, (None, 0 if case.personal else None, 0))
             return lambda x, y: each(to_x(x), to_y(y), data).mean()
 
-        f, g = map(pooled, (case.upper, case.lower), case.data)
+        f, g = map(pooled, (case.upper, case.lower), case.data, strict=True)
         slope = jax.grad(g, 1)
         self.case, self.x0, self.y0 = case, flat(case.x0), flat(case.whole_y0)
         self.f = jax.jit(jax.value_and_grad(f, (0, 1)))

@@ -71,8 +71,8 @@ def _of_equation(equation: Any, given: list[str], platform: str | None) -> list[
         results = [_results(branch, given[1:], platform) for branch in branches]
         return [hashed(name, given[0], *each) for each in zip(*results, strict=True)]
     if name == "shard_map":
-        results = inner("jaxpr", [*map(hashed, given, params["in_specs"])])
-        return [*map(hashed, results, params["out_specs"])]
+        results = inner("jaxpr", [*map(hashed, given, params["in_specs"], strict=True)])
+        return [*map(hashed, results, params["out_specs"], strict=True)]
     # The order of a loop's constants is that in which its body first reads them.
     if name == "scan":
         fixed = params.pop("num_consts", 0)

@@ -200,7 +200,7 @@ def fednest(
 
         def loss(client, shared, own):
             del own
-            point = map(client.start, ("x", "y"), shared)
+            point = map(client.start, ("x", "y"), shared, strict=True)
             return client.problem.upper(*point, by_level(client.batch())[0])
 
         upper = collect(round_, at_clients(round_, loss, (x, y))).mean()
@@ -238,7 +238,7 @@ def _mean(round_: Round, name: str, key, f: Callable, *values) -> Tree:
 
     def own_part(client: Client, shared, own):
         del own
-        cut = map(client.start, names, shared)
+        cut = map(client.start, names, shared, strict=True)
         return encode(round_, key, client, client.part(name, f(client, *cut)))
 
     return average(round_, name, key, at_clients(round_, own_part, shared))[0]

@@ -109,7 +109,7 @@ def low_rank_updates(
         layouts = _layouts(dimension_numbers, zeros)
         residual = tuple(_parts(_trees.wide(zeros), layouts)[0])
         keys = jax.random.split(key, len(residual))
-        q = tuple(map(first_q, keys, residual))
+        q = tuple(map(first_q, keys, residual, strict=True))
         iterate = functools.partial(_iterate, layouts)
         return _LowRankState(
             keys=jax.random.key_data(keys),
@@ -164,7 +164,9 @@ def _iterate(layouts, rows, residual, q, mask=None):
     """
     updates, others = _parts(rows, layouts)
     matrices = [e + g.astype(e.dtype) for e, g in zip(residual, updates, strict=True)]
-    (p, others), traffic = dense_mean((list(map(_product, matrices, q)), others), mask)
+    (p, others), traffic = dense_mean(
+        (list(map(_product, matrices, q, strict=True)), others), mask
+    )
     p = [jnp.linalg.qr(a)[0] for a in p]
     r = [_product(m.mT, a) for m, a in zip(matrices, p, strict=True)]
     if r:

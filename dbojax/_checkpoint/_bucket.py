@@ -21,7 +21,7 @@ def requests(path: epath.Path) -> Iterator[None]:
     """Raise an ``OSError`` for any error of the storage that holds a path."""
     try:
         yield
-    except (OSError, ImportError, UnicodeDecodeError):
+    except OSError, ImportError, UnicodeDecodeError:
         raise
     except Exception as error:  # the libraries' errors share no other class
         raise OSError(f"{os.fspath(path)}: {error!r}") from error

@@ -63,7 +63,7 @@ def exists(path: epath.Path) -> bool:
         return path.exists()
     try:
         os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

@@ -217,7 +217,7 @@ def rebuilt(like: Tree, leaves: Sequence[Any], contents: Sequence[Any]) -> Tree:
         if id(node) in seen:
             _, result, span = seen[id(node)]
             stop = first + span.stop - span.start
-            if all(map(_equal, contents[span], contents[first:stop])):
+            if all(map(_equal, contents[span], contents[first:stop], strict=True)):
                 return result, stop
             _warn_if_tied(node, like, first)
             return build(node, first, {})

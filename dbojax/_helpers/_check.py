@@ -132,7 +132,7 @@ def outputs(problem: Problem, arguments: Callable[[], tuple]) -> Iterator[None]:
     """If the block fails, check the objectives at ``arguments() -> (x, y, batch)``."""
     try:
         yield
-    except (TypeError, AttributeError):
+    except TypeError, AttributeError:
         with contextlib.suppress(TypeError, AttributeError):  # the first error stands
             x, y, batch = arguments()
             for name, f, own in zip(
@@ -148,7 +148,7 @@ def order(value: Any, name: str, *arguments: str) -> None:
     """Check that a function does not take two of its arguments in reverse order."""
     try:
         given = inspect.signature(value).bind(*arguments).arguments
-    except (TypeError, ValueError):  # the call itself says what is wrong
+    except TypeError, ValueError:  # the call itself says what is wrong
         return
     reverse = any(a != b and given.get(b) == a for a, b in given.items())
     expected, got = ", ".join(arguments), ", ".join(given)

@@ -9,10 +9,11 @@ applies unchanged outside `own_program`, and to an input that is mostly zeros.
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -21,9 +22,10 @@ import numpy as np
 from jax.interpreters import mlir
 from jax.lax import ConvDimensionNumbers, conv_general_dilated_p
 
-from dbojax._helpers import _private_jax, _thread_pool
+from dbojax._helpers import _private_jax
 
 _MOST_DILATION = 8  # entries of a dilated input for each one that is not zero
+_IS_OWN_PROGRAM = contextvars.ContextVar("is_own_program", default=False)
 
 
 def register() -> None:
@@ -36,8 +38,19 @@ def register() -> None:
         mlir.register_lowering(conv_general_dilated_p, rule, "cpu")
 
 
+@contextlib.contextmanager
+def own_program() -> Iterator[None]:
+    """Lower a program of ours, which gets the fast form.
+
+    JAX's caches ignore this context, so use it only around jitted functions that users
+    do not hold.
+    """
+    with _IS_OWN_PROGRAM.set(True):
+        yield
+
+
 def _rule(usual: Callable, context: Any, *operands: Any, **params: Any) -> Any:
-    if _thread_pool.IS_OWN_PROGRAM.get() and (rewrite := _rewrite(context, params)):
+    if _IS_OWN_PROGRAM.get() and (rewrite := _rewrite(context, params)):
         usual = mlir.lower_fun(rewrite, multiple_results=False)
     return usual(context, *operands, **params)
 
@@ -57,11 +70,24 @@ def _rewrite(context: Any, params: dict[str, Any]) -> Callable | None:
     if order != _channels_last(images.ndim):
         return _transposed
     # A loop over the groups of several devices would make each compute them all.
-    if groups > 1 and _thread_pool.possible_shards(context) == 1:
+    if groups > 1 and _possible_shards(context) == 1:
         return _by_group
     if groups == 1 and len(pixels) > 2:
         return _flattened
     return _padded if is_padded and any(window > pixels) else None
+
+
+def _possible_shards(context: Any) -> int:
+    """Return among how many devices the compiler may divide a convolution's groups."""
+    around = context.module_context.axis_context
+    mesh = context.avals_in[0].sharding.mesh
+    manual = getattr(around, "manual_axes", ())
+    if "nodes" in manual:  # the devices of a node share its data
+        return 1
+    if not manual and mesh.empty:
+        return getattr(around, "num_devices", 1)
+    mesh = around.mesh if mesh.empty else mesh
+    return math.prod(mesh.shape[name] for name in mesh.auto_axes if name not in manual)
 
 
 def _channels_last(rank: int) -> ConvDimensionNumbers:

@@ -130,7 +130,7 @@ def periodic(matrix: Csr) -> bool:
     """Return whether the lengths of all cycles of a connected graph share a factor."""
     levels = hops(matrix, 0)
     rows, columns = matrix.nonzero()
-    return np.gcd.reduce((levels[rows] + 1 - levels[columns]).astype(int)) > 1
+    return bool(np.gcd.reduce((levels[rows] + 1 - levels[columns]).astype(int)) > 1)
 
 
 def row_numbers(nodes: Sequence[Hashable], labels: Iterable[Hashable]) -> dict:

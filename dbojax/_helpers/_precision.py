@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 import jax
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def highest(f: Callable[P, T]) -> Callable[P, T]:
+def highest[**P, T](f: Callable[P, T]) -> Callable[P, T]:
     """Return ``f`` with the highest precision as the default of its products.
 
     Wrap the derivative, not the function: rules of ``custom_vjp`` are traced later.
@@ -30,7 +26,7 @@ def highest(f: Callable[P, T]) -> Callable[P, T]:
     return precise
 
 
-def highest_unless_set(f: Callable[P, T]) -> Callable[P, T]:
+def highest_unless_set[**P, T](f: Callable[P, T]) -> Callable[P, T]:
     """Like `highest`, but a user's ``jax_default_matmul_precision`` wins."""
 
     @functools.wraps(f)

@@ -10,7 +10,7 @@ import functools
 import textwrap
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 import numpy as np
@@ -19,15 +19,13 @@ from jax.core import Tracer
 
 from dbojax._helpers._text import for_terminal
 
-F = TypeVar("F", bound=Callable)
-
 _ITEMS = 8  # of a list or a dictionary, beyond which the rest is counted
 # By the ids of a component's fields: its call, and references that keep these ids
 # valid. An attribute would enter pickles, and `functools.wraps` would copy it.
 _CALLS: dict[tuple[int, ...], tuple[str, list]] = {}
 
 
-def as_call(factory: F) -> F:
+def as_call[F: Callable](factory: F) -> F:
     """Let the result of a factory print as the call, while no field is replaced."""
 
     @functools.wraps(factory)

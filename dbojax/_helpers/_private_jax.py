@@ -15,13 +15,7 @@ from typing import Any
 import jax
 
 MOVED = ImportError, AttributeError
-
-
-def has_started() -> bool:
-    """Return whether a backend has been initialized."""
-    from jax._src import xla_bridge
-
-    return xla_bridge.backends_are_initialized()
+THREADS = "PJRT_NPROC"  # XLA reads the size of its pool from this variable at the start
 
 
 def cpu_lowerings() -> dict[Any, Callable]:
@@ -47,8 +41,7 @@ def pytree_entry(cls: type) -> tuple[Any, Any, dict[str, Any]]:
     """
     from jax._src import tree_util
 
-    registry = getattr(tree_util, "_registry", None)  # JAX 0.12.2 has none
-    entry = _held_for(cls) if registry is None else registry[cls]
+    entry = _held_for(cls)
     if all(isinstance(name, str) for name in entry):
         return None, None, _fields(cls, entry)
     flatten, unflatten = entry

@@ -11,12 +11,9 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Generator, Iterable
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 
 from dbojax._helpers._traits import declare, declared
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Parcel(NamedTuple):
@@ -28,10 +25,10 @@ class Parcel(NamedTuple):
     late: bool = False  # wait for the other routes, whose answers may take this one
 
 
-Stages = Generator[Parcel, Any, T]
+type Stages[T] = Generator[Parcel, Any, T]
 
 
-def staged(generator: Callable[P, Stages[T]]) -> Callable[P, T]:
+def staged[**P, T](generator: Callable[P, Stages[T]]) -> Callable[P, T]:
     """Turn a generator of parcels into a function that sends them."""
     notes = generator.__annotations__  # shown by `help` and in the reference
     if str(notes.get("return")).startswith("Stages["):
@@ -45,7 +42,7 @@ def staged(generator: Callable[P, Stages[T]]) -> Callable[P, T]:
     return function
 
 
-def stages(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Stages[T]:
+def stages[T](function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Stages[T]:
     """Call any function, and yield its parcels if it is `staged`."""
     if isinstance(function, functools.partial):
         args, kwargs = function.args + args, function.keywords | kwargs
@@ -59,7 +56,7 @@ def stages(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Stages[T
     return function(*args, **kwargs)
 
 
-def finish(started: Stages[T]) -> T:
+def finish[T](started: Stages[T]) -> T:
     """Send all parcels of a generator, and return its result."""
     arrived = None
     while True:
@@ -75,7 +72,7 @@ def in_one_round(*calls: Callable[[], Any]) -> list[Any]:
     return finish(together(map(stages, calls)))
 
 
-def together(several: Iterable[Stages[T]]) -> Stages[list[T]]:
+def together[T](several: Iterable[Stages[T]]) -> Stages[list[T]]:
     """Run generators side by side, and join their parcels for each route."""
     running = list(several)
     results: list[Any] = [None] * len(running)

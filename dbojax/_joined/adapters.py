@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -28,10 +28,8 @@ from dbojax._joined.variables import (
 from dbojax._pairings import rules as pairings
 from dbojax.base import Algorithm, Oracle, State, Tree
 
-T = TypeVar("T")
 
-
-def marked(component: T, *parts: Any) -> T:
+def marked[T](component: T, *parts: Any) -> T:
     """Declare that a component takes joined variables, provided that its parts do.
 
     A component is a function, or a tuple with functions. Whatever a user replaces or
@@ -101,7 +99,7 @@ def oracle(given: Oracle) -> Oracle:
         found, memory = given.directions(
             key, *split((x, y, z)), memory, batch, **shared
         )
-        return tuple(map(_like_at_node, (x, y, z), found)), memory
+        return tuple(map(_like_at_node, (x, y, z), found, strict=True)), memory
 
     if accepted(given):
         return given
@@ -113,7 +111,7 @@ def _like_at_node(v: Tree, change: Tree) -> Tree:
     if not is_joined(v):
         return change
     structure, sizes, _ = v.layout
-    leaves = map(jnp.broadcast_to, structure.flatten_up_to(change), sizes)
+    leaves = map(jnp.broadcast_to, structure.flatten_up_to(change), sizes, strict=True)
     return like(v, structure.unflatten(leaves))
 
 

@@ -29,7 +29,7 @@ def map_leaves(f: Callable, *trees: Tree, rows: jax.Array | None = None) -> Any:
     if is_joined(trees[0]):
         return _by_shape(jax.jit(lambda *a: f(*a), inline=True), trees, tables)
     structure = jax.tree.structure(trees[0])
-    results = list(map(f, *map(structure.flatten_up_to, trees), *tables))
+    results = list(map(f, *map(structure.flatten_up_to, trees), *tables, strict=True))
     if results and isinstance(results[0], tuple):
         return tuple(map(structure.unflatten, zip(*results, strict=True)))
     return structure.unflatten(results)
@@ -65,7 +65,9 @@ def _by_shape(f: Any, trees: tuple[Joined, ...], tables: list[jax.Array]) -> Any
     for (k, shapes), leaves in groups.items():
         dtypes = (tree.vectors[k].dtype for tree in trees)
         row = (jax.ShapeDtypeStruct(table.shape[1:], table.dtype) for table in tables)
-        kind = f.eval_shape(*map(jax.ShapeDtypeStruct, shapes, dtypes), *row)
+        kind = f.eval_shape(
+            *map(jax.ShapeDtypeStruct, shapes, dtypes, strict=True), *row
+        )
         for i in leaves:
             kinds[i] = kind
     each = zip(*map(jax.tree.leaves, kinds), strict=True)
@@ -116,7 +118,8 @@ def _in_turn(
 ) -> list[list]:
     """Loop over the leaves of each shape, and write the results in place."""
     vectors = [
-        list(map(_memory.empty, trees[0].vectors, own.vectors)) for own in results
+        list(map(_memory.empty, trees[0].vectors, own.vectors, strict=True))
+        for own in results
     ]
     for (k, shapes), leaves in groups.items():
         sources = [tree.vectors[k] for tree in trees]
@@ -138,8 +141,10 @@ def _loop(f: Callable, sources: list, shapes: tuple, targets: list, given: Any) 
 
     def one(targets: list, own: Any) -> tuple[list, None]:
         reads, writes, row = own
-        results = f(*map(read, sources, reads, shapes), *row)
-        return list(map(write, targets, writes, jax.tree.leaves(results))), None
+        results = f(*map(read, sources, reads, shapes, strict=True), *row)
+        return list(
+            map(write, targets, writes, jax.tree.leaves(results), strict=True)
+        ), None
 
     return jax.lax.scan(one, targets, given)[0]
 

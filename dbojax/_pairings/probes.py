@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -21,16 +21,13 @@ from dbojax._tracing import cache as programs
 from dbojax._tracing import rules
 from dbojax.base import Channel, Compressor, State, Tree
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 ENTRIES = 256  # up to which a probe keeps the shapes; one block of `blockwise`
 _LARGE = 1e3  # beyond the usual thresholds of clipping
 _UPDATES = 64  # in each block; an optimizer may start with zeros, or as plain SGD
 _BLOCKS, _EXCHANGES = 16, 2048  # in which top-1 sends each entry several times
 
 
-def optional(probe: Callable[P, T]) -> Callable[P, T | None]:
+def optional[**P, T](probe: Callable[P, T]) -> Callable[P, T | None]:
     """Let a probe return None if a part fails in it."""
 
     @functools.wraps(probe)

@@ -15,7 +15,7 @@ from jax.core import Tracer
 from jax.experimental import multihost_utils
 
 from dbojax import mixing
-from dbojax._helpers import _check, _thread_pool, _trees
+from dbojax._helpers import _check, _convolutions, _trees
 from dbojax._helpers._traits import declared
 from dbojax._runner import batches as batching
 from dbojax._runner.divergence import Growth, faults, magnitudes, over_own_rows
@@ -145,7 +145,7 @@ class Steps:
         given = loop, self.replicated, placement, replicas
         chunk = executables.kept(given, lambda: _jitted(*given))
         first = length = np.int32(0)
-        with _thread_pool.own_program():
+        with _convolutions.own_program():
             return chunk.lower(leaves, self.arrays, key, data, first, length).compile()
 
 

@@ -95,6 +95,6 @@ def splitter(placed: State | None) -> Callable[[State], State]:
         if (tree := _joined.split(state)) is state or not shardings:
             return tree
         leaves, structure = jax.tree.flatten(tree)
-        return structure.unflatten(map(put, leaves, shardings))
+        return structure.unflatten(map(put, leaves, shardings, strict=True))
 
     return as_tree

@@ -76,7 +76,7 @@ def _faults_on_host(leaf: jax.Array) -> tuple[int, int]:
     values = np.asarray(leaf)
     if np.isfinite(values).all():
         return 0, 0
-    return np.isnan(values).sum(), np.isinf(values).sum()
+    return int(np.isnan(values).sum()), int(np.isinf(values).sum())
 
 
 @jax.jit

@@ -139,7 +139,7 @@ def posed(
     other = jax.tree.map(lambda leaf: leaf + 1, node.y)
     try:
         unrolled = jnp.isfinite(at_start(lower)) and at_start(jax.grad(lower)) > 0
-    except (ValueError, TypeError, NotImplementedError):  # it has no reverse derivative
+    except ValueError, TypeError, NotImplementedError:  # it has no reverse derivative
         unrolled = False
     if not unrolled:
         return node, data

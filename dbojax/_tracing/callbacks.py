@@ -8,7 +8,7 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from dbojax._tracing import jaxprs
 
@@ -60,9 +60,7 @@ def redirected(program: Jaxpr, targets: list[Callable]) -> Jaxpr:
     def of_part(value: Any) -> Any:
         if isinstance(value, Jaxpr) and of(value):
             return value.replace(eqns=list(map(of_equation, value.eqns)))
-        if isinstance(value, ClosedJaxpr) and of(value.jaxpr):
-            return ClosedJaxpr(of_part(value.jaxpr), value.consts)
-        if isinstance(value, tuple) and any(isinstance(a, ClosedJaxpr) for a in value):
+        if isinstance(value, tuple) and any(isinstance(a, Jaxpr) for a in value):
             return getattr(value, "_make", tuple)(map(of_part, value))
         return value
 

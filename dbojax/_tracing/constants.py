@@ -72,8 +72,7 @@ def counted(program: Jaxpr, arrays: list) -> tuple[Counter[float], Counter[float
 
 
 def _all_uses(program: Jaxpr, arrays: list) -> Iterator[tuple[float, bool, JaxprEqn]]:
-    given = *program.constvars, *program.invars  # JAX 0.12 has only the latter
-    known = dict(zip(given, map(_number, arrays), strict=False))
+    known = dict(zip(program.all_invars, map(_number, arrays), strict=False))
     return _uses(program, known, differentiated=False)
 
 

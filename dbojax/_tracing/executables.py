@@ -10,9 +10,7 @@ import gc
 import math
 from collections.abc import Callable, Hashable
 from pathlib import Path
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _SPARE = 8000  # mappings for the next program, which may be that of a large model
 _RECENT = 16  # programs that one call may use in turn; they go only at `_LEAST`
@@ -23,7 +21,7 @@ _MOST = 2048  # programs, as in JAX's own caches
 _kept: dict[Hashable, tuple[Hashable, Any]] = {}
 
 
-def kept(key: Hashable, make: Callable[[], T], most: int = _MOST) -> T:
+def kept[T](key: Hashable, make: Callable[[], T], most: int = _MOST) -> T:
     """Return what an earlier call has made for an equal key, or else ``make()``.
 
     JAX frees the executables of a jitted function with that function. So make a new one

@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, jaxpr_as_fun
+from jax.extend.core import Jaxpr, JaxprEqn, jaxpr_as_fun
 
 from dbojax._tracing import jaxprs
 
@@ -27,7 +27,7 @@ _TABLE = 2**12
 _IS_SHALLOW = contextvars.ContextVar("is_shallow", default=False)
 
 
-def hoisted(program: ClosedJaxpr) -> ClosedJaxpr:
+def hoisted(program: Jaxpr) -> Jaxpr:
     """Return an equivalent program whose ``consts`` include those of its parts."""
     return _retraced(program) if _has_holder(program) else program
 
@@ -48,15 +48,15 @@ def _once(f: Callable) -> Callable:
 
 
 @_once
-def _has_holder(program: ClosedJaxpr | Jaxpr) -> bool:
+def _has_holder(program: Jaxpr) -> bool:
     return any(map(_holds_arrays, program.eqns))
 
 
-def _parts(equation: JaxprEqn) -> list[ClosedJaxpr | Jaxpr]:
+def _parts(equation: JaxprEqn) -> list[Jaxpr]:
     if equation.primitive.name not in _RULES:
         return []
     values = jax.tree.leaves(equation.params)
-    return [value for value in values if isinstance(value, ClosedJaxpr | Jaxpr)]
+    return [value for value in values if isinstance(value, Jaxpr)]
 
 
 def _size(array: Any) -> float:
@@ -65,10 +65,10 @@ def _size(array: Any) -> float:
 
 
 @jaxprs.once
-def _largest(program: ClosedJaxpr | Jaxpr) -> float:
+def _largest(program: Jaxpr) -> float:
     """Return the size of the largest array in a program and in all of its parts."""
     inner = (_largest(part) for equation in program.eqns for part in _parts(equation))
-    return max([0, *map(_size, getattr(program, "consts", ())), *inner])
+    return max([0, *map(_size, program.consts), *inner])
 
 
 def _holds_arrays(equation: JaxprEqn) -> bool:
@@ -80,7 +80,7 @@ def _holds_arrays(equation: JaxprEqn) -> bool:
     return not is_shallow and any(_largest(part) > _TABLE for part in _parts(equation))
 
 
-def _evaluate(program: ClosedJaxpr | Jaxpr, *args: Any) -> list:
+def _evaluate(program: Jaxpr, *args: Any) -> list:
     """Compute a program so that the present trace reads all of its arrays."""
 
     def compute(equation: JaxprEqn, inputs: list) -> list:
@@ -89,32 +89,30 @@ def _evaluate(program: ClosedJaxpr | Jaxpr, *args: Any) -> list:
         with equation.ctx.manager:
             return _RULES[equation.primitive.name](equation, inputs)
 
-    if not isinstance(program, ClosedJaxpr):
-        program = ClosedJaxpr(program, ())
     return jaxprs.evaluate(compute, program, *args)
 
 
-def _retraced(program: ClosedJaxpr | Jaxpr) -> ClosedJaxpr:
+def _retraced(program: Jaxpr) -> Jaxpr:
     return jax.make_jaxpr(functools.partial(_evaluate, program))(*program.in_avals)
 
 
 @_once
-def _opened(program: ClosedJaxpr | Jaxpr) -> tuple[Callable, list]:
+def _opened(program: Jaxpr) -> tuple[Callable, list]:
     """Return a program as a function ``(arrays, *args)``, and the arrays it holds."""
     traced = _retraced(program)
     equations = jaxprs.without_arrays(traced)
 
     def call(arrays, *args):
-        return jaxpr_as_fun(ClosedJaxpr(equations, arrays))(*args)
+        return jaxpr_as_fun(equations.with_consts(arrays))(*args)
 
     return call, traced.consts
 
 
-def _lifted(*parts: ClosedJaxpr | Jaxpr) -> tuple[tuple[ClosedJaxpr, ...], list]:
+def _lifted(*parts: Jaxpr) -> tuple[tuple[Jaxpr, ...], list]:
     """Return programs that each take the arrays of all of them first, and these."""
     calls, arrays = zip(*map(_opened, parts), strict=True)
 
-    def lift(i: int) -> ClosedJaxpr:
+    def lift(i: int) -> Jaxpr:
         trace = jax.make_jaxpr(lambda arrays, *args: calls[i](arrays[i], *args))
         return trace(arrays, *parts[i].in_avals)
 

@@ -58,7 +58,9 @@ def _by_selection(condition: jax.Array, f: Callable, value: Tree) -> Tree:
         return selected[i]
 
     def compute(equation, inputs):
-        return list(map(select, equation.outvars, jaxprs.bind(equation, inputs)))
+        return list(
+            map(select, equation.outvars, jaxprs.bind(equation, inputs), strict=True)
+        )
 
     # The other results are constants, arguments, or the same array once more.
     return structure.unflatten(

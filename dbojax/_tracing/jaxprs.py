@@ -6,14 +6,13 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
 from jax.core import Tracer
 from jax.extend import source_info_util
 from jax.extend.core import (
-    ClosedJaxpr,
     Jaxpr,
     JaxprEqn,
     Literal,
@@ -24,10 +23,8 @@ from jax.interpreters.partial_eval import dce_jaxpr
 
 from dbojax.base import Tree
 
-T = TypeVar("T")
 
-
-def once(f: Callable[[Any], T]) -> Callable[[Any], T]:
+def once[T](f: Callable[[Any], T]) -> Callable[[Any], T]:
     """Keep the result of ``f`` for a jaxpr as long as the jaxpr lives.
 
     Each call of a jitted function has the same jaxpr, also in later traces.
@@ -43,12 +40,9 @@ def once(f: Callable[[Any], T]) -> Callable[[Any], T]:
     return remembered
 
 
-def without_arrays(program: ClosedJaxpr) -> Jaxpr:
-    """Return the equations alone; since JAX 0.12 they can hold the arrays."""
-    equations: Any = program.jaxpr
-    if equations is program:
-        equations = ClosedJaxpr(equations, ())
-    return equations
+def without_arrays(program: Jaxpr) -> Jaxpr:
+    """Return the equations alone, without the arrays that they hold."""
+    return program.with_consts(())
 
 
 def equations(program: Jaxpr, skipped: tuple[str, ...] = ()) -> Iterator[JaxprEqn]:
@@ -66,7 +60,7 @@ def contains(program: Jaxpr, name: str) -> bool:
 
 
 def evaluate(
-    compute: Callable[[JaxprEqn, list], list], program: ClosedJaxpr, *args: Any
+    compute: Callable[[JaxprEqn, list], list], program: Jaxpr, *args: Any
 ) -> list:
     """Return the results of a program, with ``compute`` instead of :func:`bind`."""
     jaxpr = program.jaxpr
@@ -95,7 +89,7 @@ def bind(equation: JaxprEqn, inputs: list) -> list:
 
 
 def inlined(f: Callable, *args: Tree) -> Jaxpr:
-    """Trace a function with its ``jit(inline=True)`` inlined, which JAX 0.12 defers."""
+    """Trace a function with its ``jit(inline=True)`` inlined, which JAX defers."""
 
     def compute(equation: JaxprEqn, inputs: list) -> list:
         if getattr(equation.params.get("inline"), "name", None) == "JAX_LATE":
@@ -131,7 +125,7 @@ def closed(f: Callable, *args: Tree) -> tuple[Callable, list[jax.Array]]:
         values = iter(args_and_values[len(args) :])
         pairs = zip(traced, program.consts, strict=True)
         consts = [next(values) if moved else value for moved, value in pairs]
-        call = jaxpr_as_fun(ClosedJaxpr(program.jaxpr, consts))
+        call = jaxpr_as_fun(program.with_consts(consts))
         results = call(*jax.tree.leaves(args))
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 

@@ -11,15 +11,14 @@ import contextvars
 import functools
 import pickle
 from collections.abc import Callable, Iterator, MutableMapping
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.export
 
-from dbojax._helpers import _thread_pool
+from dbojax._helpers import _convolutions
 from dbojax._tracing.fingerprint import digest
 
-T = TypeVar("T")
 Store = MutableMapping[str, bytes]
 
 _STORE = contextvars.ContextVar[Store | None]("store", default=None)
@@ -36,7 +35,7 @@ def keeping(store: Store | None) -> Iterator[None]:
         _STORE.reset(token)
 
 
-def value(name: str, compute: Callable[[], T]) -> T:
+def value[T](name: str, compute: Callable[[], T]) -> T:
     """Return ``compute()``, or what it returned in an earlier process."""
     if (store := _STORE.get()) is None:
         return compute()
@@ -59,7 +58,7 @@ def jit(name: str, function: Callable) -> Callable:
         results = jax.tree.structure(jitted.eval_shape(*args))
         try:
             program = jax.export.export(flat)(*leaves).serialize()
-        except (NotImplementedError, ValueError, ImportError):
+        except NotImplementedError, ValueError, ImportError:
             return None  # JAX cannot export callbacks, and needs `flatbuffers`
         return (program, results) if len(program) <= room else None
 
@@ -67,7 +66,7 @@ def jit(name: str, function: Callable) -> Callable:
     def imported(program: bytes) -> Callable:
         return jax.jit(jax.export.deserialize(bytearray(program)).call)
 
-    @_thread_pool.own_program()
+    @_convolutions.own_program()
     def call(*args: Any) -> Any:
         if (store := _STORE.get()) is None:
             return jitted(*args)

@@ -127,6 +127,6 @@ def _forward_mode_traces(f: Callable, args: tuple, *others: Tree) -> bool:
 
     try:
         jax.make_jaxpr(probe)(args, others)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return False
     return True

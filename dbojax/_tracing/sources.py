@@ -35,7 +35,10 @@ def unreached(f: Callable, state: Tree, *others: Tree) -> list[bool]:
     found = []
     while after != before:
         found = _sources(program.jaxpr, after + own * len(others))
-        before, after = after, list(map(operator.or_, after, found[count:]))
+        before, after = (
+            after,
+            list(map(operator.or_, after, found[count:], strict=True)),
+        )
     return [not sources & bits for sources, bits in zip(found, own, strict=False)]
 
 

@@ -44,7 +44,7 @@ class Directory:
         self.path = path
         try:
             self._digests = json.loads((path / RUNS / _LIST).read_bytes())
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             self._digests = None
         self._versions = [*versions().values()]
         if self._digests and self._digests.get(_VERSIONS) != self._versions:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -16,14 +16,13 @@ from dbojax.compressors._chunking import Chunked, Cut, wrapping
 
 # (key, v, like) -> decompress(compress(key, v), like)
 Roundtrip = Callable[[jax.Array, Tree, Tree], Tree]
-C = TypeVar("C", bound=Compressor)
 
 
 class _Direct(Compressor):
     """A compressor with attributes; `_replace` drops them, as it must."""
 
 
-def with_roundtrip(compressor: C, function: Roundtrip) -> C:
+def with_roundtrip[C: Compressor](compressor: C, function: Roundtrip) -> C:
     """Give a compressor a faster way to its decoded result, without a payload.
 
     Channels call it when all nodes are on one device, where no message is sent. They

@@ -261,11 +261,13 @@ def per_leaf(compressor: Compressor, like: Tree | None = None) -> Compressor:
     def compress(key, v):
         leaves = jax.tree.leaves(_joined.split(v))
         keys = jax.random.split(_trees.threefry(key), len(leaves))
-        return tuple(map(compressor.compress, keys, leaves))
+        return tuple(map(compressor.compress, keys, leaves, strict=True))
 
     def decompress(payload, like):
         leaves, structure = jax.tree.flatten(optax.tree.zeros_like(_joined.split(like)))
-        decoded = structure.unflatten(map(compressor.decompress, payload, leaves))
+        decoded = structure.unflatten(
+            map(compressor.decompress, payload, leaves, strict=True)
+        )
         return _joined.like(like, decoded)
 
     def direct(key, v, like):

@@ -27,7 +27,7 @@ def decoded(content: bytes, path: str, encoding: str | None = None) -> str:
     try:
         codec = codecs.lookup(encoding or "utf-8").name
         text = content.decode(codec if encoding and _is_foreign(content) else "utf-8")
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         raise ValueError(f"`encoding` is unknown: {encoding!r}.") from None
     except UnicodeDecodeError as error:
         line = len(content[: error.start + 1].splitlines())

@@ -73,7 +73,9 @@ def _digits() -> Copy:
 
 def _idx(name: str) -> Copy:
     address, *checksums = _IDX_SETS[name]
-    remotes = list(map(Remote, (address + file for file in _IDX_FILES), checksums))
+    remotes = list(
+        map(Remote, (address + file for file in _IDX_FILES), checksums, strict=True)
+    )
     paths = downloads.locate(name, remotes)
     return name, [formats.idx(*paths[:2]), formats.idx(*paths[2:])]
 
@@ -155,7 +157,7 @@ def newsgroups() -> tuple[str, list[tuple[Any, np.ndarray]]]:
 def _newsgroups() -> Copy:
     name, posts = newsgroups()
     texts, labels = zip(*posts, strict=True)
-    return name, list(map(Labeled, features.tfidf(*texts), labels))
+    return name, list(map(Labeled, features.tfidf(*texts), labels, strict=True))
 
 
 def _posts(path: Path) -> list[tuple[list[str], np.ndarray]]:

@@ -156,7 +156,7 @@ def _check_complete(inputs: tables.Part, rows: np.ndarray) -> None:
     else:
         cells = np.argwhere(~np.isfinite(values.reshape(len(rows), inputs.width)))
     if len(cells):
-        row, column = cells[0]
+        row, column = cells[0].tolist()
         raise ValueError(
             f"{tables.sentence(inputs.column(column))} has no value in row {rows[row]}."
             " Leave out such rows, or fill them, e.g. with the median."

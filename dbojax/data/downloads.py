@@ -6,11 +6,9 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dbojax._helpers import _check
-
-T = TypeVar("T")
 
 
 class Remote(NamedTuple):
@@ -63,7 +61,7 @@ def locate(directory: str, remotes: Sequence[Remote]) -> list[Path]:
     return paths
 
 
-def read(directory: str, remote: Remote, reader: Callable[[Path], T]) -> T:
+def read[T](directory: str, remote: Remote, reader: Callable[[Path], T]) -> T:
     """Read a file that has no checksum. It stays in the cache only if that succeeds."""
     [path] = locate(directory, [remote])
     try:

@@ -122,7 +122,7 @@ def libsvm_files(paths: Sequence[Path]) -> tuple[list[Labeled], list[np.ndarray]
         each.resize(each.shape[0], width)
     rows = [each[:, first:] for each in rows]
     lost = entries - sum(each.nnz for each in rows)
-    return list(map(Labeled, rows, labels)), list(queries), lost
+    return list(map(Labeled, rows, labels, strict=True)), list(queries), lost
 
 
 def _libsvm_file(path: Path) -> tuple[Any, np.ndarray, np.ndarray]:

@@ -393,7 +393,7 @@ def with_keys(sampler: Sampler) -> Sampler:
 
     def keyed(key, batch):
         if isinstance(batch, Batch):
-            return Batch(*map(keyed, jax.random.split(key), batch))
+            return Batch(*map(keyed, jax.random.split(key), batch, strict=True))
         _check.that(
             not isinstance(batch, IndexedBatch | InnerBatches),
             f"`with_keys` needs plain samples, got {type(batch).__name__}. "

@@ -227,7 +227,7 @@ def _cell(value: Any) -> Any:
     for parse in (json.loads, ast.literal_eval):
         try:
             return parse(value)
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
             continue
     raise ValueError("the messages are not valid JSON. Save the table as JSON Lines")
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 
-from dbojax._helpers import _check, _thread_pool
+from dbojax._helpers import _check, _private_jax
 
 
 def spare_accelerators(*, for_good: bool = False) -> None:
@@ -46,7 +46,7 @@ class RayExecutor(Executor):
         # JAX holds its first accelerator until the process ends, although Ray assigns
         # it to other tasks.
         self.reuses_processes = not (gpus or tpus)
-        threads = {_thread_pool.VARIABLE: "1"} if self.reuses_processes else {}
+        threads = {_private_jax.THREADS: "1"} if self.reuses_processes else {}
         self._task = ray.remote(
             num_cpus=1,
             num_gpus=min(gpus, 1),

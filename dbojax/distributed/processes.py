@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import logging
 import os
 import re
 import signal
@@ -22,7 +21,6 @@ from typing import Any, NamedTuple
 
 import jax
 from jax.experimental import multihost_utils
-from jax.experimental.compilation_cache import compilation_cache
 from jax.extend.backend import register_backend_factory
 
 from dbojax._helpers import _check, _private_jax, _warnings
@@ -32,7 +30,6 @@ __all__ = ["launch", "start"]
 
 _VARIABLE = "DBOJAX_PROCESS"  # address of process 0, number of processes, rank
 _SILENT = 5.0  # seconds until `start` says that it waits
-_HANGS_WITH_CACHE = "0.12.1"  # the version of JAX
 _EXAMPLE = f'{_VARIABLE}="10.0.0.1:1234 4 0" python train.py'
 
 
@@ -89,10 +86,6 @@ def start(**options: Any) -> None:
     host if a proxy is configured. To avoid these changes and the hooks, call
     ``jax.distributed.initialize`` yourself.
 
-    With JAX 0.12.1, several CPU processes hang when they find their programs in the
-    compilation cache. So there, this function switches the cache off and logs that,
-    also if you have initialized ``jax.distributed`` before.
-
     **Launchers.** With Open MPI 5, MPICH or Intel MPI on several hosts, export
     ``JAX_COORDINATOR_ADDRESS=HOST:1234`` to all ranks. On Kubernetes, use the job's
     completion index as the rank, and on a TPU pod, pass
@@ -145,8 +138,6 @@ def start(**options: Any) -> None:
     """
     detected = _from_environment(options.get("coordinator_address"))
     if jax.distributed.is_initialized():
-        if jax.config.jax_compilation_cache_dir:  # type: ignore[attr-defined]
-            _avoid_hanging_cache()
         return
     if detected is None and not options:
         return
@@ -168,28 +159,9 @@ def start(**options: Any) -> None:
         signal.signal(signal.SIGTERM, before)  # JAX's preemption service ignores it
     _listen_on_the_network(local)
     sys.excepthook = functools.partial(_uncaught, sys.excepthook)
-    _avoid_hanging_cache()
     # New links between CPUs time out after 30 s, so open them now.
     multihost_utils.sync_global_devices("dbojax.processes.start")
     _departures.watch()
-
-
-def _avoid_hanging_cache() -> None:
-    """Switch off the compilation cache where it would hang the next start."""
-    is_affected = jax.__version__ == _HANGS_WITH_CACHE and jax.process_count() > 1
-    is_on = jax.config.jax_enable_compilation_cache  # type: ignore[attr-defined]
-    if not (is_affected and is_on and jax.default_backend() == "cpu"):
-        return
-    jax.config.update("jax_enable_compilation_cache", False)
-    compilation_cache.reset_cache()  # JAX reads that option only once
-    # Without a directory, there is nothing to tell, but the script may still set one.
-    is_set = jax.config.jax_compilation_cache_dir  # type: ignore[attr-defined]
-    logging.getLogger("dbojax").log(
-        logging.WARNING if is_set else logging.INFO,
-        "dbojax has switched off the compilation cache, with which several CPU "
-        "processes of JAX %s hang at their second start.",
-        jax.__version__,
-    )
 
 
 def _uncaught(

@@ -77,7 +77,7 @@ def two_phase(first: Hypergradient, steps: int, second: Hypergradient) -> Hyperg
         done = jnp.minimum(state.done + 1, steps)  # never overflows
         return hypergrad, y, state._replace(done=done), info
 
-    calls = Calls(*map(max, first.calls, second.calls))
+    calls = Calls(*map(max, first.calls, second.calls, strict=True))
     return Hypergradient(init, estimate, calls, max(first.guides, second.guides))
 
 

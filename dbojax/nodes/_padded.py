@@ -76,7 +76,11 @@ def unweighted(samples: Tree) -> Tree:
 
     parts, structure = jax.tree.flatten(samples, is_padded)
     new = list(map(plain, parts))
-    return samples if all(map(operator.is_, new, parts)) else structure.unflatten(new)
+    return (
+        samples
+        if all(map(operator.is_, new, parts, strict=True))
+        else structure.unflatten(new)
+    )
 
 
 def for_personal(batch: Tree) -> tuple[Tree, Callable[[Callable], Callable]]:

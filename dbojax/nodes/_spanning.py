@@ -60,7 +60,9 @@ class SpanningTree:
             own = jax.tree.map(
                 lambda a: a[jnp.minimum(rows, block - 1)], (states, sums)
             )
-            messages, new = zip(*map(_trees.by_row, functions, *own), strict=True)
+            messages, new = zip(
+                *map(_trees.by_row, functions, *own, strict=True), strict=True
+            )
             return messages, jax.tree.map(
                 lambda a, b: a.at[rows].set(b, mode="drop"), states, list(new)
             )
@@ -71,7 +73,9 @@ class SpanningTree:
             if block < self.n:
                 routes = [functools.partial(axis.exchange, table) for table in tables]
                 messages = jax.lax.switch(number, routes, messages)
-            decoded = list(map(_trees.by_row, (s.read for s in sweeps), messages))
+            decoded = list(
+                map(_trees.by_row, (s.read for s in sweeps), messages, strict=True)
+            )
             sums = jax.tree.map(
                 lambda a, b: a.at[receivers[device]].add(b, mode="drop"),
                 carry[1],

@@ -331,7 +331,7 @@ def zeros(tree: Tree) -> Tree:
     return jax.tree.map(lambda a: jnp.where(a == a, 0, jnp.zeros_like(a)), tree)
 
 
-def scale(weights: jax.Array, tree: Tree) -> Tree:
+def scale(weights: jax.Array | np.ndarray, tree: Tree) -> Tree:
     """Multiply the row of each node by its weight, ``(n,)``."""
 
     def scaled(leaf):

@@ -226,7 +226,7 @@ def _in_one(send: Callable, tree: Tree) -> Tree:
     def restored(part, leaf):
         return part.view(leaf.dtype).reshape(len(part), *leaf.shape[1:])
 
-    return jax.tree.unflatten(structure, map(restored, received, leaves))
+    return jax.tree.unflatten(structure, map(restored, received, leaves, strict=True))
 
 
 def _in_words(send: Callable, tree: Tree) -> Tree:
@@ -249,7 +249,9 @@ def _in_words(send: Callable, tree: Tree) -> Tree:
         full = jnp.pad(flat, ((0, 0), (0, -flat.shape[1] % pieces)))
         shifts = 8 * bits.dtype.itemsize * np.arange(pieces, dtype=np.uint32)
         parts = [part.astype(np.uint32) for part in jnp.split(full, pieces, axis=1)]
-        words = as_rows(functools.reduce(jnp.add, map(jnp.left_shift, parts, shifts)))
+        words = as_rows(
+            functools.reduce(jnp.add, map(jnp.left_shift, parts, shifts, strict=True))
+        )
         parts = [(words >> shift).astype(bits.dtype) for shift in shifts]
         arrived = _side_by_side(parts)[:, : flat.shape[1]]
         return arrived.reshape(len(words), *leaf.shape[1:]).view(leaf.dtype)

@@ -61,7 +61,7 @@ def dense(d: int, widths: tuple[int, ...] = (64, 32)) -> Backbone:
 
     def init(key):
         keys = jax.random.split(key, len(widths))
-        return list(map(dense_layer, keys, [d, *widths], widths))
+        return list(map(dense_layer, keys, [d, *widths], widths, strict=False))
 
     def features(x, inputs):
         inputs = _as_rows(inputs, d)

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import logging
 import os
 import shutil
 import subprocess
@@ -232,6 +233,6 @@ def test_a_step_is_a_natural_number(step, tmp_path):
 
 
 def test_saving_leaves_the_root_logger_unconfigured(tmp_path, monkeypatch):
-    monkeypatch.setattr("logging.root.handlers", handlers := [])
+    monkeypatch.setattr("logging.root.handlers", [])
     dbo.save(tmp_path, 1, np.ones(2))
-    assert handlers == []
+    assert logging.root.handlers == []

@@ -89,10 +89,8 @@ def hash_into(sha, jaxpr):
         return numbers.setdefault(v, len(numbers)), getattr(v.aval, "shape", ())
 
     def add(value):
-        if isinstance(value, core.ClosedJaxpr):
-            sha.update(b"".join(np.asarray(c).tobytes() for c in value.consts))
-            value = value.jaxpr
         if isinstance(value, core.Jaxpr):
+            sha.update(b"".join(np.asarray(c).tobytes() for c in value.consts))
             hash_into(sha, value)
         elif isinstance(value, tuple | list):
             for item in value:
@@ -154,7 +152,7 @@ def test_a_keyword_changes_the_program_or_is_a_known_exception(name):
     def matters(keyword, value):
         try:
             digest, read = traced(f"{name}:{keyword}={str(value).lower()}")
-        except (ValueError, TypeError):  # a refusal misleads nobody
+        except ValueError, TypeError:  # a refusal misleads nobody
             return True
         return keyword in read if keyword in STEPS else digest != default
 

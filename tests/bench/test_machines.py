@@ -154,11 +154,9 @@ pickle.dump({
 """
 
 
-@pytest.fixture(scope="module", params=["", "del jax._src.tree_util._registry"])
-def pickled(request):
-    """The instances, from this JAX and from one without the registry, as 0.12.2 is."""
-    script = CLASSES.replace("pickle.dump({", f"{request.param}\npickle.dump({{")
-    return pickle.loads(subprocess.check_output([sys.executable, "-c", script]))
+@pytest.fixture(scope="module")
+def pickled():
+    return pickle.loads(subprocess.check_output([sys.executable, "-c", CLASSES]))
 
 
 @pytest.mark.slow

@@ -7,7 +7,6 @@ import warnings
 import jax
 import numpy as np
 import pytest
-from jax._src import tree_util
 
 from dbojax._helpers import _private_jax
 from dbojax.bench.engine import parcels, stacking
@@ -36,9 +35,7 @@ def in_a_worker(tree):
     """Unpickle a tree as a process would that has not seen its class."""
     from cloudpickle import cloudpickle
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.delattr(tree_util, "_registry", raising=False)  # as in JAX 0.12.2
-        data = parcels.pack(tree)[0]
+    data = parcels.pack(tree)[0]
     by_id = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID
     del by_id[cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS[type(tree)]]
     copy = parcels.unpack(data, {}, {})

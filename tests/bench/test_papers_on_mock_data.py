@@ -29,7 +29,7 @@ def directory(tmp_path_factory):
     root, rng = tmp_path_factory.mktemp("data"), np.random.default_rng(0)
     for name in "libsvm", "mnist", "omniglot":
         (root / name).mkdir()
-    lines = map("{} 1:{} 2:{} 3:{}\n".format, SIGNS, *ROWS.T)
+    lines = map("{} 1:{} 2:{} 3:{}\n".format, SIGNS, *ROWS.T, strict=True)
     (root / "libsvm/phishing").write_text("".join(lines))
     labels, shapes = np.arange(400, dtype="u1") % 10, rng.integers(200, size=(10, 8, 8))
     images = (shapes[labels] + rng.integers(50, size=(400, 8, 8))).astype("u1")

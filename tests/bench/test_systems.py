@@ -73,7 +73,9 @@ def summary(results):
 LATE, EARLY, NEVER = [[0.5, 0.9]] * 3, [[0.9, 0.9]] * 3, [[0.5, 0.6]] * 3
 UNEVEN = [[0.5, 0.76], [0.5, 0.76], [0.5, 1.0]]
 PLUS, DENSE = (LATE, UNEVEN, LATE, NEVER, NEVER), (EARLY, LATE, NEVER, LATE, NEVER)
-RESULTS = bench.Results(list(map(compared, presets.PAIRS, PLUS, DENSE)), {})
+RESULTS = bench.Results(
+    list(map(compared, presets.PAIRS, PLUS, DENSE, strict=True)), {}
+)
 
 
 def test_the_summary_ends_the_terminal_and_opens_the_files():

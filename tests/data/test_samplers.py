@@ -70,7 +70,9 @@ def test_a_batch_is_a_function_of_key_and_step():
         chex.assert_trees_all_equal(here, sampler(jax.random.key(0), 7))
         for key, step in ((1, 7), (0, 8)):
             other = sampler(jax.random.key(key), step)
-            assert not all(map(np.array_equal, *map(jax.tree.leaves, (here, other))))
+            assert not all(
+                map(np.array_equal, *map(jax.tree.leaves, (here, other)), strict=True)
+            )
 
 
 def test_a_batch_mean_is_unbiased_for_every_node():

@@ -22,11 +22,9 @@ if os.environ["DBOJAX_PROCESS"].split()[1:] == ["3", "1"]:
 time.sleep(60)
 """
 STARTS = """
-import faulthandler, sys
+import faulthandler
 import jax.numpy as jnp, optax, dbojax as dbo
-from dbojax.distributed import processes
-processes._HANGS_WITH_CACHE = [*sys.argv[1:], processes._HANGS_WITH_CACHE][0]
-processes.start()
+dbo.processes.start()
 faulthandler.dump_traceback_later(200, exit=True)
 mesh, inner, server = dbo.mesh(4), optax.adamw(0.01), dbo.channels.server()
 tx = dbo.optim.local_updates(inner, optax.sgd(1.0), server, 10, nodes=4, mesh=mesh)
@@ -180,19 +178,13 @@ def test_processes_with_a_folder_each_give_the_same_as_one(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_second_start_with_a_compilation_cache_ends(tmp_path, monkeypatch, capfd):
+def test_a_second_start_with_a_compilation_cache_ends(tmp_path, monkeypatch):
     (script := tmp_path / "script.py").write_text(STARTS)
     monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", str(cache := tmp_path / "cache"))
     monkeypatch.setenv("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
-
-    def start(*version):
-        assert not dbo.processes.launch([str(script), *version], 2, devices=1)
-        return "switched off the compilation cache" in capfd.readouterr().err
-
-    assert start(jax.__version__)  # as if this were the version that hangs
-    assert not any(cache.glob("*-cache"))
-    assert start() == start() == (jax.__version__ == "0.12.1")
-    assert any(cache.glob("*-cache")) == (jax.__version__ != "0.12.1")
+    for _ in range(2):
+        assert not dbo.processes.launch([str(script)], 2, devices=1)
+        assert any(cache.glob("*-cache"))
 
 
 def options_for(monkeypatch, **variables):

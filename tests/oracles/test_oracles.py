@@ -170,7 +170,9 @@ def test_both_sides_of_a_difference_see_one_batch_and_can_be_differentiated():
     def run(noise):
         def along(at):
             d_z = directions(oracle, x, y, at, dbo.Batch(batch, 0 * noise))[2]
-            return sum(map(jnp.vdot, jax.tree.leaves(d_z), jax.tree.leaves(z)))
+            return sum(
+                map(jnp.vdot, jax.tree.leaves(d_z), jax.tree.leaves(z), strict=True)
+            )
 
         plain, loud = (
             directions(oracle, x, y, z, dbo.Batch(batch, b)) for b in (0 * noise, noise)

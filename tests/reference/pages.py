@@ -35,7 +35,10 @@ def c2dfb(nodes, x, y, adjacency, upper_step, lower_step):
 
     def run_round(variables, step):
         """Move the variables with these indices along their trackers."""
-        D = [np.array(d) for d in zip(*map(directions, nodes, *V), strict=True)]
+        D = [
+            np.array(d)
+            for d in zip(*map(directions, nodes, *V, strict=True), strict=True)
+        ]
         for k in variables:
             T[k] = mix @ T[k] + D[k] - previous[k]
             V[k] = mix @ V[k] - step * T[k]

@@ -33,7 +33,7 @@ class Player(Worker):
         self.jacobian, self.products = jacobian, lambda x, y, z: (-z @ b, z @ jacobian)
 
 
-PLAYERS = list(map(Player, *DATA))
+PLAYERS = list(map(Player, *DATA, strict=True))
 
 
 def iterates(method, key):

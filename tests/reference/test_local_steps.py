@@ -37,7 +37,12 @@ def assert_same(build, options, loop, key, steps=STEPS, K=K, **twin):
         return state, (jnp.hstack(last), jax.vmap(signs)(own))
 
     _, (ours, probes) = jax.lax.scan(step, method.init(*dbo.replicate((x, y), N)), keys)
-    given = list(map(Reading, *data)), np.hstack(x), y, [slice(3), slice(3, 5)]
+    given = (
+        list(map(Reading, *data, strict=True)),
+        np.hstack(x),
+        y,
+        [slice(3), slice(3, 5)],
+    )
     theirs = list(map(np.hstack, loop(*given, np.asarray(probes), **twin)))
     # The contraction and the weights of the headings are float32 in every precision.
     np.testing.assert_allclose(ours, theirs, atol=1e-4, equal_nan=False)

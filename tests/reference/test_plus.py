@@ -70,7 +70,7 @@ def assert_same(method, loop, key, stream, d=6, atol=1e-5, worker=Worker, **opti
         return state, (jnp.hstack(last), probes)
 
     _, (ours, probes) = jax.lax.scan(step, method.init(*dbo.replicate((x, y), N)), keys)
-    workers, leaves = list(map(worker, *data)), [slice(3), slice(3, 5)]
+    workers, leaves = list(map(worker, *data, strict=True)), [slice(3), slice(3, 5)]
     given = workers, np.hstack(x), y, leaves, np.asarray(probes)
     theirs = list(map(np.hstack, loop(*given, **options)))
     # The weights of the headings are float32 in every precision.

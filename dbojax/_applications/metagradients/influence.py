@@ -197,7 +197,7 @@ def retrain_check(
         predicted.append(scores @ (new - weights))
         retrained.append(np.asarray(metrics(train(new, params))) - before)
     predicted, retrained = np.stack(predicted), np.stack(retrained)
-    by_test = list(map(rank_correlation, predicted.T, retrained.T))
+    by_test = list(map(rank_correlation, predicted.T, retrained.T, strict=True))
     error = np.std(by_test) / np.sqrt(len(by_test)) if len(by_test) > 1 else np.nan
     return Check(float(np.mean(by_test)), float(error), predicted, retrained)
 
@@ -225,7 +225,7 @@ def rank_correlation(a: np.ndarray, b: np.ndarray) -> float:
         _, place, counts = np.unique(values, return_inverse=True, return_counts=True)
         return (np.cumsum(counts) - (counts - 1) / 2)[place] - (len(values) + 1) / 2
 
-    if not np.isfinite([a, b]).all():
+    if not (np.isfinite(a).all() and np.isfinite(b).all()):
         return np.nan
     a, b = ranks(a), ranks(b)
     scale = np.sqrt((a @ a) * (b @ b))

@@ -139,11 +139,11 @@ class States:
     def on_device(self, leaves: list[np.ndarray]) -> State:
         """Return a state from its leaves, on the devices where the first one was."""
         placed = jax.device_put(leaves, self.places)
-        leaves = [
+        typed = [
             jax.random.wrap_key_data(leaf, impl=impl) if impl else leaf
             for leaf, impl in zip(placed, self.keys, strict=True)
         ]
-        return jax.tree.unflatten(self.structure, leaves)
+        return jax.tree.unflatten(self.structure, typed)
 
 
 def _place(leaf: jax.Array) -> jax.sharding.Sharding | None:

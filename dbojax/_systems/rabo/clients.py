@@ -96,8 +96,10 @@ def open_round(
         # The z of this oracle has other shapes than y, so its axes are never cut.
         z_labels = jax.tree.map(lambda a: " ".join([WHOLE] * a.ndim), z)
     labels = Variables(layout.x, layout.y, z_labels)
-    keys = jax.random.split(key, 3)
-    return Round(channel, local, labels, server, channel.compressor, *keys)
+    draw, at_clients, up = jax.random.split(key, 3)
+    return Round(
+        channel, local, labels, server, channel.compressor, draw, at_clients, up
+    )
 
 
 def with_participants(round_: Round, q: jax.Array, personal: bool) -> Round:

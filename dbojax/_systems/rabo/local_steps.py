@@ -95,7 +95,14 @@ def take_local_steps(
         key = jax.random.fold_in(key_oracle, step)
         directions, memory = oracle.directions(key, *point_of(now), memory, batch)
         now = Variables(
-            *map(move, Variables._fields, now, settings.step_sizes, directions)
+            *map(
+                move,
+                Variables._fields,
+                now,
+                settings.step_sizes,
+                directions,
+                strict=True,
+            )
         )
         now = now._replace(z=settings.project(now.z))
         return (now, memory), _quality(memory)
@@ -122,7 +129,7 @@ def take_local_steps(
 
 def _by_name(function: Callable, values: Variables) -> Variables:
     """Apply a function of a variable's name and value to x, y and z."""
-    return Variables(*map(function, Variables._fields, values))
+    return Variables(*map(function, Variables._fields, values, strict=True))
 
 
 def moved(v: Tree, step: float | jax.Array, direction: Tree) -> Tree:

@@ -236,7 +236,7 @@ def aggregate(
     new.values["x"] = method.clipped(new.values["x"])
     if not method.personal:
         new.values["z"] = method.project(new.values["z"])
-    return new, means["x"], np.sum(sent, axis=0)
+    return new, means["x"], np.array(sent).sum(0)
 
 
 def _key(round_: Round, name: str, down: bool = False) -> jax.Array:

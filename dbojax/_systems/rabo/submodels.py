@@ -296,7 +296,7 @@ class Fleet(NamedTuple):
         try:
             for name in self.layout.units:
                 jax.eval_shape(lambda q, name=name: self.order(q, q, name, None), 0)
-        except (TypeError, AttributeError, ValueError):
+        except TypeError, AttributeError, ValueError:
             return True
         return False
 

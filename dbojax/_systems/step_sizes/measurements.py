@@ -232,7 +232,7 @@ def smoothness(
         _, found = jax.lax.scan(turn, zeros, jnp.arange(3) == 0)
         return found[0], found[2] / radius
 
-    (slope, of_f), (_, of_g) = map(norms, problem, by_level(batch))
+    (slope, of_f), (_, of_g) = map(norms, problem, by_level(batch), strict=True)
     # A nearly linear f counts as one whose minimum is four lengths of y away.
     far = 4 * jnp.maximum(length, math.sqrt(_trees.size(y)))
     both = jnp.stack([jnp.maximum(of_f, slope / far), of_g]).astype(float)

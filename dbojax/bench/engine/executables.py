@@ -7,9 +7,8 @@ import weakref
 from typing import Any
 
 import jax
-import jaxlib.version
 
-from dbojax._helpers import _thread_pool
+from dbojax._helpers import _convolutions, _private_jax
 from dbojax._tracing.executables import kept
 
 _MOST = 96  # executables of a process; a row has two to four
@@ -21,7 +20,7 @@ def compiled(jitted: Any, *args: Any) -> jax.stages.Compiled:
     kinds = tuple((a.shape, a.dtype, getattr(a, "sharding", None)) for a in leaves)
 
     def make() -> jax.stages.Compiled:
-        with _thread_pool.own_program():
+        with _convolutions.own_program():
             executable = jitted.lower(*args).compile(_options())
         # The function outlives it, and JAX's caches would keep its mappings.
         weakref.finalize(executable, jitted.clear_cache).atexit = False
@@ -35,9 +34,7 @@ def _options() -> dict[str, Any] | None:
     if jax.default_backend() != "cpu":
         return None
     options: dict[str, Any] = {"xla_backend_optimization_level": 1}
-    if jaxlib.version.__version__.startswith("0.10."):  # later ones refuse it
-        options["xla_cpu_use_fusion_emitters"] = False
-    if os.environ.get(_thread_pool.VARIABLE) == "1":  # the other cores are busy
+    if os.environ.get(_private_jax.THREADS) == "1":  # the other cores are busy
         options["xla_cpu_parallel_codegen_split_count"] = 1
     flags = os.environ.get("XLA_FLAGS", "")
     return {name: value for name, value in options.items() if name not in flags}

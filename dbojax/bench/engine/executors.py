@@ -18,7 +18,7 @@ from typing import Any
 
 import jax
 
-from dbojax._helpers import _thread_pool
+from dbojax._helpers import _private_jax
 from dbojax.bench.engine import layout, parcels, serving
 
 STALLED = 180.0  # seconds without a step or the processor, after which a worker is dead
@@ -159,9 +159,8 @@ def processes(count: int) -> Iterator[list[Process]]:
     global _started_with
     variables = {}
     if layout.cores() < 2 * count:
-        threads = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", _thread_pool.VARIABLE
-        users = os.environ.keys() - {_thread_pool.VARIABLE * _thread_pool.is_ours}
-        variables = {name: "1" for name in threads if name not in users}
+        threads = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", _private_jax.THREADS
+        variables = {name: "1" for name in threads if name not in os.environ}
     inherited = dict(os.environ), os.getcwd(), list(sys.path), variables
     if inherited != _started_with:
         _end_unused()

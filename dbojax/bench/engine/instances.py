@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
@@ -13,8 +13,6 @@ from dbojax.bench._method import STEPS
 from dbojax.bench.engine import scoring
 from dbojax.bench.engine.parcels import Shared
 from dbojax.tasks import Task
-
-T = TypeVar("T")
 
 
 class Objectives(Shared):
@@ -50,7 +48,7 @@ class Instance(Shared):
         self.seed, self.task, self.objectives = seed, task, objectives
         self.labels, self.tested, self.sampled = labels, tested, sampled
 
-    def derived(self, name: Hashable, make: Callable[[], T]) -> T:
+    def derived[T](self, name: Hashable, make: Callable[[], T]) -> T:
         """Return ``make()``, which is kept as long as the task is."""
         if name not in self.cache:
             self.cache[name] = make()

@@ -93,7 +93,7 @@ class Scorer:
         def repeated(tree: Tree, n: int) -> Tree:
             return jax.tree.map(lambda a: np.broadcast_to(a, (n, *np.shape(a))), tree)
 
-        return list(map(repeated, (self.task.x0, self.task.y0), rows))
+        return list(map(repeated, (self.task.x0, self.task.y0), rows, strict=True))
 
     def scores(self, x: Tree, y: Tree) -> dict[str, Any]:
         """Compute the scores; this function can be traced."""

@@ -61,7 +61,7 @@ class Stack:
         self.width = len(rows)
         columns = list(zip(*map(jax.tree.leaves, rows), strict=True))
         self.own = tuple(any(a is not column[0] for a in column) for column in columns)
-        leaves = map(self._stacked, columns, self.own)
+        leaves = map(self._stacked, columns, self.own, strict=True)
         self.inputs = jax.tree.structure(rows[0]).unflatten(leaves)
 
     def _stacked(self, column: Sequence[Any], own: bool) -> jax.Array:

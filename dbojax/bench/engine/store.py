@@ -55,7 +55,7 @@ class Store:
             record = json.loads((self.runs / name).read_text())
             kinds = record["arrays"]
             return record["value"], _load(self._arrays(name), kinds) if kinds else {}
-        except (OSError, EOFError, KeyError, ValueError, zipfile.BadZipFile):
+        except OSError, EOFError, KeyError, ValueError, zipfile.BadZipFile:
             return None
 
     def put(

@@ -75,4 +75,4 @@ def _final(outcome: Outcome, score: str) -> np.ndarray:
         start[SCORES] if lost else curve[SCORES][-1]
         for curve, start, lost in zip(*seeds, strict=True)
     ]
-    return np.mean(ends, 0)
+    return np.array(ends).mean(0)

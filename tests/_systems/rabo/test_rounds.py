@@ -43,7 +43,9 @@ def start():
 def batch():
     rng = np.random.default_rng(1)
     shapes = [(CLIENTS, 4, D), (CLIENTS, 4, OUT)]
-    return dbo.Batch(*(tuple(map(rng.normal, (0, 0), (1, 1), shapes)) for _ in "fg"))
+    return dbo.Batch(
+        *(tuple(map(rng.normal, (0, 0), (1, 1), shapes, strict=True)) for _ in "fg")
+    )
 
 
 def fleet(participants=PARTICIPANTS, **more):

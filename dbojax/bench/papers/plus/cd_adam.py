@@ -104,7 +104,8 @@ def report(results: Mapping[str, Any]) -> Iterator[Claim | Table | Figure]:
         "sends 15 times fewer bytes",
         [
             summary.tally(
-                "It is within the margin", map(_as_good, found, found.values())
+                "It is within the margin",
+                map(_as_good, found, found.values(), strict=True),
             ),
             summary.saves(found.values(), "cd_adam_plus"),
         ],
