@@ -75,7 +75,7 @@ def _of_equation(equation: Any, given: list[str], platform: str | None) -> list[
         return [*map(hashed, results, params["out_specs"], strict=True)]
     # The order of a loop's constants is that in which its body first reads them.
     if name == "scan":
-        fixed = params.pop("num_consts", 0)
+        fixed = len(params.pop("ft_in").unpack()[0])
         given = inner("jaxpr", given[:fixed] + carried(fixed)) + given[fixed:]
     elif name == "while":
         first = params.pop("cond_nconsts")

@@ -381,12 +381,13 @@ class _Clients:
             _message(packet, dst_node_id=node, message_type=kind, ttl=self.timeout)
             for node, packet in packets.items()
         ]
-        # The error for a node that is offline comes from the SuperLink, so replies are
+        # The error for an expired message comes from the SuperLink, so replies are
         # matched by the message.
         ids = self.grid.push_messages(messages) if messages else ()
         waiting |= {m: node for m, node in zip(ids, packets, strict=False) if m}
         while waiting:
             time.sleep(0 if awaited.isdisjoint(waiting.values()) else _POLL)
+            online = set(self.grid.get_node_ids())  # first, so that no reply is lost
             arrived = list(self.grid.pull_messages(list(waiting)))
             is_over = time.monotonic() >= deadline
             for message in arrived:
@@ -396,6 +397,10 @@ class _Clients:
                     self.silent.pop(node, None)
                 elif not (node is None or is_over or node in self.silent):  # or expired
                     replies[node] = message.error.reason or ""
+            # Flower would leave these unanswered until they expire.
+            for name in [m for m, node in waiting.items() if node not in online]:
+                if (node := waiting.pop(name)) not in self.silent:
+                    replies.setdefault(node, "not connected")
             if is_over or (awaited - replies.keys()).isdisjoint(waiting.values()):
                 break
         self.silent = (

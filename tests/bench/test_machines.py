@@ -206,7 +206,7 @@ def test_a_missing_private_name_costs_only_its_feature(tmp_path, monkeypatch):
     compilation_cache.tend(tmp_path)
     assert (tmp_path / "a-cache").exists()
     data = parcels.pack(layout.Layout())
-    monkeypatch.delattr("jax._src.tree_util._registry")
+    monkeypatch.delattr("jax.tree_util.default_registry")
     assert parcels.pack(layout.Layout()) == data
 
 

@@ -130,7 +130,7 @@ def test_linear_baselines_equal_those_of_scikit_learn(task, label, table, monkey
     parts = [validation] if task == "cleaning" else [train, validation]
     inputs, labels = map(np.concatenate, zip(*map(_pooled, parts), strict=True))
     strength = 0.1 * len(labels)
-    model = LogisticRegression(C=1 / strength) if label == "kind" else Ridge(strength)
+    model = (LogisticRegression if label == "kind" else Ridge)(alpha=strength)
     errors = model.fit(inputs, labels).predict(test.inputs) - np.asarray(test.labels)
     wanted = np.mean(errors == 0 if label == "kind" else errors**2)
     assert problems.baseline(0) == pytest.approx(wanted, rel=2e-3)

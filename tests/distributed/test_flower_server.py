@@ -1,7 +1,7 @@
 """The server's app on a stand-in for Flower with a virtual clock; no socket is opened.
 
-As in Flower 1.42, a node handles one message at a time, a message past its TTL becomes
-an error, and a killed node stays listed for 60 s.
+As in Flower 1.47, a node handles one message at a time, a message past its TTL becomes
+an error, and a killed node stays listed for 60 s. Nothing else tells of its death.
 """
 
 import functools
@@ -85,10 +85,10 @@ class Grid:
     def reply(self, name, message):
         own, why = message.node, None
         packet, ends = rounds.Packet({"client": own.client}), message.at + message.ttl
-        if min(ends, own.dies + 60, message.ready) > self.now:
+        if min(ends, message.ready) > self.now:
             return None
         if message.ready > min(ends, self.now):
-            why = "the message has expired, or its node is gone"
+            why = "the message has expired"
         elif message.message_type == "train" and self.now > own.raises:
             why = "OSError in `load`"
         elif message.message_type == "train":
