@@ -125,13 +125,14 @@ def check(
     _check.that(not problem, f"{where} {problem}. {FROM_SCRATCH}")
     if jax.process_index():
         return
-    outcome = "Its stored result is returned" if over else "It continues"
+    # Newton's method saves each iteration as a stopped run, and continues from it.
+    outcome = "Its stored result is used" if over else "It continues"
     is_unknown = _differ(saved, ours, "method") and not _is_alike(saved, ours)
     if is_unknown and (over or not _differ(saved, ours, "version", "where")):
         _warnings.warn(
             f"{where} holds a run that another version of dbojax "
-            f"{'finished' if over else 'began'}, or other libraries or devices. "
-            f"{outcome}, but may be of another method. {FROM_SCRATCH}"
+            f"{'finished or stopped' if over else 'began'}, or other libraries or "
+            f"devices. {outcome}, but may be of another method. {FROM_SCRATCH}"
         )
     elif saved["where"] == ours["where"] and not _same_first_step(saved, ours):
         _warnings.warn(

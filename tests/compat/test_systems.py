@@ -119,7 +119,10 @@ def test_a_pickled_state_with_restarts_opens(name, recorded):
 def test_minimize_resumes(name, recorded):
     (directory, whole), seen = recorded(f"minimize/{name}"), []
     callbacks = [lambda _, history: seen.append(len(history))]
-    end = systems.minimize(name, checkpoint=directory, callbacks=callbacks)
+    # Another JAX wrote the digest of the problem, so that cannot be compared.
+    warned = pytest.warns(UserWarning, match="finished or stopped, or other libraries")
+    with warned if name == "newton" else contextlib.nullcontext():
+        end = systems.minimize(name, checkpoint=directory, callbacks=callbacks)
     assert_agrees(end, whole)
     assert min(seen) >= systems.SOLVERS[name][1]  # no earlier row is computed again
 
