@@ -31,7 +31,8 @@ PENALTIES = 1e2, 1e3, 1e4, 1e5, 1e6
 
 def _differences() -> sparse.csr_array:
     """Return the differences across all faces, those to the boundary included."""
-    down, across = (np.eye(k + 1, k) - np.eye(k + 1, k, -1) for k in SHAPE)
+    steps = (np.eye(k + 1, k) - np.eye(k + 1, k, -1) for k in SHAPE)
+    down, across = map(sparse.coo_array, steps)
     blocks = sparse.kron(down, np.eye(WIDTH)), sparse.kron(np.eye(HEIGHT), across)
     return sparse.csr_array(sparse.vstack(blocks))
 

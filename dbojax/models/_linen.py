@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Mapping
 from typing import Any
@@ -10,7 +9,6 @@ from typing import Any
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
-import numpy as np
 from flax.core import unfreeze
 
 from dbojax._helpers import _check
@@ -22,23 +20,6 @@ from dbojax.models._layers import Adapter, Call, Intercept
 _ATTENTION = nn.MultiHeadAttention, nn.MultiHeadDotProductAttention
 _PER_EXAMPLE = nn.LayerNorm, nn.RMSNorm, nn.InstanceNorm
 _CELLS = nn.LSTMCell, nn.OptimizedLSTMCell, nn.GRUCell, nn.MGUCell, nn.SimpleCell
-
-
-def initial(
-    module: nn.Module, key: jax.Array, example: tuple, kwargs: Mapping[str, Any]
-) -> Mapping[str, Any]:
-    """Return ``module.init(key, *example)``, if possible without the forward pass.
-
-    Under ``jit``, the initializers would round differently.
-    """
-
-    def abstract(leaf: Any) -> Any:
-        is_array = isinstance(leaf, jax.Array | np.ndarray)
-        return jax.eval_shape(lambda a: a, leaf) if is_array else leaf
-
-    with contextlib.suppress(Exception):  # a user's module may need real inputs
-        return module.lazy_init(key, *jax.tree.map(abstract, example), **kwargs)
-    return module.init(key, *example, **kwargs)
 
 
 def adapter(

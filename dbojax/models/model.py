@@ -174,7 +174,7 @@ def from_flax(
 
         key = jax.random.key(0) if key is None else key
         if variables is None:
-            variables = _linen.initial(module, key, example, kwargs)
+            variables = module.init(key, *example, **kwargs)
         return Model(_linen.adapter(module, variables, kwargs), example)
     from dbojax.models import _nnx
 

@@ -95,7 +95,8 @@ def test_the_default_is_linear_in_the_tangent_and_a_given_step_is_kept():
 
 
 def test_a_small_x_in_half_precision():
-    ridge, x = H.black_box(lambda x, batch: 1e-3 / (1e-3 + x)), jnp.bfloat16(1e-3)
+    ridge = H.black_box(lambda x, batch: 1e-3 / (1e-3 + np.float32(x)))
+    x = jnp.bfloat16(1e-3)
     found = jax.jit(jax.jacfwd(lambda x: ridge(KEY, x, x, None)))(x)
     assert float(found) == pytest.approx(-250, 0.2)
 
