@@ -173,9 +173,8 @@ def from_flax(
         from dbojax.models import _linen
 
         key = jax.random.key(0) if key is None else key
-        if variables is None:
-            variables = module.init(key, *example, **kwargs)
-        return Model(_linen.adapter(module, variables, kwargs), example)
+        start = module.init(key, *example, **kwargs) if variables is None else variables
+        return Model(_linen.adapter(module, start, kwargs), example)
     from dbojax.models import _nnx
 
     _check.that(
