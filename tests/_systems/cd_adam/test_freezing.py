@@ -94,20 +94,22 @@ def test_an_optimizer_may_read_its_start_and_any_extra_argument():
     np.testing.assert_allclose(updates, [0, 0, -9, -9])
 
 
-def test_in_a_loop():
-    params = trained(dbo.optim.cd_adam_plus(FROZEN, nodes=N, axis_name=None))
-    np.testing.assert_array_equal(params["body"], START["body"])
+@pytest.mark.parametrize("body", [1.0, 0.0])  # only 0 shows a tiny drift
+def test_in_a_loop(body):
+    start = START | {"body": body * START["body"]}
+    params = trained(dbo.optim.cd_adam_plus(FROZEN, nodes=N, axis_name=None), start)
+    np.testing.assert_array_equal(params["body"], start["body"])
     np.testing.assert_allclose(params["head"], TARGETS["head"].mean(0), atol=1e-3)
 
 
-def trained(tx):
+def trained(tx, start=START):
     def step(_, carry):
         params, state = carry
         gradients = jax.vmap(jax.grad(loss), (None, 0))(params, TARGETS)
         updates, state = tx.update(gradients, state, params)
         return optax.apply_updates(params, updates), state
 
-    return jax.lax.fori_loop(0, 300, step, (START, tx.init(START)))[0]
+    return jax.lax.fori_loop(0, 300, step, (start, tx.init(start)))[0]
 
 
 def rounds(protocol, batches, count=3):
