@@ -113,6 +113,7 @@ def check(
     """
     own = [change for change, is_found in _changes(saved, ours).items() if is_found]
     changed = " and ".join(gather(own)[0])  # the notes are those of process 0
+    # Newton's method saves each iteration as a stopped run, and continues from it.
     over, problem = step == steps or saved["stopped"], None
     if saved["key"] != ours["key"]:
         problem = "belongs to a run with another `key`"
@@ -125,7 +126,6 @@ def check(
     _check.that(not problem, f"{where} {problem}. {FROM_SCRATCH}")
     if jax.process_index():
         return
-    # Newton's method saves each iteration as a stopped run, and continues from it.
     outcome = "Its stored result is used" if over else "It continues"
     is_unknown = _differ(saved, ours, "method") and not _is_alike(saved, ours)
     if is_unknown and (over or not _differ(saved, ours, "version", "where")):

@@ -381,8 +381,6 @@ class _Clients:
             _message(packet, dst_node_id=node, message_type=kind, ttl=self.timeout)
             for node, packet in packets.items()
         ]
-        # The error for an expired message comes from the SuperLink, so replies are
-        # matched by the message.
         ids = self.grid.push_messages(messages) if messages else ()
         waiting |= {m: node for m, node in zip(ids, packets, strict=False) if m}
         while waiting:
@@ -395,11 +393,13 @@ class _Clients:
                 if node is not None and not message.has_error():
                     replies[node] = _packet(message)
                     self.silent.pop(node, None)
-                elif not (node is None or is_over or node in self.silent):  # or expired
+                elif not (node is None or is_over or node in self.silent):
                     replies[node] = message.error.reason or ""
-            # Flower would leave these unanswered until they expire.
-            for name in [m for m, node in waiting.items() if node not in online]:
-                if (node := waiting.pop(name)) not in self.silent:
+            # Flower sends no error for a node that has gone offline.
+            gone = {m: node for m, node in waiting.items() if node not in online}
+            for name, node in gone.items():
+                del waiting[name]
+                if node not in self.silent:
                     replies.setdefault(node, "not connected")
             if is_over or (awaited - replies.keys()).isdisjoint(waiting.values()):
                 break

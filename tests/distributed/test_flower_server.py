@@ -1,7 +1,7 @@
 """The server's app on a stand-in for Flower with a virtual clock; no socket is opened.
 
-As in Flower 1.47, a node handles one message at a time, a message past its TTL becomes
-an error, and a killed node stays listed for 60 s. Nothing else tells of its death.
+As in Flower 1.47, a node handles one message at a time, a message past its TTL gets no
+reply, and a killed node stays listed for 60 s. Nothing else tells of its death.
 """
 
 import functools
@@ -85,11 +85,9 @@ class Grid:
     def reply(self, name, message):
         own, why = message.node, None
         packet, ends = rounds.Packet({"client": own.client}), message.at + message.ttl
-        if min(ends, message.ready) > self.now:
-            return None
         if message.ready > min(ends, self.now):
-            why = "the message has expired"
-        elif message.message_type == "train" and self.now > own.raises:
+            return None
+        if message.message_type == "train" and self.now > own.raises:
             why = "OSError in `load`"
         elif message.message_type == "train":
             given = own.client, self.home, flower._packet(message)
