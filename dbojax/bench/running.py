@@ -68,7 +68,9 @@ def run(
     **Clusters.** All hosts of an executor need the same Python and packages. Without a
     shared disk, an interrupted run starts again from step 0. On Ray, each run gets a
     GPU or TPU in a new process, so set ``JAX_COMPILATION_CACHE_DIR`` on the hosts. If
-    your script runs on one of them, start it with ``JAX_PLATFORMS=cpu``.
+    your script runs on one of them, start it with ``JAX_PLATFORMS=cpu``. Workers may
+    share a GPU, so they preallocate none of its memory. Nor does your process, unless
+    it has already used JAX.
 
     **Seconds** are those of the steps, without compilation, evaluations, and the first
     call of each program, in which an accelerator loads kernels and connects devices.
@@ -144,7 +146,7 @@ def compare(
         executor in (None, "ray") or hasattr(executor, "submit"),
         f'`executor` must be a `futures.Executor` or "ray", got {executor!r}.',
     )
-    if executor == "ray":
+    if executor is not None:
         spare_accelerators()
     is_told = _progress.in_notebook() if progress is None else progress
     status = functools.partial(_progress.status, shown=is_told)

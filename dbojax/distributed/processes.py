@@ -80,6 +80,7 @@ def start(**options: Any) -> None:
 
     With a loopback address, e.g. ``127.0.0.1:1234``, the processes listen on loopback
     alone. Otherwise they accept anyone who can reach them, and nothing is encrypted.
+    JAX's ``mtls_*`` options protect the coordinator, but not the collectives.
 
     It also restores the SIGTERM handler that JAX replaces, chooses the network
     interface of the CPUs' collectives, and sets ``no_grpc_proxy`` to the coordinator's
@@ -90,8 +91,13 @@ def start(**options: Any) -> None:
     ``JAX_COORDINATOR_ADDRESS=HOST:1234`` to all ranks. On Kubernetes, use the job's
     completion index as the rank, and on a TPU pod, pass
     ``cluster_detection_method="gcetpu"``; neither is tested. Under nested launchers,
-    the innermost gives the ranks. Each of several processes on a host gets one GPU,
-    unless you set ``JAX_LOCAL_DEVICE_IDS``.
+    the innermost gives the ranks.
+
+    **GPUs.** Each of several processes on a host gets one GPU, and a single one gets
+    all. ``srun`` always gives one. Processes that you start by hand are known to share
+    a host only if the address is loopback; otherwise, choose their GPUs with
+    ``JAX_LOCAL_DEVICE_IDS``. That variable always wins. So does
+    ``CUDA_VISIBLE_DEVICES``, if it lists fewer GPUs than the host has processes.
 
     **Comparisons.** ``dbo.load``, ``dbo.start``, ``dbo.run`` and ``dbo.minimize``
     compare their arguments between the processes. They send a few kB of digests,
@@ -149,6 +155,9 @@ def start(**options: Any) -> None:
     # A host's name is not bound, since it may resolve to loopback at the host itself.
     if local or re.fullmatch(r"([\d.]+|\[.+\]):\d+", bind or ""):
         options["coordinator_bind_address"] = bind  # JAX would take all interfaces
+    rank, size = options.get("process_id"), options.get("num_processes")
+    if _is_loopback(address) and size and rank is not None:
+        options = _own_gpus(rank, size) | options
     if address and any("_proxy" in name.lower() for name in os.environ):
         # Otherwise gRPC would ask the proxy for the way to the first process.
         os.environ.setdefault("no_grpc_proxy", address.rpartition(":")[0])
@@ -243,8 +252,11 @@ def _parsed(given: str) -> dict[str, Any]:
 
 def _from_mpi(launcher: _Launcher, address: str | None) -> dict[str, Any]:
     """Return the arguments of `jax.distributed.initialize` under ``mpirun``."""
+    gpus = {}
+    if launcher.local_rank in os.environ:
+        gpus = _own_gpus(_number(launcher.local_rank), _number(launcher.local_size))
     if "OMPI_MCA_orte_hnp_uri" in os.environ:  # Open MPI 4, which JAX prefers to SLURM
-        return {}
+        return gpus
     size = _number(launcher.size)
     address = address or os.environ.get("JAX_COORDINATOR_ADDRESS")
     if address is None and _number(launcher.local_size) == size:
@@ -256,14 +268,11 @@ def _from_mpi(launcher: _Launcher, address: str | None) -> dict[str, Any]:
         "process 0 is unknown. Set `JAX_COORDINATOR_ADDRESS=host:1234`, where `host` "
         "runs process 0, in all of them.",
     )
-    options: dict[str, Any] = {
+    return gpus | {
         "coordinator_address": address,
         "num_processes": size,
         "process_id": int(os.environ[launcher.rank]),
     }
-    if launcher.local_rank in os.environ and not os.environ.get("JAX_LOCAL_DEVICE_IDS"):
-        options["local_device_ids"] = [int(os.environ[launcher.local_rank])]  # one GPU
-    return options
 
 
 def _from_torchrun() -> dict[str, Any] | None:
@@ -274,14 +283,21 @@ def _from_torchrun() -> dict[str, Any] | None:
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         port += 1  # torchrun itself listens on its port
     port = os.environ.get("JAX_COORDINATOR_PORT") or port
-    options: dict[str, Any] = {
+    return _own_gpus(_number("LOCAL_RANK"), _number("LOCAL_WORLD_SIZE")) | {
         "coordinator_address": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
         "num_processes": _number("WORLD_SIZE"),
         "process_id": int(os.environ["RANK"]),
     }
-    if _number("LOCAL_WORLD_SIZE") > 1 and not os.environ.get("JAX_LOCAL_DEVICE_IDS"):
-        options["local_device_ids"] = [int(os.environ["LOCAL_RANK"])]  # one GPU
-    return options
+
+
+def _own_gpus(rank: int, processes: int) -> dict[str, Any]:
+    """Return the argument that selects the GPUs of one of a host's processes."""
+    if os.environ.get("JAX_LOCAL_DEVICE_IDS"):
+        return {}
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    are_assigned = visible is not None and len(visible.split(",")) < processes
+    # An empty list selects all. For None, JAX takes one GPU under SLURM and Open MPI.
+    return {"local_device_ids": [] if processes == 1 or are_assigned else [rank]}
 
 
 def _shared_port() -> int:
@@ -378,8 +394,6 @@ def launch(command: Sequence[str], n: int, devices: int | None = None) -> int:
     try:
         for rank in range(n):
             own = shared | {_VARIABLE: f"{address} {n} {rank}"}
-            if n > 1 and not os.environ.get("JAX_LOCAL_DEVICE_IDS"):
-                own["JAX_LOCAL_DEVICE_IDS"] = str(rank)  # one GPU; CPUs ignore it
             output = subprocess.DEVNULL if rank else None
             child = subprocess.Popen([sys.executable, *command], env=own, stdout=output)
             children.append(child)

@@ -13,6 +13,8 @@ import loky
 import psutil
 import pytest
 
+import dbojax as dbo
+from dbojax.bench import running
 from dbojax.bench.engine import (
     compilation_cache,
     dispatch,
@@ -20,6 +22,7 @@ from dbojax.bench.engine import (
     layout,
     own_code,
     parcels,
+    serving,
 )
 from dbojax.distributed import _ray_tasks, flower
 
@@ -230,6 +233,26 @@ def test_the_caller_of_ray_leaves_the_accelerators_alone():
         assert os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] == "false"
         _ray_tasks.spare_accelerators(for_good=True)
     config.update.assert_called_once_with("jax_platforms", "cpu")
+
+
+def test_an_executor_and_its_caller_preallocate_nothing(monkeypatch):
+    name, seen = "XLA_PYTHON_CLIENT_PREALLOCATE", []
+
+    def jobs_of(*_):  # which starts JAX
+        seen.append(os.environ.pop(name, None))
+        raise InterruptedError
+
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(running, "jobs_of", jobs_of)
+    for executor in None, mock.Mock():
+        with pytest.raises(InterruptedError):
+            running.run(dbo.bench.Experiment(), executor=executor)
+    assert seen == [None, "false"]
+    request = executors.Worker(mock.Mock()).request(type)
+    serving.serve(request)
+    assert name not in os.environ  # a thread of the caller
+    serving.serve(request._replace(caller=("another host", 1)))
+    assert os.environ[name] == "false"
 
 
 def test_a_process_of_flower_preallocates_nothing_unless_asked(monkeypatch):

@@ -5,10 +5,12 @@ import signal
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import jax
 import numpy as np
 import pytest
+from jax._src import distributed
 
 import dbojax as dbo
 from dbojax._checkpoint import listing, paths
@@ -217,20 +219,54 @@ def test_mpirun_joins_its_processes(monkeypatch, size, rank, local_size, local_r
     assert options_for(monkeypatch)["coordinator_address"] == "first:1234"
 
 
+BY_HAND = {"DBOJAX_PROCESS": "127.0.0.1:1234 4 3"}  # also that of `launch`
+ONE_PER_HOST = {"JAX_COORDINATOR_ADDRESS": "192.0.2.1:1234"} | {
+    f"OMPI_COMM_WORLD_{name}": value
+    for name, value in {"SIZE": 4, "RANK": 3, "LOCAL_SIZE": 1, "LOCAL_RANK": 0}.items()
+}
+OPEN_MPI_4 = {"OMPI_MCA_orte_hnp_uri": "1.0;tcp://192.0.2.1:1234"}
+IN_SLURM = {
+    f"SLURM_{name}": "localhost" if name == "STEP_NODELIST" else "0"
+    for name in ("JOB_ID", "STEP_NODELIST", "NTASKS", "PROCID", "LOCALID")
+}
+TORCHRUN = {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "192.0.2.1", "MASTER_PORT": 80}
+TORCHRUN |= {"WORLD_SIZE": 4, "RANK": 3, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
+
+
 @pytest.mark.parametrize(
-    ("n", "given", "expected"), [(3, "", "012"), (2, "5", "55"), (1, "", "")]
+    ("variables", "options", "gpus"),
+    [
+        (BY_HAND, {}, "3"),
+        (BY_HAND, {"local_device_ids": [0, 1]}, "0,1"),
+        (BY_HAND | {"JAX_LOCAL_DEVICE_IDS": "5"}, {}, "5"),
+        (BY_HAND | {"CUDA_VISIBLE_DEVICES": "4,5,6,7"}, {}, "3"),
+        (BY_HAND | {"CUDA_VISIBLE_DEVICES": "7"}, {}, "all"),
+        ({"DBOJAX_PROCESS": "localhost:1234 1 0"}, {}, "all"),
+        ({"DBOJAX_PROCESS": "192.0.2.1:1234 4 3"}, {}, "all"),
+        (
+            {},
+            {"coordinator_address": "[::1]:1", "num_processes": 2, "process_id": 1},
+            "1",
+        ),
+        (ONE_PER_HOST, {}, "all"),
+        (ONE_PER_HOST | OPEN_MPI_4, {}, "all"),
+        (ONE_PER_HOST | IN_SLURM, {}, "all"),
+        (ONE_PER_HOST | OPEN_MPI_4 | {"OMPI_COMM_WORLD_LOCAL_SIZE": 2}, {}, "0"),
+        (TORCHRUN | IN_SLURM, {}, "all"),
+        (TORCHRUN | {"LOCAL_WORLD_SIZE": 2, "LOCAL_RANK": 1}, {}, "1"),
+    ],
 )
-def test_launch_gives_each_of_several_processes_one_gpu(
-    n, given, expected, tmp_path, monkeypatch
-):
-    monkeypatch.setenv("JAX_LOCAL_DEVICE_IDS", given)
-    code = (
-        "from os import environ as e; import sys, pathlib\n"
-        "rank = e['DBOJAX_PROCESS'][-1]\n"
-        "pathlib.Path(sys.argv[1], rank).write_text(e['JAX_LOCAL_DEVICE_IDS'])"
-    )
-    assert dbo.processes.launch(["-c", code, str(tmp_path)], n) == 0
-    assert "".join(path.read_text() for path in sorted(tmp_path.iterdir())) == expected
+def test_a_process_gets_its_own_gpus(variables, options, gpus, monkeypatch):
+    """JAX's own code reads the arguments, until it would connect."""
+    config, connect = mock.MagicMock(), mock.Mock(side_effect=InterruptedError)
+    monkeypatch.setattr(os, "environ", {k: str(v) for k, v in variables.items()})
+    monkeypatch.setattr("jax._src.distributed.config", config)
+    monkeypatch.setattr("jax._src.distributed._get_mtls_kwargs", connect)
+    monkeypatch.setattr(jax.distributed, "initialize", distributed.State().initialize)
+    with pytest.raises(InterruptedError):
+        dbo.processes.start(**options)
+    settings = dict(call.args for call in config.update.call_args_list)
+    assert settings.get("jax_cuda_visible_devices", "all") == gpus
 
 
 def test_torchrun_joins_its_processes(monkeypatch):
@@ -239,7 +275,7 @@ def test_torchrun_joins_its_processes(monkeypatch):
     # As under `srun torchrun`, with one process per host that uses all its GPUs.
     options = options_for(monkeypatch, **STEP, WORLD_SIZE="4", RANK="3", LOCAL_RANK="1")
     expected = {"coordinator_address": "first:80", "num_processes": 4, "process_id": 3}
-    assert options == expected
+    assert options == expected | {"local_device_ids": []}
     options = options_for(
         monkeypatch, TORCHELASTIC_USE_AGENT_STORE="True", LOCAL_WORLD_SIZE="2"
     )

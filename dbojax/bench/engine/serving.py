@@ -20,6 +20,7 @@ import jax
 
 from dbojax.base import BiasWarning
 from dbojax.bench.engine import parcels
+from dbojax.distributed._ray_tasks import spare_accelerators
 
 # ("steps", count), ("stdout", text), ("stderr", text) or ("warning", arguments)
 Event = tuple[str, Any]
@@ -83,7 +84,8 @@ def serve(request: Request) -> Reply:
     kept = vars(_own).setdefault("kept", {})
     for token in kept.keys() - request.alive:
         del kept[token]
-    is_apart = request.caller != process()
+    if is_apart := request.caller != process():
+        spare_accelerators()
     try:
         with _settings(request.settings), _captured(told) if is_apart else _NOTHING:
             f, *arguments = parcels.unpack(request.call, request.parcels, kept)
