@@ -34,7 +34,7 @@ def to_words(mask: jax.Array) -> jax.Array:
         words = [jnp.sum(part, axis=1, dtype=jnp.uint32) for part in parts]
         return jnp.stack(words, axis=1).reshape(-1)
 
-    return jax.lax.platform_dependent(rows, cpu=adjacent, default=by_lanes)
+    return jax.lax.platform_dependent(rows, tpu=by_lanes, default=adjacent)
 
 
 def to_planes(numbers: jax.Array, width: int, size: int) -> jax.Array:
@@ -131,4 +131,4 @@ def running_sum(v: jax.Array, largest: int = 2**24) -> jax.Array:
         zero = jnp.zeros((), v.dtype)
         return jax.lax.scan(lambda total, a: (total + a, total + a), zero, v)[1]
 
-    return jax.lax.platform_dependent(v, cpu=in_turn, default=by_rows)
+    return jax.lax.platform_dependent(v, cpu=in_turn, tpu=by_rows, default=jnp.cumsum)

@@ -10,9 +10,14 @@ import numpy as np
 
 from dbojax._helpers import _check, _printing, _trees
 from dbojax.base import Compressor, Payload
-from dbojax.compressors import _kernels
+from dbojax.compressors import _kernels, direct
 from dbojax.compressors._codes import from_codes
-from dbojax.compressors.sparse import cached, from_vectors, in_rows
+from dbojax.compressors.sparse import (
+    cached,
+    from_vectors,
+    in_rows,
+    with_vector_roundtrip,
+)
 
 
 @_printing.as_call
@@ -182,7 +187,7 @@ def dct(compressor: Compressor, chunk: int = 64) -> Compressor:
         # A TPU pads shorter rows to 128 entries.
         wide = functools.partial(in_rows_of, max(1, 128 // chunk))
         narrow = functools.partial(in_rows_of, 1)
-        return jax.lax.platform_dependent(v, cpu=narrow, default=wide)
+        return jax.lax.platform_dependent(v, tpu=wide, default=narrow)
 
     def compress(key, v):
         return compressor.compress(key, turned(v, basis.T))
@@ -191,15 +196,22 @@ def dct(compressor: Compressor, chunk: int = 64) -> Compressor:
         coefficients = compressor.decompress(payload, in_rows(zeros, chunk).reshape(-1))
         return turned(coefficients, basis)[: zeros.size]
 
+    def roundtrip(key: jax.Array, v: jax.Array) -> jax.Array:
+        coefficients = turned(v, basis.T)
+        sent = direct.roundtrip(compressor)(key, coefficients, coefficients)
+        return turned(sent, basis)[: v.size]
+
     def padded(law):
         return law and (lambda d: law(d + -d % chunk))
 
-    return from_vectors(
+    made = from_vectors(
         compress,
         decompress,
         delta=padded(compressor.delta),
         omega=padded(compressor.omega),
     )
+    is_direct = direct.is_direct(compressor)
+    return with_vector_roundtrip(made, roundtrip) if is_direct else made
 
 
 def coded_bytes(payload: Payload) -> jax.Array:

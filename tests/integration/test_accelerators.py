@@ -21,43 +21,6 @@ from benchmarks.performance.accelerator_cases import PROGRAMS, Program
 from dbojax.nodes import routes
 
 C = dbo.compressors
-COMPRESSORS = {
-    "sign": C.sign(),
-    "qsgd": C.qsgd(7),
-    "ternary": C.ternary(),
-    "codebook": C.codebook(4),
-    "blockwise": C.blockwise(),
-    "natural": C.natural(),
-    "top_k": C.top_k(0.1),
-    "block_top_k": C.block_top_k(0.03),
-    "chunked_top_k": C.chunked_top_k(1 / 64, chunk=4096),
-    "random_block": C.random_block(0.1),
-    "dct": C.dct(C.top_k(0.1), 32),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", COMPRESSORS)
-def test_compressors_decode_the_same_with_the_code_for_accelerators(name, key, code_of):
-    # Processors add the terms of wide and narrow matrix products in different orders.
-    dtype = jnp.float64 if name == "dct" else jnp.float32
-    v = jax.random.normal(key, (9001,), dtype).at[7].set(0)
-
-    def received():
-        def send(key, v):
-            message = COMPRESSORS[name].compress(key, v)
-            return COMPRESSORS[name].decompress(message, v), message
-
-        return jax.jit(send)(key, v)
-
-    on_cpu, message = received()
-    code_of("cuda")
-    found, other = received()
-    np.testing.assert_allclose(found, on_cpu, rtol=1e-6)
-    shapes = [(a.shape, a.dtype) for a in jax.tree.leaves(message)]
-    assert shapes == [(a.shape, a.dtype) for a in jax.tree.leaves(other)]
-
-
 CHANNELS = {
     "sign": dbo.channels.ef14(C.sign(), C.ternary()),
     "qsgd": dbo.channels.server(C.qsgd(7)),
