@@ -2,6 +2,8 @@
 
 import os
 import time
+from collections.abc import Callable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -35,27 +37,51 @@ def called(function):
     return seconds
 
 
-class Loop:
-    """A compiled loop; calling it returns the seconds of one step.
+class Repeated:
+    """Calling it returns the seconds of one step.
 
-    The loop is donated its arrays, because a call that allocates its result can take
-    nine times as long. ``step`` maps ``(carry, i)`` to the next carry.
+    ``run(many)`` takes ``many`` blocks of steps, and waits for their results.
     """
 
-    def __init__(self, step, carry):
-        def loop(carry, many):
-            return jax.lax.fori_loop(0, many, lambda i, c: step(c, i), carry)
+    def __init__(self, run: Callable[[int], None], block: int = 1):
+        self.run, self.block, self.many = run, block, 1
+        self.calibrate()
 
-        self.carry, self.many = jax.tree.map(jnp.copy, carry), np.int32(1)
-        lowered = jax.jit(loop, donate_argnums=0).lower(self.carry, self.many)
-        self.compiled = lowered.compile()
+    def calibrate(self) -> None:
+        """Choose the number of blocks in a call."""
         for _ in range(3):  # the first calls are slower
-            self.many = np.int32(np.clip(CALL / self(), 1, 10_000))
+            self.many = int(np.clip(CALL / (self.block * self()), 1, 10_000))
 
-    def __call__(self):
+    def __call__(self) -> float:
         start = now()
-        self.carry = jax.block_until_ready(self.compiled(self.carry, self.many))
-        return (now() - start) / self.many
+        self.run(self.many)
+        return (now() - start) / (self.many * self.block)
+
+
+class Loop(Repeated):
+    """A compiled loop, in which ``step`` maps ``(carry, i)`` to the next carry.
+
+    The loop is donated its arrays, because a call that allocates its result can take
+    nine times as long. With a GPU, the host waits for the device once in each block.
+    """
+
+    def __init__(self, step: Callable, carry: Any, block: int = 1):
+        def steps(i, carry):
+            if block == 1:
+                return step(carry, i)
+            return jax.lax.fori_loop(
+                0, block, lambda k, c: step(c, i * block + k), carry
+            )
+
+        def run(many: int) -> None:
+            self.carry = jax.block_until_ready(
+                self.compiled(self.carry, np.int32(many))
+            )
+
+        loop = jax.jit(lambda c, n: jax.lax.fori_loop(0, n, steps, c), donate_argnums=0)
+        self.carry = jax.tree.map(jnp.copy, carry)
+        self.compiled = loop.lower(self.carry, np.int32(1)).compile()
+        super().__init__(run, block)
 
 
 def in_turns(timers, turns):

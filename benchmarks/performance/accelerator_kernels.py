@@ -10,7 +10,7 @@ from __future__ import annotations
 import collections
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from benchmarks.performance.accelerator_targets import executed
@@ -44,60 +44,6 @@ class Kernel(NamedTuple):
     origin: str  # its kind, and the operation of JAX that it computes
     launches: int
     moved: float  # bytes of one launch
-
-
-class Launches(NamedTuple):
-    """What the host does for a computation on a GPU."""
-
-    kernels: int = 0  # and copies
-    waits: int = 0  # for a result of the device that decides what to launch next
-    branches: int = 0  # that need no wait, because a CUDA graph can hold them
-
-
-def of_step(text: str, thunks: str) -> Launches:
-    """Return the launches in one round of the longest loop of a compiled program.
-
-    Of a branch, the side with the most kernels counts. A loop of unknown length counts
-    as one round, in which the host waits for the condition. It also waits at a branch
-    that contains a loop, because XLA puts no loops into CUDA graphs.
-
-    Args:
-        text: of the compiled program.
-        thunks: the compiler's file ``thunk_metadata.txt``. It names an instruction once
-            for each of its kernels, of which a long sort has several.
-    """
-    named = collections.Counter(re.findall(r'profile_annotation: "([^"]*)"', thunks))
-    bodies, entry = wire._computations(text)
-
-    def added(parts: Iterable[Launches]) -> Launches:
-        return Launches(*map(sum, zip(*parts, strict=True)))
-
-    def has_loop(name: str) -> bool:
-        return any(
-            wire._LOOP.search(line) or any(map(has_loop, wire._called(line)))
-            for line in bodies[name]
-        )
-
-    def of_body(name: str) -> Launches:
-        return added(map(of_line, bodies[name]))
-
-    def of_line(line: str) -> Launches:
-        if loop := wire._LOOP.search(line):
-            condition, body = map(of_body, loop.groups())
-            if trips := wire._trips(line, bodies):
-                return added([body] * trips)
-            return added([condition, Launches(waits=1), body])
-        if " conditional(" in line:
-            sides = wire._called(line)
-            waits = any(map(has_loop, sides))
-            choice = Launches(waits=1) if waits else Launches(branches=1)
-            return added([choice, max(map(of_body, sides))])
-        if " call(" in line:
-            return added(map(of_body, wire._called(line)))
-        own = _parsed(line)
-        return Launches(max(named[own.name], 1) if _launches(own) else 0)
-
-    return max(of_line(line) for line in bodies[entry] if wire._LOOP.search(line))
 
 
 def totals(text: str) -> tuple[int, float]:

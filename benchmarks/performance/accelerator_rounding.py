@@ -26,13 +26,14 @@ from typing import Any
 from unittest import mock
 
 import jax
-import numpy as np
 from jax._src.interpreters import mlir
 from jax._src.lib.mlir.dialects import hlo
 
+from benchmarks.common.report import table
+from benchmarks.performance.gpu import scores
 from dbojax import bench, cli
 from dbojax._tracing import executables
-from dbojax.bench import command, statistics
+from dbojax.bench import command
 from dbojax.bench.engine import executors, serving, store
 
 MANTISSAS = {"gpu": 10, "tpu": 7}  # bits
@@ -107,32 +108,20 @@ def compare(arguments: list[str]) -> int:
     command.add_arguments(parser := argparse.ArgumentParser())
     flags = parser.parse_args(arguments)
 
-    def scores(device: str) -> dict[tuple[str, str], np.ndarray]:
+    def final(device: str) -> list[dict[str, Any]]:
         options = {"out": flags.out / device, "resume": not flags.fresh}
         with contextlib.nullcontext() if device == "cpu" else rounding_of(device):
-            results = bench.run(*command.experiments_of(flags), **options)
-        return {
-            (f"{each.title}: {row.title}", each.score): statistics.final(
-                row, each.score
-            )
-            for each in results.comparisons
-            for row in each.outcomes
-        }
+            return scores.of(bench.run(*command.experiments_of(flags), **options))
 
-    exact, *rounded = map(scores, ("cpu", *MANTISSAS))
-    misses = 0
-    print("| row | CPU | GPU - CPU | TPU - CPU |\n| --- | ---: | ---: | ---: |")
-    for (name, score), wanted in exact.items():
-        is_percent = statistics.is_percent(score)
-        scale, point = (100, 1) if is_percent else (1, abs(wanted.mean()) / 100)
-        cells = [name, f"{scale * wanted.mean():.4g}"]
-        for found in rounded:
-            gaps = scale * (found[name, score] - wanted)
-            error = gaps.std() / math.sqrt(max(1, len(gaps) - 1))
-            misses += (is_off := not abs(gaps.mean()) <= max(point, 2 * error))
-            cells.append(f"{gaps.mean():+.2g} ± {error:.2g}" + " DIFFERS" * is_off)
-        print("|", " | ".join(cells), "|")
-    return min(misses, 1)
+    rows, status = [], 0
+    for wanted, *rounded in zip(*map(final, ("cpu", *MANTISSAS)), strict=True):
+        rows.append(row := {"row": wanted["name"]})
+        for device, found in zip(MANTISSAS, rounded, strict=True):
+            row["CPU"], gap, agrees = scores.compared(found, wanted)
+            row[f"{device.upper()} - CPU"] = gap
+            status |= not agrees
+    print(*table(rows), sep="\n")
+    return status
 
 
 def main(device: str = "", *arguments: str) -> int | str:

@@ -80,18 +80,12 @@ def devices(target: str) -> list[Any]:
     ).devices
 
 
-def compiled(
-    program: Program, target: str, dump: str | None = None
-) -> tuple[jax.stages.Compiled, int, float]:
-    """Return the compiled program, its bytes on each device, and the seconds taken.
-
-    The compiler's files stay in ``dump``, an empty directory, if that is given.
-    """
+def compiled(program: Program, target: str) -> tuple[jax.stages.Compiled, int, float]:
+    """Return the compiled program, its bytes on each device, and the seconds taken."""
     begin = time.perf_counter()
     traced = jax.jit(program.step, donate_argnums=program.donated).trace(*program.args)
     lowered = traced.lower(lowering_platforms=(platform(target),))
-    with tempfile.TemporaryDirectory() as temporary:
-        folder = dump or temporary
+    with tempfile.TemporaryDirectory() as folder:
         options = {"xla_dump_to": folder, "xla_dump_hlo_as_text": True}
         done = lowered.compile(compiler_options=options)
         took = time.perf_counter() - begin

@@ -31,10 +31,7 @@ A short check that messages alone cross the links, with the environment for TPUs
     /tmp/tpu/bin/python -m benchmarks.performance.accelerators v5e:2x2 --check
 
 The steps of the default `dbojax bench` compile with ``--bench``, which needs the extra
-``tasks``. With that extra, ``--steps`` counts the kernels and waits in one step of
-`dbo.run` on one GPU, for the five systems and their "+" forms. One row downloads MNIST.
-
-    /tmp/gpu/bin/python -m benchmarks.performance.accelerators h100:1 --steps
+``tasks``. To time one GPU, use `benchmarks.performance.gpu`.
 
 Does your own program fit? Write a file with a function ``program(mesh)`` that returns a
 step and its arguments, as shapes on the mesh, and pass it with ``--own FILE``:
@@ -54,7 +51,6 @@ import importlib.util
 import os
 import re
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -67,11 +63,7 @@ import jax
 
 import dbojax as dbo
 from benchmarks.common.report import TIMINGS, header, insert, table
-from benchmarks.performance import (
-    accelerator_bench,
-    accelerator_kernels,
-    accelerator_steps,
-)
+from benchmarks.performance import accelerator_bench, accelerator_kernels
 from benchmarks.performance import accelerator_targets as targets
 from benchmarks.performance.accelerator_cases import PROGRAMS, Program, gpt2, shapes
 from dbojax._tracing import collectives as wire
@@ -207,8 +199,6 @@ def chosen(options: argparse.Namespace) -> dict[str, Callable]:
     if options.own:
         return {options.own.stem: own(options.own)}
     programs = accelerator_bench.programs() if options.bench else PROGRAMS
-    if options.steps:
-        programs = accelerator_steps.programs()
     only = options.only or "one update" * options.gpt2
     names = [name for name in programs if only in name]
     if options.check and not options.bench:
@@ -227,17 +217,12 @@ def main():
     parser.add_argument("--limits", action="store_true", help="of memory and time")
     parser.add_argument("--check", action="store_true", help="small programs")
     parser.add_argument("--bench", action="store_true", help="steps of `dbojax bench`")
-    parser.add_argument("--steps", action="store_true", help="launches in `dbo.run`")
     parser.add_argument("--gpt2", action="store_true", help="its shapes, not `--size`")
     parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
     plain = not (options.own or options.only or options.bench or options.check)
-    others = options.own or options.bench or options.check or options.gpt2
-    if options.steps and (others or options.limits or options.targets != ["h100:1"]):
-        parser.error("`--steps` is for its own programs on the target `h100:1`")
-    on_page = options.steps or (options.gpt2 and options.targets == ["h100:4"])
-    if options.save and not (plain and on_page):
-        parser.error("the page has the tables of `h100:4 --gpt2` and `h100:1 --steps`")
+    if options.save and not (plain and options.gpt2 and options.targets == ["h100:4"]):
+        parser.error("the page has the table of `h100:4 --gpt2`")
     if options.check:
         options.size = 2.6e5
     whole = plain and options.size == SIZE and not options.gpt2
@@ -252,9 +237,6 @@ def main():
     programs = chosen(options)
     if not programs:
         parser.error(f"no program has {options.only!r} in its name")
-    if options.steps:
-        count_launches(programs, options)
-        return
     params, wrong = gpt2() if options.gpt2 else shapes(int(options.size)), []
     for target in options.targets:
         found, rows = targets.devices(target), {}
@@ -273,26 +255,6 @@ def main():
         wrong += [f"{target}, {fault}" for fault in faults(rows, options.limits)]
     if wrong:
         raise SystemExit("\n".join(wrong))
-
-
-def count_launches(programs: dict[str, Callable], options: argparse.Namespace) -> None:
-    """Print the launches in one step of each loop, and write the page if asked to."""
-    [target], rows = options.targets, []
-    mesh = dbo.mesh(1, devices=targets.devices(target))
-    for name, make in programs.items():
-        with tempfile.TemporaryDirectory() as dump:
-            done, _, _ = targets.compiled(make(mesh), target, dump)
-            [thunks] = map(Path.read_text, Path(dump).glob("*thunk_metadata.txt"))
-        temporary = done.memory_analysis().temp_size_in_bytes
-        launches = accelerator_kernels.of_step(done.as_text(), thunks)._asdict()
-        memory = {"temporaries, MB": f"{temporary / 1e6:.0f}"}
-        rows.append({"step": name} | launches | memory)
-        print(*rows[-1].values(), sep=" | ", file=sys.stderr, flush=True)
-        report(done.as_text(), target, name, options)
-    print("", *table(rows), sep="\n")
-    if options.save:
-        note = f"With `{target} --steps`. {header()}."
-        insert(TIMINGS, "Timings", [*table(rows), "", note], "steps")
 
 
 def save(rows: dict[str, Row]) -> None:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from benchmarks.performance import accelerator_kernels, accelerator_steps
+from benchmarks.performance.gpu import runs
 from dbojax._helpers import _hashing, _memory
 
 
@@ -172,56 +172,10 @@ def test_a_pass_waits_for_the_one_before_without_reading_its_result():
     assert f"stablehlo.cosine {barrier}#1" in text
 
 
-COMPILED = """
-%goes_on (a: f32[]) -> pred[] {
-  %a = f32[] parameter(0)
-  ROOT %less = pred[] fusion(%a), kind=kLoop, calls=%fused
-}
-
-%fused (b: f32[]) -> f32[] {
-  %b = f32[] parameter(0)
-  ROOT %negative = f32[] negate(%b)
-}
-
-%one (c: f32[]) -> f32[] {
-  %c = f32[] parameter(0)
-  ROOT %copied = f32[] copy(%c)
-}
-
-%five (d: f32[]) -> f32[] {
-  %d = f32[] parameter(0)
-  ROOT %fixed = f32[] while(%d), condition=%goes_on, body=%one, \
-backend_config={"known_trip_count":{"n":"5"}}
-}
-
-%step (e: f32[]) -> f32[] {
-  %e = f32[] parameter(0)
-  %f = f32[] conditional(%e, %e, %e), branch_computations={%one, %one}
-  %g = f32[] conditional(%f, %f, %f), branch_computations={%one, %five}
-  ROOT %search = f32[] while(%g), condition=%goes_on, body=%one
-}
-
-ENTRY %main (h: f32[]) -> f32[] {
-  %h = f32[] parameter(0)
-  %before = f32[] while(%h), condition=%goes_on, body=%one
-  %run = f32[] while(%before), condition=%goes_on, body=%step
-  ROOT %after = f32[] copy(%run)
-}
-"""
-
-
-def test_launches_are_counted_for_one_round_of_the_longest_loop():
-    # The run's condition, the two branches, and a round of the search.
-    wanted = 1 + 1 + 5 + 2, 1 + 0 + 1 + 1, 1
-    assert accelerator_kernels.of_step(COMPILED, "") == wanted
-    thunks = 3 * 'thunk_info {\n  profile_annotation: "less"\n}\n'  # in two conditions
-    assert accelerator_kernels.of_step(COMPILED, thunks).kernels == wanted[0] + 2 * 2
-
-
-def test_the_counted_loop_is_the_one_that_run_takes(key):
+def test_the_timed_loop_is_the_one_that_run_takes(key):
     def step(key, state, batch):
         return state + batch, {}
 
-    loop, inputs = accelerator_steps.loop_of(step, key, jnp.zeros(3), jnp.ones(3), 9)
+    loop, inputs = runs.loop_of(step, key, jnp.zeros(3), jnp.ones(3), 9)
     [end], *_ = loop(*inputs[:-1], np.int32(7))  # the last input counts the steps
     assert end.tolist() == [7, 7, 7]

@@ -4,7 +4,8 @@
     python -m benchmarks.performance.floors --hidden 1280   # a million
 
 The programs of a row take turns on one core, and ratios are taken within a turn. The
-column of PyTorch needs `pip install torch`, and is measured on a CPU only.
+column of PyTorch needs `pip install torch`, and is measured on a CPU only;
+`benchmarks.performance.gpu` has these rows for a GPU.
 """
 
 import argparse
@@ -21,6 +22,7 @@ from benchmarks.performance.floors import ours, plain
 from benchmarks.performance.floors import work as w
 
 K = dbo.compressors
+TOLERANCE = 0.05  # relative; rounding may flip a few codes of a message
 
 
 class Row(NamedTuple):
@@ -64,7 +66,7 @@ def check(label, work, program, others):
     move = np.linalg.norm(wanted - program.y(program.state))
     for name, other in others.items():
         got = other().numpy() if callable(other) else first_step(other)
-        if (gap := np.linalg.norm(got - wanted) / move) > 0.05:
+        if (gap := np.linalg.norm(got - wanted) / move) > TOLERANCE:
             raise SystemExit(
                 f"{label}: {name} is {gap:.0%} of a step away from dbojax."
             )
