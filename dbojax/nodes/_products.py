@@ -59,7 +59,10 @@ def weighted_sum(v: jax.Array, table: jax.Array, weights: jax.Array) -> jax.Arra
 
     total = weights[:, :1] * flat  # slot 0 is the node itself
     if slots > 32:
-        return jax.lax.fori_loop(1, slots, add, total).reshape(v.shape)
+        loop = functools.partial(jax.lax.fori_loop, 1, slots, add, total)
+        # A GPU would read and write the total for each slot.
+        fused = functools.partial(loop, unroll=min(slots - 1, 64))
+        return jax.lax.platform_dependent(cuda=fused, default=loop).reshape(v.shape)
     for k in range(1, slots):
         total = add(k, total)
     return total.reshape(v.shape)
