@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from benchmarks.performance.gpu import runs
+from benchmarks.performance.gpu import messages, runs
 from dbojax._helpers import _hashing, _memory
+from dbojax.compressors.direct import roundtrip
 
 
 def lowered(f, *args, platform="cuda"):
@@ -40,6 +41,32 @@ def test_top_k_searches_only_in_long_vectors(size, searches, key):
     for f in (exchange, lambda v: top_k.compress(key, v[0])):
         assert (None in loops(f, v)) == searches
         assert None in loops(f, v, platform="cpu")
+
+
+@pytest.mark.parametrize("name", messages.COMPRESSORS)
+def test_no_compressor_repeats_its_kernels(name, key):
+    compressor = messages.COMPRESSORS[name]
+    v = jax.ShapeDtypeStruct((8, 2**23), jnp.float32)
+    searches = [None] * name.startswith(("top_k", "dct(top_k"))
+
+    def simulated(v):
+        return roundtrip(compressor)(key, v, v)
+
+    def packed(v):
+        return compressor.decompress(compressor.compress(key, v), v)
+
+    for f in simulated, packed:
+        found = loops(jax.vmap(f), v)
+        assert found == searches or (name.startswith("chunked") and found in ([1], [2]))
+
+
+def test_a_gpu_adds_many_neighbors_without_a_loop(code_of):
+    w = dbo.topology.metropolis(dbo.topology.erdos_renyi(100, 0.4, 0))
+    mix, v = dbo.mixing.mixer(w), np.random.default_rng(0).normal(size=(100, 3))
+    assert loops(mix.apply, v, platform="cpu") == [mix.neighbours.shape[1] - 1]
+    assert loops(mix.apply, v) == []
+    code_of("cuda")
+    np.testing.assert_allclose(mix.apply(v), w @ v, atol=1e-14)
 
 
 def test_a_minibatch_needs_no_loop(key):

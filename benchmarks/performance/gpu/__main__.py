@@ -8,8 +8,8 @@ It needs the extra `bench`, and PyTorch for the same GPU. It fails if a result d
 from the CPU's, but not for a missed goal. Each job is a process, which takes about 3 GB
 of the host's memory and up to 5 GB of the GPU's; `update` takes 40 GB.
 
-`--out` keeps the result of each job, and the tables show all results in it. So
-`--only` can complete or repeat a measurement.
+`--out` keeps the result of each job, and the tables show all results in it. So `--only`
+can complete or repeat a measurement. It writes the page once no job is missing.
 """
 
 import argparse
@@ -72,7 +72,8 @@ def main() -> str | None:
     with ThreadPoolExecutor(options.jobs) as threads:
         list(threads.map(lambda name: run(name, options.small, out), names))
     results = stored(out)
-    report(results, save=not options.small and results.keys() == jobs.JOBS.keys())
+    is_whole = not options.only or results.keys() == jobs.JOBS.keys()
+    report(results, save=is_whole and not options.small)
     for row in (row for n in names if n in results for row in results[n]["rows"]):
         for kernel, count, seconds in row.get("kernels", [])[: options.kernels]:
             print(
