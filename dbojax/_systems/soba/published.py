@@ -16,12 +16,12 @@ import optax
 
 from dbojax import _joined, channels, compressors, oracles
 from dbojax._compose.settings import Step, Steps, WithOracle
-from dbojax._compose.single_loop import single_loop, sparkle
+from dbojax._compose.single_loop import single_loop
 from dbojax._compose.step_sizes import as_optimizer, as_optimizers
 from dbojax._helpers import _check, _printing, _trees
 from dbojax.base import Algorithm, Channel, Compressor, Oracle, Problem
 from dbojax.channels.server import Compressing
-from dbojax.strategies import allreduce
+from dbojax.strategies import allreduce, moving_average
 
 
 @_printing.as_call
@@ -321,25 +321,22 @@ def ef_soba(
     channel, lower_channel = _channels(
         _with_feedback, compressor, lower_compressor, rounds, channel, lower_channel
     )
-    _check_channels(channel, lower_channel or channel)
+    lower_channel = lower_channel or channel
+    _check_channels(channel, lower_channel)
     _check.that(
         not any(isinstance(each, Compressing) for each in (channel, lower_channel)),
         "`channel` compresses without error feedback, which `ef_soba` needs. Write "
         "`compressor=uplink`, or `channel=dbo.channels.diana(uplink, downlink)`.",
     )
-    return sparkle(
-        problem,
-        channel=channel,
-        lower_channel=lower_channel,
-        upper_step=upper_step,
-        lower_step=lower_step,
-        linear_step=linear_step,
-        oracle=oracle,
-        clip=clip,
-        participants=participants,
-        average=average,
-        upper_rule=allreduce,
-        lower_rule=allreduce,
+    x_opt, y_opt, z_opt = as_optimizers(upper_step, lower_step, linear_step)
+
+    # h_i ← (1 - θ) h_i + θ d_x,i;  the channel estimates mean(h_i), along which x moves
+    x = moving_average(allreduce(channel, x_opt), average)
+
+    # y and z move along the channel's estimates of mean(d_y,i) and mean(d_z,i)
+    y, z = allreduce(lower_channel, y_opt), allreduce(lower_channel, z_opt)
+    return single_loop(
+        problem, x=x, y=y, z=z, oracle=oracle, clip=clip, participants=participants
     )
 
 
