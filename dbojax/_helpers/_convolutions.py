@@ -32,10 +32,10 @@ def register() -> None:
     """Wrap JAX's lowering rule for CPUs, unless the user has switched that off."""
     if os.environ.get("DBOJAX_FAST_CONVOLUTIONS") == "0":
         return
-    with contextlib.suppress(KeyError, *_private_jax.MOVED):
-        usual = _private_jax.cpu_lowerings()[conv_general_dilated_p]
-        rule = functools.partial(_rule, usual)
-        mlir.register_lowering(conv_general_dilated_p, rule, "cpu")
+    usual = _private_jax.cpu_lowerings()[conv_general_dilated_p]
+    mlir.register_lowering(
+        conv_general_dilated_p, functools.partial(_rule, usual), "cpu"
+    )
 
 
 @contextlib.contextmanager

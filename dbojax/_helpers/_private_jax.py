@@ -1,7 +1,6 @@
 """Every use of JAX's private names.
 
-Each function imports what it needs. It raises one of `MOVED` if JAX has moved a name,
-and its caller then does without the feature.
+Each function imports what it needs. If JAX moves a name, the tests of its caller fail.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from typing import Any
 
 import jax
 
-MOVED = ImportError, AttributeError
 THREADS = "PJRT_NPROC"  # XLA reads the size of its pool from this variable at the start
 
 

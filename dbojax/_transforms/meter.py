@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Never
+from typing import Any, NamedTuple
 
 import jax
 import optax
@@ -29,10 +29,9 @@ class Sent(NamedTuple):
 def sent(
     state: Any,
     params: Tree,
-    *others: Never,
+    *,
     link: float = 50.0,
     steps: int | jax.Array | None = None,
-    **named: Never,
 ) -> Sent:
     """Return the megabytes and minutes of an optimizer's exchanges so far.
 
@@ -48,8 +47,6 @@ def sent(
             your ``shard_map``.
         params: the parameters, as ``update`` gets them. After ``jax.pmap``, pass those
             of one device, or a server's baseline counts every copy.
-        others: are refused, so that no period passes for ``link``.
-        named: are refused, too.
         link: megabits per second, in each direction.
         steps: number of steps so far. By default it is the step of
             :func:`local_updates` or of a strategy, or else the optimizer's ``count``,
@@ -75,11 +72,6 @@ def sent(
         >>> history["megabytes"][[98, 99, 199]].tolist()
         [0.0, 0.25, 0.5]
     """
-    _check.that(
-        not (others or named),
-        "`sent` needs no `every`, since the state counts its exchanges. Write "
-        "`dbo.optim.sent(state, params)`, and pass `link` by keyword.",
-    )
     states = _trees.senders(state)
     _check.positive(link, "link")
     _check.that(states, "`state` must be that of an optimizer of `dbo.optim`.")

@@ -105,7 +105,7 @@ def register_with_flax() -> None:
     """Let ``flax.serialization`` save and restore `Traffic`, if flax is installed."""
     try:
         from flax import serialization
-    except ImportError, AttributeError:  # absent, or made for another version of JAX
+    except ImportError:
         return
     # The sizes of today's messages hold, as with the serializers that skip them.
     serialization.register_serialization_state(

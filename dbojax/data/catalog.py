@@ -144,14 +144,7 @@ def newsgroups() -> tuple[str, list[tuple[Any, np.ndarray]]]:
         texts = [table.columns[table.name_of("text")] for table in tables]
         labels = [np.array(table.columns[table.name_of("label")]) for table in tables]
         return "20newsgroups_tsv", list(zip(texts, labels, strict=True))
-    if not archive and any(downloads.cache().glob("20news-bydate*.pkz")):
-        # What scikit-learn has downloaded for earlier versions.
-        fetch = _check.require("sklearn.datasets", "20 Newsgroups").fetch_20newsgroups
-        fetched = [fetch(data_home=downloads.cache(), subset=part) for part in parts]
-        posts = [(part.data, part.target) for part in fetched]
-    else:
-        posts = _posts(*downloads.locate("20newsgroups", [_NEWSGROUPS]))
-    return "20newsgroups", posts
+    return "20newsgroups", _posts(*downloads.locate("20newsgroups", [_NEWSGROUPS]))
 
 
 def _newsgroups() -> Copy:

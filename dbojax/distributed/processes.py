@@ -23,7 +23,7 @@ import jax
 from jax.experimental import multihost_utils
 from jax.extend.backend import register_backend_factory
 
-from dbojax._helpers import _check, _private_jax, _warnings
+from dbojax._helpers import _check, _private_jax
 from dbojax.nodes import _departures
 
 __all__ = ["launch", "start"]
@@ -184,10 +184,9 @@ def _uncaught(
         )
     earlier(kind, error, trace)
     threading.Timer(_departures.GRACE, _departures.fail).start()
-    with contextlib.suppress(*_private_jax.MOVED):
-        atexit.unregister(_departures.announce)  # the coordinator may be gone
-        atexit.unregister(_private_jax.exit_handler())
-        atexit._run_exitfuncs()
+    atexit.unregister(_departures.announce)  # the coordinator may be gone
+    atexit.unregister(_private_jax.exit_handler())
+    atexit._run_exitfuncs()
     _departures.fail()
 
 
@@ -322,15 +321,7 @@ def _listen_on_the_network(local: bool = False) -> None:
     JAX tells them the address that belongs to the name of this host. On many systems
     that is 127.0.0.1 or 127.0.1.1, which leads each host to itself.
     """
-    try:
-        address, cpu_client = _private_jax.gloo()
-    except _private_jax.MOVED as error:
-        _warnings.warn(
-            f"dbojax cannot choose the network interface in JAX {jax.__version__}: "
-            f"{error}. To use the CPUs of several hosts, the name of each host must "
-            "resolve to an address that the others can reach."
-        )
-        return
+    address, cpu_client = _private_jax.gloo()
     own = _own_address(address) if cpu_client else None
     if cpu_client and own and (local or not (own == "::1" or own.startswith("127."))):
         factory = functools.partial(cpu_client, own)

@@ -23,7 +23,7 @@ GRACE = 10.0  # seconds that a process has to end by itself
 _PATIENCE = 5.0  # seconds in one exchange between two questions to the coordinator
 _DIRECTORY = "dbojax/left/"
 # Without an answer, JAX's own time limits apply.
-_NO_COORDINATOR = *_private_jax.MOVED, jax.errors.JaxRuntimeError
+_NO_COORDINATOR = jax.errors.JaxRuntimeError
 
 _entered: int | None = None  # exchanges since `watch`
 
@@ -37,9 +37,9 @@ def watch() -> None:
 
 def announce(process: int) -> None:
     """Tell the coordinator that this process enters no further exchange."""
-    with contextlib.suppress(*_NO_COORDINATOR):
-        key = f"{_DIRECTORY}{process}"
-        _private_jax.coordinator().key_value_set(key, str(_entered))
+    with contextlib.suppress(_NO_COORDINATOR):
+        if client := _private_jax.coordinator():  # unless the script has shut it down
+            client.key_value_set(f"{_DIRECTORY}{process}", str(_entered))
 
 
 @contextlib.contextmanager
@@ -78,8 +78,9 @@ def _guard(number: int, done: threading.Event) -> None:
 
 def _left_before(number: int) -> list[str]:
     """Return the processes that have left without entering an exchange."""
+    client = _private_jax.coordinator()
     try:
-        counts = _private_jax.coordinator().key_value_dir_get(_DIRECTORY)
+        counts = client.key_value_dir_get(_DIRECTORY) if client else []
     except _NO_COORDINATOR:
         return []
     return [key.rpartition("/")[2] for key, count in counts if int(count) < number]

@@ -47,10 +47,10 @@ def test_rare_failures_are_skipped(name):
     np.testing.assert_allclose(train(name, period=200), TARGETS.mean(), atol=1e-3)
 
 
-def test_sent_names_the_call_without_every():
+def test_no_period_passes_for_the_link():
     tx = OPTIMIZERS["local"]()
-    with pytest.raises(ValueError, match=r"sent\(state, params\)"):
-        dbo.optim.sent(tx.init(jnp.zeros(3)), jnp.zeros(3), every=2)
+    with pytest.raises(TypeError, match="positional"):
+        dbo.optim.sent(tx.init(jnp.zeros(3)), jnp.zeros(3), 2)
 
 
 def test_a_worker_that_fails_while_it_is_masked_may_return():

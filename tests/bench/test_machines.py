@@ -16,7 +16,6 @@ import pytest
 import dbojax as dbo
 from dbojax.bench import running
 from dbojax.bench.engine import (
-    compilation_cache,
     dispatch,
     executors,
     layout,
@@ -200,17 +199,10 @@ def test_without_sigkill_any_death_may_be_for_lack_of_memory(monkeypatch):
     assert dispatch._may_lack_memory(death)
 
 
-def test_a_missing_private_name_costs_only_its_feature(tmp_path, monkeypatch):
+def test_a_worker_of_an_unknown_pool_is_not_stalled():
     worker = executors.Process({})
     worker._pool = object()
     assert not worker.is_stalled()
-    monkeypatch.delattr("jax._src.compilation_cache.decompress_executable")
-    write(tmp_path, {"a-cache": "program"})
-    compilation_cache.tend(tmp_path)
-    assert (tmp_path / "a-cache").exists()
-    data = parcels.pack(layout.Layout())
-    monkeypatch.delattr("jax.tree_util.default_registry")
-    assert parcels.pack(layout.Layout()) == data
 
 
 @pytest.mark.parametrize("kind", ["CPU", "GPU", "TPU"])

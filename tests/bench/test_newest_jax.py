@@ -63,9 +63,9 @@ def test_a_class_whose_registration_is_unknown_does_not_become_a_leaf(monkeypatc
     class Weights:
         values: float
 
-    def moved(cls):
-        raise ImportError
+    def unknown(cls):
+        raise KeyError(cls)
 
-    monkeypatch.setattr(_private_jax, "pytree_entry", moved)
+    monkeypatch.setattr(_private_jax, "pytree_entry", unknown)
     with pytest.raises(pickle.UnpicklingError, match="Weights cannot be registered"):
         in_a_worker(Weights(1.0))

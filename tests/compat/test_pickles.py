@@ -1,6 +1,6 @@
 """The pickles of all releases open by plain `pickle.loads`, in a fresh process."""
 
-import importlib
+import importlib.util
 import pickle
 import subprocess
 import sys
@@ -68,3 +68,7 @@ def test_an_old_path_answers_only_for_classes():
     old = importlib.import_module("dbojax.runner.history")
     assert old.History is importlib.import_module("dbojax").History
     assert not hasattr(old, "columns_of")
+
+
+def test_tools_can_look_up_an_old_path():
+    assert importlib.util.find_spec("dbojax.solver").name == "dbojax.solver"

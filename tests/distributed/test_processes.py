@@ -327,12 +327,10 @@ def test_ranks_under_wrapper_scripts_agree_on_a_port(monkeypatch):
     assert dbo.processes._shared_port() == 1234
 
 
-def test_this_jax_has_the_private_names_and_their_loss_is_reported(monkeypatch):
+def test_this_jax_has_the_private_names():
     _, cpu_client = dbo._helpers._private_jax.gloo()
     assert callable(cpu_client)
-    monkeypatch.delattr("jax._src.xla_bridge.make_cpu_client")
-    with pytest.warns(UserWarning, match="network interface.*make_cpu_client"):
-        dbo.processes._listen_on_the_network()
+    assert callable(dbo._helpers._private_jax.exit_handler())
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,8 @@ import functools
 import importlib
 import sys
 from collections.abc import Mapping
-from types import ModuleType
+from importlib.machinery import ModuleSpec
+from importlib.util import module_from_spec
 
 _RETIRED = "_checkpoint._earlier.retired"
 _SERVER = f"_systems.soba.server _systems.soba.update {_RETIRED}"
@@ -187,7 +188,7 @@ def register(table: Mapping[str, str]) -> None:
         name = "dbojax"
         for part in path.split("."):
             name += f".{part}"
-            sys.modules.setdefault(name, ModuleType(name))
+            sys.modules.setdefault(name, module_from_spec(ModuleSpec(name, None)))
         find = functools.partial(_find, homes.split(), name)
         vars(sys.modules[name])["__getattr__"] = find
 

@@ -42,11 +42,7 @@ def tend(directory: Path, most_bytes: int = _MOST_BYTES) -> None:
 
 
 def _is_cut(path: Path) -> bool:
-    try:
-        decode = _private_jax.cache_decoder()
-    except _private_jax.MOVED:
-        return False
-    content = path.read_bytes()
+    decode, content = _private_jax.cache_decoder(), path.read_bytes()
     try:
         return not decode(content)
     except Exception:  # each of JAX's three codecs has errors of its own

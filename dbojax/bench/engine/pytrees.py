@@ -62,7 +62,7 @@ def _registration(cls: type) -> functools.partial | None:
     """Return a function that registers a copy of a class as the class is registered."""
     try:
         flatten, unflatten, given = _private_jax.pytree_entry(cls)
-    except (KeyError, TypeError, ValueError, *_private_jax.MOVED):
+    except KeyError, TypeError, ValueError:
         return None
     if getattr(flatten, "__module__", "").startswith("chex."):
         return None  # its instances register it when they are unpickled
