@@ -41,9 +41,9 @@ class Adapter(NamedTuple):
     params: dict[str, Any]
     run: Callable[[Tree, tuple, jax.Array | None, Intercept], Tree]  # of inputs, a key
     merge: Callable[[Tree, Tree], Any]  # of batch statistics; None for the stored ones
-    # (params, inputs) -> the statistics of batch normalization on these inputs; None if
-    # the model normalizes by no batch.
-    statistics: Callable[[Tree, tuple], Tree]
+    statistics: dict[Any, Any]  # the stored batch statistics, as nested dictionaries
+    # (params, inputs, batch statistics) -> the batch statistics after that call
+    update: Callable[[Tree, tuple, Tree], Tree]
     # The paths of each shared layer or parameter, of which `params` has only one.
     shared: Sequence[Sequence[Path]] = ()
 
@@ -114,6 +114,14 @@ def uses_running_average(layer: Any, args: tuple, kwargs: Mapping[str, Any]) -> 
     """Return whether a call of a batch normalization is in inference mode."""
     given = args[1] if len(args) > 1 else kwargs.get("use_running_average")
     return layer.use_running_average if given is None else given
+
+
+def power_iterations(layer: Any, update_stats: bool) -> int:
+    """Return the iterations of a spectral normalization that starts anew in each call.
+
+    flax's training continues the iteration from call to call. Zero disables the layer.
+    """
+    return max(layer.n_steps, 30) if update_stats and layer.n_steps else layer.n_steps
 
 
 def at(tree: Tree, path: Path) -> Any:

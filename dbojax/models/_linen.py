@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+import inspect
+import zlib
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import flax.linen as nn
@@ -22,6 +24,10 @@ _PER_EXAMPLE = nn.LayerNorm, nn.RMSNorm, nn.InstanceNorm
 _CELLS = nn.LSTMCell, nn.OptimizedLSTMCell, nn.GRUCell, nn.MGUCell, nn.SimpleCell
 
 
+class _NewStream(Exception):
+    """A layer draws from a stream that the call did not supply."""
+
+
 def adapter(
     module: nn.Module, variables: Mapping[str, Any], kwargs: Mapping[str, Any]
 ) -> Adapter:
@@ -29,48 +35,103 @@ def adapter(
     state = unfreeze(nn.unbox(dict(variables)))
     _check.that("params" in state, f"The model has no `params`, only {list(state)}.")
     full = state.pop("params")
+    streams = {"params"}  # besides "dropout"; linen cannot list those of a module
 
     def forward(
-        params: Tree,
+        variables: Tree,
         inputs: tuple,
-        key: jax.Array | None = None,
-        intercept: Intercept = _layers.unchanged,
+        rngs: dict[str, jax.Array],
+        intercept: Intercept,
     ) -> tuple[Tree, Tree]:
-        """Return the outputs, and the batch statistics if a layer has computed any."""
-        in_training = []
+        """Return the outputs and the state. Dropout is off unless it has its stream."""
+        is_random = "dropout" in rngs
+
+        def make_rng(layer: nn.Module, name: str = "params") -> jax.Array:
+            _check.that(
+                rngs,
+                f"`{'/'.join(layer.path) or type(layer).__name__}` draws random "
+                "numbers and cannot be switched off. Pass `key`, or call `from_flax` "
+                "with the module's arguments for inference.",
+            )
+            # linen would draw from "params", which a scan over time does not split.
+            if is_random and name not in rngs:
+                raise _NewStream(name)
+            return type(layer).make_rng(layer, name)
 
         def interceptor(method, args, kwargs, context):
-            layer, compute = context.module, functools.partial(method, *args, **kwargs)
+            layer = context.module
+            _set(layer, make_rng=functools.partial(make_rng, layer))
             if context.method_name == "setup":
                 _fit_features(layer)
             if context.method_name != "__call__":
-                return compute()
-            if key is None and isinstance(layer, nn.Dropout):
-                return _layers.first_input(args, kwargs)
-            if key is None and isinstance(layer, nn.MultiHeadDotProductAttention):
-                _set(layer, dropout_rate=0.0)
-            if isinstance(layer, nn.BatchNorm):
-                _set(layer, momentum=0.0)
-                in_training.append(
-                    not _layers.uses_running_average(layer, args, kwargs)
-                )
+                return method(*args, **kwargs)
+            if not is_random:
+                if isinstance(layer, nn.Dropout):
+                    return _layers.first_input(args, kwargs)
+                args, kwargs = _make_deterministic(layer, method, args, kwargs)
+            if isinstance(layer, nn.SpectralNorm):
+                update = kwargs.get("update_stats", False)
+                _set(layer, n_steps=_layers.power_iterations(layer, update))
+            compute = functools.partial(method, *args, **kwargs)
             call = _fitted(layer, _layers.at(full, layer.path), args, kwargs)
             return compute() if call is None else intercept(call, compute)
 
-        # Every stream of random numbers falls back to "params".
-        rngs = None if key is None else {"params": key}
         with nn.intercept_methods(interceptor):
-            outputs, updated = module.apply(
-                merge(params), *inputs, rngs=rngs, mutable=list(state), **kwargs
+            return module.apply(
+                variables, *inputs, rngs=rngs, mutable=list(state), **kwargs
             )
-        return outputs, updated.get("batch_stats") if any(in_training) else None
+
+    def run(
+        params: Tree, inputs: tuple, key: jax.Array | None, intercept: Intercept
+    ) -> Tree:
+        rngs = {}
+        if key is not None:
+            rngs["dropout"] = key
+            for name in streams:
+                rngs[name] = jax.random.fold_in(key, zlib.crc32(name.encode()))
+        try:
+            return forward(merge(params), inputs, rngs, intercept)[0]
+        except _NewStream as stream:
+            streams.update(stream.args)
+        return run(params, inputs, key, intercept)
+
+    def update(params: Tree, inputs: tuple, statistics: Tree) -> Tree:
+        rngs = {"params": jax.random.key(0)}  # for layers that cannot be switched off
+        variables = merge(params, statistics)
+        return forward(variables, inputs, rngs, _layers.unchanged)[1]["batch_stats"]
 
     def merge(params: Tree, statistics: Tree = None) -> dict[str, Any]:
         given = {} if statistics is None else {"batch_stats": statistics}
         return {"params": params, **state, **given}
 
-    return Adapter(
-        full, lambda *args: forward(*args)[0], merge, lambda *args: forward(*args)[1]
+    return Adapter(full, run, merge, state.get("batch_stats", {}), update)
+
+
+def _make_deterministic(
+    layer: nn.Module, method: Callable, args: tuple, kwargs: dict[str, Any]
+) -> tuple[tuple, dict[str, Any]]:
+    """Set ``deterministic`` in a layer and in the arguments, which are returned."""
+    if isinstance(layer, nn.MultiHeadDotProductAttention):
+        _set(layer, dropout_rate=0.0)
+    if getattr(layer, "deterministic", None) is False and _may_switch(layer):
+        _set(layer, deterministic=True)
+    signature = inspect.signature(method)
+    if "deterministic" in signature.parameters and _may_switch(layer):
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        if bound.arguments["deterministic"] is False:
+            bound.arguments["deterministic"] = True
+            return bound.args, bound.kwargs
+    return args, kwargs
+
+
+def _may_switch(layer: nn.Module) -> bool:
+    """Return False if ``deterministic`` may also select a normalization's mode."""
+    # The variables of a shared layer lie with its owner.
+    parts = jax.tree.leaves([layer, *vars(layer).values()])
+    return not any(
+        isinstance(part, nn.Module) and part.scope and part.variables.get("batch_stats")
+        for part in parts
     )
 
 
@@ -120,6 +181,7 @@ def _fitted(layer: Any, full: Tree, args: tuple, kwargs: Mapping) -> Call | None
         if _layers.uses_running_average(layer, args, kwargs):
             return None  # the stored statistics are those of all channels
         for name in ("mean", "var"):  # they may have the width of another model
-            layer.put_variable("batch_stats", name, jnp.zeros(inputs.shape[-1]))
+            if len(layer.get_variable("batch_stats", name, ())) != inputs.shape[-1]:
+                layer.put_variable("batch_stats", name, jnp.zeros(inputs.shape[-1]))
         return _layers.normalization(path, inputs)
     return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,8 +20,9 @@ _PER_EXAMPLE = nnx.LayerNorm, nnx.RMSNorm, nnx.InstanceNorm
 _CELLS = nnx.LSTMCell, nnx.OptimizedLSTMCell, nnx.GRUCell, nnx.SimpleCell
 _LAYERS = (
     *(nnx.Linear, nnx.Conv, nnx.Embed, nnx.MultiHeadAttention, nnx.RNN),
-    *(nnx.BatchNorm, nnx.GroupNorm, *_PER_EXAMPLE),
+    *(nnx.BatchNorm, nnx.GroupNorm, nnx.SpectralNorm, *_PER_EXAMPLE),
 )
+_STREAMS = nnx.Rngs, nnx.RngStream
 
 
 def adapter(module: Any, kwargs: Mapping[str, Any]) -> Adapter:
@@ -29,6 +31,7 @@ def adapter(module: Any, kwargs: Mapping[str, Any]) -> Adapter:
         got = type(module).__name__
         raise TypeError(f"`module` must be a linen or an nnx module, got {got}.")
     graph, trained, others = nnx.split(nnx.clone(module), nnx.Param, ...)
+    kwargs = _with_own_streams(kwargs)
 
     def merge(params: Tree, statistics: Tree = None) -> Any:
         state = jax.tree.map(lambda leaf: leaf, trained)  # new variables
@@ -37,51 +40,95 @@ def adapter(module: Any, kwargs: Mapping[str, Any]) -> Adapter:
         nnx.update(model, statistics or {})
         return model
 
+    def run(
+        params: Tree, inputs: tuple, key: jax.Array | None, intercept: Intercept
+    ) -> Tree:
+        return forward(merge(params), params, inputs, key, intercept)
+
+    def update(params: Tree, inputs: tuple, statistics: Tree) -> Tree:
+        model = merge(params, statistics)
+        forward(model, params, inputs, None, _layers.unchanged)
+        return nnx.to_pure_dict(nnx.state(model, nnx.BatchStat))
+
     def forward(
+        model: Any,
         params: Tree,
         inputs: tuple,
-        key: jax.Array | None = None,
-        intercept: Intercept = _layers.unchanged,
-    ) -> tuple[Tree, Tree]:
-        """Return the outputs, and the batch statistics if a layer has computed any."""
-        model, in_training = merge(params), []
-        for number, (path, node) in enumerate(list(nnx.iter_graph(model))):
+        key: jax.Array | None,
+        intercept: Intercept,
+    ) -> Tree:
+        keywords = _with_own_streams(kwargs)
+        if key is not None and _expects_rngs(model, inputs):
+            keywords.setdefault("rngs", nnx.Rngs(0))
+        streams = [value for value in keywords.values() if isinstance(value, _STREAMS)]
+        nodes = [*nnx.iter_graph(model), *nnx.iter_graph(streams)]
+        for number, (path, node) in enumerate(nodes):
             if key is None:
-                _disable_dropout(node)
+                _make_deterministic(node)
             elif isinstance(node, nnx.RngKey):
                 keys = jax.random.split(jax.random.fold_in(key, number), node.shape)
                 node.set_value(keys)
             if type(node) in _CELLS and (cell := _layers.at(params, path)):
                 node.hidden_features = len(_layers.state_kernel(cell))
             if type(node) in _LAYERS:
-                node.intercept = functools.partial(
-                    _call, type(node), path, intercept, in_training
-                )
+                node.intercept = functools.partial(_call, type(node), path, intercept)
                 node.__class__ = _intercepted(type(node))
-            if isinstance(node, nnx.BatchNorm):
-                node.momentum = 0.0
-                is_own = not hasattr(node, "intercept")  # its calls are not seen
-                in_training.append(is_own and not node.use_running_average)
-        outputs = model(*inputs, **kwargs)
-        return outputs, nnx.state(model, nnx.BatchStat) if any(in_training) else None
+        return model(*inputs, **keywords)
 
     return Adapter(
         nnx.to_pure_dict(trained),
-        lambda *args: forward(*args)[0],
+        run,
         merge,
-        lambda *args: forward(*args)[1],
+        nnx.to_pure_dict(nnx.filter_state(others, nnx.BatchStat)),
+        update,
         nnx.find_duplicates(module),
     )
 
 
-def _disable_dropout(node: Any) -> None:
-    if isinstance(node, nnx.Dropout):
+def _with_own_streams(kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy the streams among keyword arguments, since a call advances them."""
+    return {
+        name: nnx.clone(value) if isinstance(value, _STREAMS) else value
+        for name, value in kwargs.items()
+    }
+
+
+def _expects_rngs(model: Any, inputs: tuple) -> bool:
+    """Return whether a dropout has no stream, and the call can take ``rngs``."""
+    names = _arguments(model)[len(inputs) :]
+    return ("rngs" in names or type(model) is nnx.Sequential) and any(
+        node.rngs is None
+        for _, node in nnx.iter_modules(model)
+        if isinstance(node, nnx.Dropout)
+        or (isinstance(node, nnx.MultiHeadAttention) and node.dropout_rate)
+    )
+
+
+def _make_deterministic(node: Any) -> None:
+    """Set ``deterministic`` as ``eval()`` and ``nnx.view`` do, but no other mode."""
+    if not isinstance(node, nnx.Module):
+        return
+    if isinstance(node, nnx.Dropout):  # a call may override `deterministic`
         node.rate = 0.0
     elif isinstance(node, nnx.MultiHeadAttention):
         node.dropout_rate = 0.0
-    else:
-        return
-    node.deterministic = True
+    set_view: Any = getattr(node, "set_view", None)
+    has_flag = hasattr(node, "deterministic")
+    has_view = "deterministic" in _arguments(set_view)
+    # Without a stream, the flag can only select the mode of other layers.
+    if (has_flag or has_view) and (
+        any(isinstance(value, _STREAMS) for value in vars(node).values())
+        or "rngs" in _arguments(node)
+        or not nnx.state(node, nnx.BatchStat)
+    ):
+        if has_flag:
+            _set(node, deterministic=True)
+        if has_view:
+            set_view(deterministic=True)
+
+
+def _arguments(function: Any) -> list[str]:
+    return list(inspect.signature(function).parameters) if callable(function) else []
 
 
 @functools.cache
@@ -91,6 +138,7 @@ def _intercepted(kind: type) -> type:
     nnx has no counterpart of ``linen.intercept_methods``.
     """
 
+    @functools.wraps(kind.__call__)  # `nnx.Sequential` reads the signature
     def call(self, *args, **kwargs):
         return self.intercept(self, args, kwargs)
 
@@ -98,16 +146,14 @@ def _intercepted(kind: type) -> type:
 
 
 def _call(
-    kind: Any,
-    path: Path,
-    intercept: Intercept,
-    in_training: list[bool],
-    layer: Any,
-    args: tuple,
-    kwargs: dict,
+    kind: Any, path: Path, intercept: Intercept, layer: Any, args: tuple, kwargs: dict
 ) -> jax.Array:
-    if kind is nnx.BatchNorm:
-        in_training.append(not _layers.uses_running_average(layer, args, kwargs))
+    if kind is nnx.SpectralNorm:
+        given = args[1] if len(args) > 1 else kwargs.get("update_stats")
+        update = not layer.use_running_average if given is None else given
+        # A copy with the same variables, since a scan forbids changing its layers.
+        layer = nnx.clone(layer, variables=False)
+        layer.n_steps = _layers.power_iterations(layer, update)
     call = _fitted(layer, kind, path, args, kwargs)
     compute = functools.partial(kind.__call__, layer, *args, **kwargs)
     return compute() if call is None else intercept(call, compute)
@@ -151,6 +197,7 @@ def _fitted(
         if _layers.uses_running_average(layer, args, kwargs):
             return None  # the stored statistics are those of all channels
         for average in (layer.mean, layer.var):  # they may have another model's width
-            average.set_value(jnp.zeros(inputs.shape[-1]))
+            value = jnp.resize(average[...], inputs.shape[-1:])
+            average.set_value(value.astype(jnp.result_type(value, inputs)))
         return _layers.normalization(path, inputs)
     return None

@@ -69,7 +69,8 @@ def restricted(adapter: Adapter, names: Sequence[str]) -> Adapter:
         params,
         lambda params, *others: adapter.run(joined(frozen, params), *others),
         lambda params, stats: adapter.merge(joined(frozen, params), stats),
-        lambda params, inputs: adapter.statistics(joined(frozen, params), inputs),
+        adapter.statistics,
+        lambda params, *others: adapter.update(joined(frozen, params), *others),
         adapter.shared,
     )
 

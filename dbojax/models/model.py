@@ -33,7 +33,11 @@ class Model:
                 width from its parameters, so a sub-model computes less. A tuple
                 such as ``(x, y)`` holds the parts from :func:`split`.
             inputs: positional arguments of the module.
-            key: for dropout and other random layers. Without it, dropout is off.
+            key: seeds all streams of random numbers. Without it, dropout is off, as is
+                a layer of your own whose ``deterministic`` is False, such as stochastic
+                depth. That is an attribute or, in linen, an argument. It stays False in
+                a layer that holds batch statistics, whose mode it may also select,
+                unless that is an nnx layer with ``rngs`` of its own or in its call.
         """
         return self._adapter.run(self._whole(params), inputs, key, unchanged)
 
@@ -97,26 +101,25 @@ class Model:
         """Return trained parameters to flax: linen variables, or a new nnx module.
 
         Training keeps no running averages, so a model with batch normalization in
-        training mode needs either ``inputs`` or ``statistics``.
+        training mode needs either ``inputs`` or ``statistics``. The vectors of spectral
+        normalization need no data, but must lie in the collection ``batch_stats``.
+        Other floating-point statistics that the model updates need ``statistics``.
 
         Args:
             params: as for :meth:`apply`.
             inputs: positional arguments of the module for one large batch of training
-                data, without padding. Its statistics become the running averages.
+                data, without padding. The running averages become those to which flax
+                converges on this batch without dropout, also in a shared layer.
             statistics: the collection ``batch_stats`` of linen, or the ``BatchStat``
                 state of nnx.
         """
-        params, measure = self._whole(params), self._adapter.statistics
-        if inputs:
-            _check.that(statistics is None, "Pass `inputs` or `statistics`, not both.")
-            statistics = measure(params, inputs)
-        elif statistics is None:
-            _check.that(
-                jax.eval_shape(lambda: measure(self.params, self._example)) is None,
-                "The running averages of batch normalization are untrained. Write "
-                "`model.merge(params, inputs)` with a large batch of training data, or "
-                "pass `statistics`.",
-            )
+        from dbojax.models._statistics import converged
+
+        params = self._whole(params)
+        if statistics is None:
+            statistics = converged(self._adapter, params, inputs, self._example)
+        else:
+            _check.that(not inputs, "Pass `inputs` or `statistics`, not both.")
         return self._adapter.merge(params, statistics)
 
     def _derive(self, cut_outputs: bool) -> tuple[Tree, str]:
@@ -148,8 +151,9 @@ def from_flax(
     Only parameters are trained and sent. All other state is constant, and updates to it
     are discarded. So batch normalization in training mode uses the statistics of each
     batch, and :meth:`Model.merge` computes its running averages. In inference mode it
-    uses the stored ones. Dropout is active only in calls of :meth:`Model.apply` with a
-    ``key``. To train some of the parameters, e.g. adapters, call :meth:`Model.only`.
+    uses the stored ones. Spectral normalization in training mode runs at least 30 power
+    iterations in each call. Dropout is active only in calls of :meth:`Model.apply` with
+    a ``key``. To train some of the parameters, e.g. adapters, call :meth:`Model.only`.
 
     Args:
         module: a ``flax.linen.Module`` or a ``flax.nnx.Module``; it is not modified.
@@ -157,6 +161,7 @@ def from_flax(
         key: initializes a linen module; by default ``jax.random.key(0)``.
         variables: existing variables of a linen module, e.g. pretrained ones.
         kwargs: keyword arguments of each call of the module, e.g. ``train=True``.
+            The ``key`` of :meth:`Model.apply` reseeds an ``nnx.Rngs`` among them.
 
     Examples:
         >>> from flax import nnx
