@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import jax
+import jax.core
 import jax.numpy as jnp
 from flax.traverse_util import flatten_dict, unflatten_dict
 
@@ -26,26 +29,28 @@ def converged(adapter: Adapter, params: Tree, inputs: tuple, example: tuple) -> 
             adapter.update(params, inputs, unflatten_dict(stored | start))
         )
 
-    if not stored:
-        return None
-    with jax.ensure_compile_time_eval():  # `merge` may be jitted
-        # The stored values may be the example's fixed point, or in half precision.
-        start = {
-            path: jnp.float32(1) + 2 * abs(value)
-            for path, value in stored.items()
-            if jnp.issubdtype(jnp.result_type(value), jnp.floating)
+    def filled(paths: Iterable[Path], value: float) -> Flat:
+        """Return statistics in at least single precision, since `decay` is near 1."""
+        return {
+            path: jnp.float32(value) + jnp.zeros_like(stored[path]) for path in paths
         }
-        end = update(adapter.params, example, start)
-        changed = [
-            path
-            for path in start
-            if not jnp.array_equal(start[path], end[path], equal_nan=True)
-        ]
+
+    floats = [
+        p for p in stored if jnp.issubdtype(jnp.result_type(stored[p]), jnp.floating)
+    ]
+    if not floats:
+        return None
+    changed = set()
+    with jax.ensure_compile_time_eval():  # `merge` may be jitted
+        initial, small = jax.tree.map(_concrete, (adapter.params, example))
+        for start in filled(floats, 1), filled(floats, 9):  # one may be the fixed point
+            end = update(initial, small, start)
+            changed |= {p for p in floats if not jnp.array_equal(start[p], end[p])}
     if not changed:
         return None
     averages = [path for path in changed if path[-1] in ("mean", "var")]
     vectors = [path for path in changed if _is_spectral(path)]
-    if others := [path for path in changed if path not in averages + vectors]:
+    if others := sorted(changed - {*averages, *vectors}, key=str):
         raise ValueError(
             f"The model updates `{'/'.join(map(str, others[0]))}`, which training does "
             "not keep and `merge` cannot compute. Pass `statistics`."
@@ -56,8 +61,7 @@ def converged(adapter: Adapter, params: Tree, inputs: tuple, example: tuple) -> 
         "`model.merge(params, inputs)` with a large batch of training data, or "
         "pass `statistics`.",
     )
-    zeros = {path: jnp.zeros_like(start[path]) for path in averages}
-    offsets = update(params, inputs or example, zeros)
+    offsets = update(params, inputs or example, filled(averages, 0))
     found = {path: offsets[path] for path in vectors}
     if averages:
         start = {path: 1 + abs(offsets[path]) for path in averages}  # survives rounding
@@ -66,6 +70,12 @@ def converged(adapter: Adapter, params: Tree, inputs: tuple, example: tuple) -> 
             decay = (end[path] - offsets[path]) / start[path]
             found[path] = offsets[path] / (1 - decay)
     return unflatten_dict(stored | found)
+
+
+def _concrete(leaf: Tree) -> Tree:
+    """Replace a tracer by ones; which statistics change does not depend on values."""
+    is_traced = isinstance(leaf, jax.core.Tracer)
+    return jnp.ones(leaf.shape, leaf.dtype) if is_traced else leaf
 
 
 def _is_spectral(path: Path) -> bool:

@@ -236,9 +236,14 @@ def trained(module, params, inputs, steps):
 @pytest.mark.parametrize("shared", [LinenShared, NnxShared])
 def test_a_shared_batch_normalization_averages_all_its_calls(shared, scans):
     module, slices = shared(scans), np.stack([1e5 * ROWS + 1e5, ROWS])
-    model = dbo.models.from_flax(module, slices[:, :2])
-    found = jax.jit(model.merge)(model.params, slices)
-    wanted = trained(module, model.params, slices, 100)
+
+    @jax.jit
+    def merged(slices):
+        model = dbo.models.from_flax(module, slices[:, :2])
+        return model.params, model.merge(model.params, slices)
+
+    params, found = merged(slices)
+    wanted = trained(module, params, slices, 100)
     chex.assert_trees_all_close(*map(jax.tree.leaves, (found, wanted)), rtol=1e-4)
 
 
