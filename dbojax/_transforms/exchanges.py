@@ -12,7 +12,13 @@ import optax
 
 from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
-from dbojax._transforms.places import PATIENCE, counted, dense_mean, leave_out
+from dbojax._transforms.places import (
+    PATIENCE,
+    counted,
+    dense_mean,
+    leave_out,
+    unless_empty,
+)
 from dbojax._transforms.workers import map_workers
 from dbojax.base import Channel, Tree
 from dbojax.channels import _corrections
@@ -185,6 +191,8 @@ def _exchange(rule, key, mask, failures, held, params):
             gradient, memory = _corrections.received(
                 memory._replace(channel=kept), message[0], sums, present
             )
+            common = unless_empty(mask, memory.common, held.channel.common)
+            memory = memory._replace(common=common)
         else:
             gradient, memory = mean_of(change, memory)
     else:
@@ -192,7 +200,9 @@ def _exchange(rule, key, mask, failures, held, params):
         mixed, memory, _ = rule.channel.send(key, wide, memory)
         gradient = _trees.difference(anchor, mixed)
     updates, outer = rule.outer.update(gradient, outer, anchor)
-    return _Outer(optax.apply_updates(anchor, updates), outer, memory)
+    moved = optax.apply_updates(anchor, updates), outer
+    anchor, outer = unless_empty(mask, moved, (anchor, held.optimizer))
+    return _Outer(anchor, outer, memory)
 
 
 def _server_mean(

@@ -171,7 +171,8 @@ def local_updates(
           with ``sync=False`` has no communication. Under a ``vmap`` over training runs,
           pass it, or every step pays for an exchange.
         - ``mask=dbo.participation(...)``: workers that take part in the exchange. The
-          others are not counted in the mean, and continue from the new anchor.
+          others are not counted in the mean, and continue from the new anchor. If
+          nobody takes part, the anchor stays.
         - Arguments of ``inner``, e.g. ``value=`` for ``optax.polyak_sgd``. Arrays with
           n rows, such as the losses of the workers, are split. All others are shared.
 

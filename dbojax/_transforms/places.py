@@ -113,6 +113,13 @@ def counted(finite: jax.Array, mask: Any) -> tuple[jax.Array, Participation]:
     return finite & chosen, Participation(mask.mask, mask.count)
 
 
+def unless_empty(mask: Participation | None, new: Tree, old: Tree) -> Tree:
+    """Return ``new``, or ``old`` if the mask names no worker."""
+    if mask is None or mask.mask is None:
+        return new
+    return optax.tree.where(jnp.asarray(mask.mask).any(), new, old)
+
+
 def leave_out(rows: Tree, finite: jax.Array, mask: Any) -> tuple[Tree, Participation]:
     """Overwrite the rows that are not `counted` with NaN."""
     present, mask = counted(finite, mask)
@@ -135,11 +142,11 @@ def with_departed(
         return rows, finite, mask, skipped
     chosen = node_axis.present(mask.mask, finite)
     skipped = jnp.where(chosen, skipped, jnp.minimum(state.skipped, 0) - 1)
-    gone = skipped < -_GONE_AFTER * len(mask.mask) // max(mask.count, 1)
+    gone = skipped < -_GONE_AFTER * len(mask.mask) // mask.least
     mean = jax.tree.map(lambda m, a: jnp.broadcast_to(m, a.shape), mean, rows)
     rows = _trees.where(gone, optax.tree.cast_like(mean, rows), rows)
     # A stand-in must not make up for a participant whose update is not finite.
-    sound = node_axis.gather(finite | ~chosen).all() & jnp.any(mask.mask)
+    sound = unless_empty(mask, node_axis.gather(finite | ~chosen).all(), False)
     return rows, sound & (chosen | gone), Participation(None, mask.count), skipped
 
 

@@ -95,7 +95,7 @@ def transform(
             form = _joined.join(g, 1, large=True)
             channel = _joined.like(ServerState(0, form, form), memory.channel)
             present, mask = counted(finite, mask)
-            turnout = Turnout(present, (max(mask.least, 1) - 0.5) / nodes.count(finite))
+            turnout = Turnout(present, (mask.least - 0.5) / nodes.count(finite))
             s, channel, inner = finish(
                 step(links, optimizer, key, g, params, channel, inner, turnout, extra)
             )
