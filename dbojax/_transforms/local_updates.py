@@ -45,8 +45,8 @@ from dbojax.base import BiasWarning, Channel, Traffic, Tree
 from dbojax.channels import _corrections, _momentum
 from dbojax.channels._links import with_leaves_apart
 from dbojax.channels.server import ErrorFeedback
-from dbojax.nodes._summaries import is_remote
-from dbojax.nodes.axis import is_mapped
+from dbojax.nodes._summaries import is_remote, unless_equal
+from dbojax.nodes.axis import first, is_mapped
 
 # Without error feedback, messages this many times shorter than the changes lose much:
 # those of one bit per number, and the largest few percent of the entries.
@@ -89,9 +89,10 @@ def local_updates(
     ``every=1`` on a graph, ``init`` gives a ``dbo.BiasWarning``, since
     :func:`communicate` with gradient tracking does the same without that bias.
 
-    Call ``init`` again whenever you replace the parameters, e.g. to load pretrained
-    weights or to merge an adapter. The state holds the anchor, so the next exchange
-    would take the difference for progress, and ``outer`` would move the model by it.
+    The first ``update`` takes the anchor from its parameters, so you may load weights
+    after ``init``. If you replace them later, e.g. to merge an adapter, call ``init``
+    again. The next exchange would otherwise take the difference for progress, and
+    ``outer`` would move the model by it.
 
     A worker skips steps in which its gradient is not finite; ``skipped`` in the state
     counts them. Above ten, less one per 100 steps, the next exchange gives NaN, unless
@@ -169,7 +170,8 @@ def local_updates(
         - ``sync``: False sends nothing, True sends all fragments, and an integer
           sends that fragment. By default, the number of the step decides. A program
           with ``sync=False`` has no communication. Under a ``vmap`` over training runs,
-          pass it, or every step pays for an exchange.
+          pass it, or every step pays for an exchange. If the first step has ``sync``,
+          the anchor is that of ``init``, so load your weights before ``init``.
         - ``mask=dbo.participation(...)``: workers that take part in the exchange. The
           others are not counted in the mean, and continue from the new anchor. If
           nobody takes part, the anchor stays.
@@ -261,6 +263,8 @@ def local_updates(
                 state = state._replace(**_counters(every, state.skipped))
             params, gradients = rows(params), rows(updates)
             check_copies(_NAME, (params, gradients), len(state.skipped))
+            if sync is None:  # a program with `sync` sends only what it names
+                state = _anchored(rule, state, params)
             # Inside `shard_map`, the extra arguments are those of one worker.
             n = None if is_apart(axis_name) else len(state.skipped)
             step = functools.partial(inner_steps, inner, extra, n)
@@ -285,6 +289,30 @@ def local_updates(
     tx = as_in_optax(unchecked, axis_name, mesh, stacked=True)
     sides = functools.partial(_sides, inner, rule, fragments, nodes, seed)
     return with_sides(tx._replace(init=init), sides)
+
+
+def _anchored(rule: _exchanges.Rule, state: _LocalState, params: Tree) -> _LocalState:
+    """Take the anchor again in the first step: weights may be loaded after `init`."""
+
+    def precise(anchor: jax.Array, held: jax.Array, own: jax.Array) -> jax.Array:
+        # Parameters in half precision may be the rounded anchor, whose digits stay.
+        return jnp.where(held == own, anchor.reshape(held.shape), own)
+
+    def taken() -> Tree:
+        held = _exchanges.as_held(state.anchor, params)
+        rows = jax.tree.map(precise, state.anchor, held, _trees.wide(params))
+        return optax.tree.cast_like(_anchor(rule, rows), state.anchor)
+
+    anchor = jax.lax.cond(state.step == 0, taken, lambda: state.anchor)
+    return state._replace(anchor=anchor)
+
+
+def _anchor(rule: _exchanges.Rule, params: Tree) -> Tree:
+    """Return the anchor of the workers' first parameters."""
+    wide = _trees.wide(params)
+    if rule.channel.kind != "server":
+        return wide
+    return unless_equal(node_axis.mean, first, wide)
 
 
 def _after_exchange(
@@ -366,7 +394,7 @@ def _sides(inner, rule, fragments, nodes, seed) -> Sides:
 def _start(inner, rule, key, parts, params):
     """Return the state before the first step, for stacked parameters."""
     wide, shared = _trees.wide(params), rule.channel.kind == "server"
-    anchor = node_axis.mean(wide) if shared else wide
+    anchor = _anchor(rule, params)
     # Workers send differences to the anchor to a server, which are zero at first. To
     # their neighbors they send parameters.
     known = node_axis.zeros(wide) if shared else wide

@@ -24,7 +24,7 @@ def train(tx, gradients, params, steps, state=None):
     return jax.lax.scan(step, (params, state or tx.init(params)), keys)[0]
 
 
-def test_loaded_weights_stay_after_another_init():
+def test_loaded_weights_stay_with_and_without_another_init():
     fresh, loaded = (dbo.replicate(jnp.full(3, value), 4) for value in (5.0, 1.0))
     outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
     tx = dbo.optim.local_updates(
@@ -37,7 +37,7 @@ def test_loaded_weights_stay_after_another_init():
         return abs(state.anchor - 1).max()
 
     assert distance(tx.init(loaded)) == 0
-    assert distance(tx.init(fresh)) > 1
+    assert distance(tx.init(fresh)) == 0
 
 
 @pytest.mark.slow

@@ -755,3 +755,24 @@ def test_workers_keep_what_they_did_not_send():
     np.testing.assert_allclose(spread[0], own, rtol=1e-9)
     with pytest.raises(ValueError, match="ef14"):
         dbo.optim.local_updates(INNER, INNER, SERVER, 2, keep_unsent=0.9)
+
+
+@pytest.mark.parametrize(
+    ("channel", "place"),
+    [
+        (SERVER, {"axis_name": None}),
+        (SERVER, {"mesh": MESH}),
+        (pairs(), {"mesh": MESH}),
+    ],
+    ids=["server", "mesh", "graph"],
+)
+def test_weights_may_be_loaded_after_init(channel, place):
+    tx = dbo.optim.local_updates(INNER, NESTEROV, channel, EVERY, nodes=N, **place)
+    curvature, optima, loaded = problem()
+
+    @jax.jit
+    def end(first):
+        early = tx._replace(init=lambda _: tx.init(first))
+        return train(early, curvature, optima, loaded)[0]
+
+    np.testing.assert_allclose(end(0 * loaded), end(loaded), rtol=1e-12)
