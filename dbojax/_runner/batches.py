@@ -16,6 +16,8 @@ from dbojax._tracing import cache as programs
 from dbojax.base import InnerBatches, State, Tree
 from dbojax.data.samplers import fresh_rounds
 
+_LOADED_BYTES = 2**26  # of the batches that one call of the compiled loop gets
+
 
 class FromHost(NamedTuple):
     """Batches that are loaded on the host."""
@@ -26,7 +28,7 @@ class FromHost(NamedTuple):
 def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
     """Load batches on the host, e.g. from files or a NumPy pipeline.
 
-    ``run`` stacks the batches of ``every`` steps, which must fit into memory together.
+    ``run`` stacks the batches of as many steps as fit into 64 MiB, and at least of one.
 
     Args:
         batch_at: a function of the index ``0, 1, ...`` that returns the same batch in
@@ -110,11 +112,17 @@ class Source(NamedTuple):
     data: Tree  # arrays that determine the batches; None for batches from the host
     sampler: Callable | None = None  # (key, step) -> batch
     loader: Callable[[int], Tree] | None = None  # step -> batch
+    step_bytes: int = 0  # that the loader returns
 
     @property
     def on_host(self) -> bool:
         """True if the batches are loaded on the host."""
         return self.loader is not None
+
+    def at_once(self, steps: int) -> int:
+        """Divide steps evenly, so that few loaded batches are in memory together."""
+        most = _LOADED_BYTES // self.step_bytes if self.step_bytes else steps
+        return _trees.ceil_div(steps, _trees.ceil_div(steps, max(most, 1)))
 
     def reloaded(self, step: int) -> Iterator[Tree]:
         """Load the batches of a step again, each only when it is needed."""
@@ -127,13 +135,14 @@ class Source(NamedTuple):
 def source(batches: Tree | Callable, key: jax.Array, replicated, last: int) -> Source:
     """Return the source of the batches, after checks up to the last step."""
     if isinstance(batches, FromHost):
-        check_last(batches.batch_at, last)
+        batch = check_last(batches.batch_at, last)
 
         def fetch(first: int, length: int, rows: int = 0) -> Tree:
             steps = range(first, first + length)
             return np.int32(first), stacked(batches.batch_at, steps, rows)
 
-        return Source(fetch, None, loader=batches.batch_at)
+        size = _trees.nbytes(fetch(last, 1)[1] if batch is None else batch)
+        return Source(fetch, None, loader=batches.batch_at, step_bytes=size)
     if not callable(batches):
         advice = "For batches that are loaded on the host, write "
         advice += "`dbo.from_host(batch_at)`."
@@ -172,21 +181,25 @@ def traced_sampler(
     return program, data
 
 
-def check_last(batch_at: Callable[..., Tree], last: int | np.integer) -> None:
-    """Check that there are data for the last step: JAX would repeat the last sample."""
+def check_last(batch_at: Callable[..., Tree], last: int | np.integer) -> Tree:
+    """Check that there are data for the last step: JAX would repeat the last sample.
+
+    Return the shapes of that batch, or None if it cannot be checked.
+    """
     load = functools.partial(_loaded, batch_at, last)
     try:
         error, batch = checkify.checkify(load, checkify.index_checks)()
     except jax.errors.JAXTypeError:  # the batch is computed outside of JAX
-        return
+        return None
     except ValueError as refusal:
         if "vmap-of-while" in str(refusal):  # checkify cannot check such a loop
-            return
+            return None
         raise
     sizes = list(map(np.size, jax.tree.leaves(batch)))
     good = not error.get() and (any(sizes) or not sizes)  # slices may be empty
     advice = "Write e.g. `data[step % len(data)]`."
     _check.that(good, f"The batch of step {last} is beyond the data. {advice}")
+    return jax.eval_shape(lambda: batch)
 
 
 def _loaded(batch_at: Callable[..., Tree], step: int | np.integer) -> Tree:

@@ -273,6 +273,7 @@ class _Run:
         if checkpoint is None and not self.callbacks and not source.on_host:
             every = max(every, LONGEST)
         steps = Steps(step, source, replicated, self.history, every)
+        steps.longest = source.at_once(steps.longest)
         # Callbacks of the user may change what the step reads, e.g. a learning rate.
         steps.changing = not all(isinstance(each, Watcher) for each in self.callbacks)
         if self.is_remote:
@@ -317,7 +318,7 @@ class _Run:
         """Take the steps up to the next multiple of ``every``, and call back."""
         steps, history, done = self.steps, self.history, len(self.history)
         length = min(steps.every - done % steps.every, history.num_steps - done)
-        data = steps.source.fetch(done, length, steps.longest)
+        data = steps.source.fetch(done, min(length, steps.longest), steps.longest)
         if steps.changing or steps.program is None:
             steps.trace(self.keys, self.state, data)
         if steps.chunk is None:
@@ -330,14 +331,8 @@ class _Run:
             self.is_first = False
             steps.prepare(self.state, self.keys, data)
         with _interrupts.deferred(done + length):
-            state, self.state = self.state, None
-            with _departures.exchange(self.is_remote):
-                state, metrics, finite, spent = steps.take(
-                    length, state, self.keys, data
-                )
-            rows = columns_of(metrics, history, length, history.measure, spent)
-            history.append(rows)
-            self.state = state
+            rows, finite = self._take(done + length, data)
+            state = self.state
             if self.options.stop_on_nonfinite and (not finite or is_stuck(rows)):
                 has_nodes = self.suspects.start or steps.growth.sizes
                 has_nodes = has_nodes or _trees.senders(state)
@@ -355,6 +350,29 @@ class _Run:
             self._call_back(tree, set(rows))
             if directory is not None:
                 directory.save(tree, history, done, self.is_stopped)
+
+    def _take(self, end: int, data: Tree) -> tuple[dict[str, np.ndarray], bool]:
+        """Take the steps up to ``end``; return their rows, and whether all is finite.
+
+        ``data`` has the first batches. If the host has more, they are loaded in turn.
+        """
+        steps, history, parts, finite = self.steps, self.history, [], True
+        for first in range(len(history), end, steps.longest):
+            length = min(steps.longest, end - first)
+            if parts:
+                data = steps.source.fetch(first, length, steps.longest)
+            state, self.state = self.state, None
+            with _departures.exchange(self.is_remote):
+                state, metrics, finite, spent = steps.take(
+                    length, state, self.keys, data
+                )
+            parts.append(columns_of(metrics, history, length, history.measure, spent))
+            history.append(parts[-1])
+            self.state = state
+            if self.options.stop_on_nonfinite and not finite:
+                break
+        rows = {name: np.concatenate([p[name] for p in parts]) for name in parts[0]}
+        return rows, finite
 
     def _call_back(self, tree: State, names: set) -> None:
         self.is_stopped |= call(self.callbacks, tree, self.history, names)

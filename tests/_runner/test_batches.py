@@ -1,7 +1,8 @@
-"""Checks of a sampler before a run."""
+"""Checks of a sampler before a run, and batches from the host."""
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import pytest
 
 import dbojax as dbo
@@ -29,3 +30,35 @@ def test_a_loader_that_runs_out_is_an_error(key, count):
     batches = dbo.from_host(lambda step: next(loader))
     with pytest.raises(ValueError, match="run out of batches at step"):
         dbo.run(lambda key, s, b: (s + b, {}), key, jnp.zeros(()), batches, 10, every=5)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_large_batches_of_a_chunk_are_not_in_memory_together(key, tmp_path, fails):
+    batch, held, seen = np.ones(2**23, np.uint8), [], []
+
+    def loader(step):
+        held.append(sum(a.nbytes for a in jax.live_arrays()))
+        return batch, np.nan if fails and step == 40 else float(step)
+
+    def run():
+        return dbo.run(
+            lambda key, total, b: (total + b[0][0] * b[1], {"total": total}),
+            key,
+            jnp.zeros(()),
+            dbo.from_host(loader),
+            70,
+            every=30,
+            callbacks=[lambda state, history: seen.append((len(history), int(state)))],
+            checkpoint=tmp_path,
+        )
+
+    sums = np.arange(70).cumsum()
+    if fails:
+        with pytest.raises(dbo.DivergedError, match="from step 42 on"):
+            run()
+    else:
+        assert [*run()[1]["total"]] == [0, *sums[:-1]]
+    ends = [30] if fails else [30, 60, 70]
+    assert seen == [(end, sums[end - 1]) for end in ends]
+    assert len((tmp_path / "history.csv").read_text().splitlines()) == 1 + ends[-1]
+    assert max(held) - held[0] <= 2**27 + 2**20  # a chunk has 240 MiB
