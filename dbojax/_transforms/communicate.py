@@ -104,7 +104,7 @@ def communicate(
     around the transforms that follow can ignore such steps. Over a gossip channel, only
     that node's result is NaN. With a strategy, such an update counts as zero;
     ``skipped`` counts those, less one per 100 steps, and above ten the parameters
-    become NaN.
+    become NaN. On a graph, ``mask=dbo.Participation(None, n)`` lifts that limit.
 
     Biased compressors, e.g. ``top_k`` and ``sign``, need error feedback: use the
     channels ``ef14`` or ``ef21``. Without it, ``init`` gives a ``dbo.BiasWarning``.

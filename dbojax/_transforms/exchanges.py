@@ -17,6 +17,7 @@ from dbojax._transforms.places import (
     counted,
     dense_mean,
     leave_out,
+    tolerates_failures,
     unless_empty,
 )
 from dbojax._transforms.workers import map_workers
@@ -179,7 +180,8 @@ def _exchange(rule, key, mask, failures, held, params):
     wide = optax.tree.cast_like(params, _trees.wide_shapes(params))
     # A worker that has stopped learning must not pass for one that has converged.
     weighs = True if rule.samples is None else own_samples(rule, params) > 0
-    wide, _ = leave_out(wide, ~(weighs & (failures > PATIENCE)), None)
+    if rule.channel.kind == "server" or not tolerates_failures(mask):
+        wide, _ = leave_out(wide, ~(weighs & (failures > PATIENCE)), None)
     if rule.channel.kind == "server":
         change = _trees.difference(as_held(anchor, params), wide)
         finite = node_axis.vmap(_trees.finite)(change)
@@ -196,7 +198,6 @@ def _exchange(rule, key, mask, failures, held, params):
         else:
             gradient, memory = mean_of(change, memory)
     else:
-        _check.that(mask is None, "Only channels with a server take a `mask`.")
         mixed, memory, _ = rule.channel.send(key, wide, memory)
         gradient = _trees.difference(anchor, mixed)
     updates, outer = rule.outer.update(gradient, outer, anchor)

@@ -96,8 +96,9 @@ def local_updates(
 
     A worker skips steps in which its gradient is not finite; ``skipped`` in the state
     counts them. Above ten, less one per 100 steps, the next exchange gives NaN, unless
-    a ``mask`` leaves that worker out. A real client is absent from a round that ends
-    with over ten such steps, or has no other.
+    a ``mask`` leaves that worker out. On a graph, ``mask=dbo.Participation(None, n)``
+    lifts that limit. A real client is absent from a round that ends with over ten such
+    steps, or has no other.
 
     An ``inner`` Adam or Muon erases a weight in a worker's loss. Weight the workers
     with ``samples``, or learn weights with :func:`dbojax.algorithms.source_weighting`.

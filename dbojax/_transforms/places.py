@@ -159,6 +159,19 @@ def failures(before: jax.Array, finite: jax.Array, step: jax.Array) -> jax.Array
     return jnp.minimum(before + ~finite - forgets, PATIENCE + 1)
 
 
+def tolerates_failures(mask: Any) -> bool:
+    """Check a mask on a graph, and return whether it allows any number of `failures`.
+
+    A node without a gradient still gossips, so the others find their own optimum.
+    """
+    _check.that(
+        mask is None or (isinstance(mask, Participation) and mask.mask is None),
+        "Only channels with a server take a `mask` that names nodes. On a graph, pass "
+        "`dbo.Participation(None, n)`, and NaN as the gradient of an absent node.",
+    )
+    return mask is not None
+
+
 def numbers(stacked: Tree) -> jax.Array:
     """Return the number of each worker of a stacked tree, on its device."""
     every = np.arange(node_axis.count(stacked), dtype=np.int32)

@@ -24,6 +24,7 @@ from dbojax._transforms.places import (
     is_apart,
     numbers,
     own_key,
+    tolerates_failures,
     unless_copied,
 )
 from dbojax._transforms.states import is_placeholder, register_with_flax, state_like
@@ -119,12 +120,12 @@ def moving(
         **extra: Any,
     ) -> Any:
         _check.that(params is not None, "Write `tx.update(gradients, state, params)`.")
-        if mask is not None:
+        is_patient = not has_server and tolerates_failures(mask)
+        if mask is not None and has_server:
             _check.kind(mask, Participation, "mask", "dbo.participation(key, n, count)")
-            _check.that(
-                has_server, "Of the strategies, only `allreduce` takes a `mask`."
-            )
-        extra = extra if takes_extra else {} if mask is None else {"mask": mask}
+            extra = {"mask": mask}
+        elif not takes_extra:
+            extra = {}
         if key is None:
             key = jax.random.fold_in(jax.random.wrap_key_data(state.key), state.step)
         updates, params = jax.tree.map(jnp.asarray, (updates, params))
@@ -139,7 +140,7 @@ def moving(
             v, directions = rows(params, n), rows(updates, n)
             finite = node_axis.vmap(_trees.finite)(directions)
             skipped = failures(state.skipped, finite, state.step)
-            stand_in = jnp.where(skipped > PATIENCE, jnp.nan, 0)
+            stand_in = jnp.where(skipped > PATIENCE, 0 if is_patient else jnp.nan, 0)
             stand_ins = node_axis.scale(stand_in, node_axis.zeros(directions))
             directions = _trees.where(finite, directions, stand_ins)
             memory = _joined.like(jax.eval_shape(strategy.init, v), state.strategy)

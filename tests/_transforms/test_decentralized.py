@@ -106,8 +106,8 @@ def test_misfits_are_refused():
         tx.update(START, state)
     with pytest.raises(ValueError, match=r"equal shapes; got \(6, 8\) and \(8,\)"):
         jax.eval_shape(tx.update, START[0], state, START)
-    with pytest.raises(ValueError, match="only `allreduce` takes a `mask`"):
-        tx.update(START, state, START, mask=dbo.Participation(None, 2))
+    with pytest.raises(ValueError, match="with a server take a `mask` that names"):
+        tx.update(START, state, START, mask=dbo.Participation(jnp.arange(N) < 2, 2))
 
 
 def test_biased_combinations_name_it():
