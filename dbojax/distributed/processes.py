@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import math
 import os
 import re
 import signal
@@ -94,10 +95,11 @@ def start(**options: Any) -> None:
     the innermost gives the ranks.
 
     **GPUs.** Each of several processes on a host gets one GPU, and a single one gets
-    all. ``srun`` always gives one. Processes that you start by hand are known to share
-    a host only if the address is loopback; otherwise, choose their GPUs with
-    ``JAX_LOCAL_DEVICE_IDS``. That variable always wins. So does
-    ``CUDA_VISIBLE_DEVICES``, if it lists fewer GPUs than the host has processes.
+    all. Processes that you start by hand are known to share a host only if the address
+    is loopback. Otherwise JAX decides: each takes all GPUs, or one inside SLURM. To
+    choose yourself, set ``JAX_LOCAL_DEVICE_IDS`` or pass ``local_device_ids``. If
+    ``CUDA_VISIBLE_DEVICES`` lists fewer GPUs than the host has processes, a process
+    takes all of these.
 
     **Comparisons.** ``dbo.load``, ``dbo.start``, ``dbo.run`` and ``dbo.minimize``
     compare their arguments between the processes. They send a few kB of digests,
@@ -226,6 +228,9 @@ def _from_environment(address: str | None) -> dict[str, Any] | None:
             many = _number(launcher.size) > 1
             if many or slurm:
                 return _from_mpi(launcher, address) if many else None
+    if slurm and "SLURM_LOCALID" in os.environ:
+        tasks, hosts = _number("SLURM_STEP_NUM_TASKS"), _number("SLURM_STEP_NUM_NODES")
+        return _own_gpus(_number("SLURM_LOCALID"), math.ceil(tasks / hosts))
     # JAX itself reads the variables of SLURM and of TPU pods.
     return {} if slurm or "," in os.environ.get("TPU_WORKER_HOSTNAMES", "") else None
 

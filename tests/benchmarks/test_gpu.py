@@ -24,9 +24,9 @@ def scored(*seeds):
 
 def results(rows, scores):
     jobs = {
-        "step 0 128": rows,
-        "scores 0": [scores],
-        "scores 0 cpu": [scored(0.8, 0.9)],
+        "run cd_adam": rows,
+        "scores cd_adam": [scores],
+        "scores cd_adam cpu": [scored(0.8, 0.9)],
     }
     return {name: {"rows": own, "stamp": "a device"} for name, own in jobs.items()}
 
@@ -85,3 +85,14 @@ def test_other_processes_are_paused_during_a_turn(tmp_path):
         assert pool.result_of(["-c", looks], {}) == "stopped"
         assert first.result() == "resumed"
     assert pool.result_of(["-c", start + "wait_for_turn(); os._exit(1)"], {}) is None
+
+
+@pytest.mark.parametrize(
+    "options",
+    [["--only", "("], ["--jobs", "0"], ["--kernels", "-1"], ["--out", __file__]],
+)
+def test_a_wrong_option_is_named(options, monkeypatch, capsys):
+    monkeypatch.setattr("sys.argv", ["gpu", "--small", *options])
+    with pytest.raises(SystemExit):
+        command.main()
+    assert f"`{options[0]}`" in capsys.readouterr().err

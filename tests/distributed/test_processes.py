@@ -229,6 +229,8 @@ IN_SLURM = {
     f"SLURM_{name}": "localhost" if name == "STEP_NODELIST" else "0"
     for name in ("JOB_ID", "STEP_NODELIST", "NTASKS", "PROCID", "LOCALID")
 }
+SRUN = IN_SLURM | {"SLURM_NTASKS": 4, "SLURM_PROCID": 3, "SLURM_STEP_NUM_TASKS": 4}
+TWO_PER_HOST = SRUN | {"SLURM_STEP_NUM_NODES": 2, "SLURM_LOCALID": 1}
 TORCHRUN = {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "192.0.2.1", "MASTER_PORT": 80}
 TORCHRUN |= {"WORLD_SIZE": 4, "RANK": 3, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
 
@@ -252,6 +254,9 @@ TORCHRUN |= {"WORLD_SIZE": 4, "RANK": 3, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1}
         (ONE_PER_HOST | OPEN_MPI_4, {}, "all"),
         (ONE_PER_HOST | IN_SLURM, {}, "all"),
         (ONE_PER_HOST | OPEN_MPI_4 | {"OMPI_COMM_WORLD_LOCAL_SIZE": 2}, {}, "0"),
+        (SRUN | {"SLURM_STEP_NUM_NODES": 4}, {}, "all"),
+        (TWO_PER_HOST, {}, "1"),
+        (TWO_PER_HOST | {"CUDA_VISIBLE_DEVICES": "1"}, {}, "all"),  # `--gpus-per-task`
         (TORCHRUN | IN_SLURM, {}, "all"),
         (TORCHRUN | {"LOCAL_WORLD_SIZE": 2, "LOCAL_RANK": 1}, {}, "1"),
     ],

@@ -1,21 +1,21 @@
 """Time a GPU beside PyTorch, and check its results against a CPU's.
 
-    python -m benchmarks.performance.gpu           # writes benchmarks/results/gpu.md
+    python -m benchmarks.performance.gpu           # rewrites benchmarks/results/gpu.md
     python -m benchmarks.performance.gpu --small   # tiny sizes, which a CPU can run
-    python -m benchmarks.performance.gpu --only "step 4" --kernels 10
+    python -m benchmarks.performance.gpu --only "CD-Adam, sign" --kernels 10
 
-It needs the extra `bench`, and PyTorch for the same GPU. It fails if a result differs
-from the CPU's, but not for a missed goal. Each job is a process, which takes about 3 GB
-of the host's memory and up to 5 GB of the GPU's; `update` takes 40 GB.
+It needs the extra `bench`, and a build of PyTorch for CUDA. It fails if a result
+differs from the CPU's, but not for a missed goal. Each job is a process. `update` holds
+several copies of eight gradients of GPT-2, which take 4 GB each. Lower `--jobs` if the
+GPU's memory runs out.
 
-`--out` keeps the result of each job, and the tables show all results in it. So `--only`
-can complete or repeat a measurement. It writes the page once no job is missing.
+The tables show all results in `--out`, so `--only` can complete or repeat a
+measurement. It writes the page once no job is missing.
 """
 
 import argparse
 import json
 import os
-import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -32,9 +32,10 @@ def run(name: str, small: bool, out: Path) -> bool:
     arguments = ["-m", jobs.__name__, name, *["--small"] * small]
     on_cpu = {"JAX_PLATFORMS": "cpu"} if jobs.JOBS[name].on_cpu else {}
     path = out / f"{name}.json"
-    path.unlink(missing_ok=True)
     if result := pool.result_of(arguments, on_cpu):
         path.write_text(json.dumps(result), "utf-8")
+    else:
+        path.unlink(missing_ok=True)  # an earlier result must not hide the failure
     print(f"{name}: {'done' if result else 'FAILED'}", file=sys.stderr, flush=True)
     return bool(result)
 
@@ -48,22 +49,39 @@ def stored(out: Path) -> page.Results:
 def report(results: page.Results, save: bool) -> None:
     """Print the tables, or also write them to the page."""
     for part, lines in page.tables(results):
-        print("", *lines, sep="\n")
+        print("", f"## {part}", "", *lines, sep="\n")
         if save:
             insert(PAGE, "One GPU", lines, part)
 
 
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog="jobs:\n  " + "\n  ".join(jobs.JOBS),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add(
+        "--small", action="store_true", help="run some jobs, and keep the page as it is"
+    )
+    add("--only", default="", help="run the jobs whose names contain this text")
+    add("--jobs", type=int, default=os.cpu_count(), help="processes that run at once")
+    add(
+        "--kernels", type=int, default=0, help="list so many of a row's slowest kernels"
+    )
+    add("--out", type=Path, default="results/gpu", help="directory (%(default)s)")
+    return parser
+
+
 def main() -> str | None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--small", action="store_true", help="a few tiny rows; no page")
-    parser.add_argument("--only", default="", help="regular expression for job names")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="at once")
-    parser.add_argument("--kernels", type=int, default=0, help="list the slowest ones")
-    parser.add_argument("--out", type=Path, default=Path("results/gpu"))
-    options = parser.parse_args()
+    options = (parser := _parser()).parse_args()
     available = jobs.SMALL if options.small else jobs.JOBS
-    if not (names := [name for name in available if re.search(options.only, name)]):
-        parser.error(f"`--only` matches none of the jobs: {', '.join(available)}")
+    if not (names := [name for name in available if options.only in name]):
+        parser.error("`--only` is in none of the names " + "; ".join(available))
+    if options.jobs < 1 or options.kernels < 0:
+        parser.error("`--jobs` must be positive, and `--kernels` must not be negative")
+    if options.out.is_file():
+        parser.error(f"`--out` must be a directory, but {options.out} is a file")
     probe = f"{_HAS_GPU}; from {pool.__name__} import answer; answer(True)"
     if not (options.small or pool.result_of(["-c", probe], {})):
         parser.error("JAX and PyTorch must both find a GPU; `--small` needs neither")

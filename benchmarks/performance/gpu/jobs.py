@@ -35,28 +35,29 @@ def _jobs() -> Iterable[tuple[str, Job]]:
     for label, role in itertools.product(networks.BILEVEL, "yx"):
         make = partial(networks.bilevel, label, role)
         yield f"{networks.BILEVEL[label]} {role}", Job("networks", make)
-    for number in range(len(dbo.bench.SYSTEMS)):
+    for number, system in enumerate(dbo.bench.SYSTEMS):
         make = partial(scores.of_system, number)
-        yield f"scores {number}", Job("scores", make)
-        yield f"scores {number} cpu", Job("scores", make, on_cpu=True)
+        yield f"scores {system.methods[0]}", Job("scores", make)
+        yield f"scores {system.methods[0]} cpu", Job("scores", make, on_cpu=True)
     for label, hidden in itertools.product(ROWS, steps.HIDDEN):
         make = partial(steps.step, label, hidden)
-        yield f"step {list(ROWS).index(label)} {hidden}", Job("steps", make)
+        yield f"step {label}, {hidden}", Job("steps", make)
     for label, name in runs.METHODS.items():
         yield f"run {name}", Job("runs", partial(runs.loop, label))
     groups = [list(messages.COMPRESSORS)[i : i + 4] for i in range(0, 16, 4)]
     for shape, names in itertools.product(messages.SHAPES, groups):
         make = partial(messages.compressors, names, shape)
         yield f"compressors {groups.index(names)} {shape[1]}", Job("compressors", make)
-    for number, name in enumerate(messages.GRAPHS):
-        yield f"gossip {number}", Job("gossip", partial(messages.gossip, name))
+    for name in messages.GRAPHS:
+        yield f"gossip {name}", Job("gossip", partial(messages.gossip, name))
 
 
 JOBS = dict(_jobs())
 # Each function that makes rows, and each rival in PyTorch.
 SMALL = (
-    *("update", "training", "ef_soba_plus y", "scores 4", "scores 4 cpu"),
-    *("step 0 128", "step 4 128", "run cd_adam", "compressors 0 100000", "gossip 2"),
+    *("update", "training", "ef_soba_plus y", "scores cd_adam", "scores cd_adam cpu"),
+    *("step C²DFB, top 20 %, 128", "step CD-Adam, sign, 128", "run cd_adam"),
+    *("compressors 0 100000", "gossip star of 1024"),
 )
 
 

@@ -46,7 +46,7 @@ def _exponential(n: int, sparse: bool) -> Any:
 # The graph, its nodes, and the entries of each.
 GRAPHS = {
     "ring of 16": (T.ring, 16, 10**7),
-    "ring of 100 000": (T.ring, 10**5, 10**3),
+    "ring of 100,000": (T.ring, 10**5, 10**3),
     "star of 1024": (T.star, 1024, 10**5),
     "exponential, 1024": (_exponential, 1024, 10**5),
     "random, 64": (functools.partial(T.erdos_renyi, p=0.3, seed=0), 64, 10**6),
@@ -110,7 +110,7 @@ def compressors(names: list[str], shape: tuple[int, int], small: bool) -> Iterat
             np.testing.assert_array_equal(np.sort(step()[0].abs().cpu()), wanted)
             rivals["`torch.topk`"] = Rival(pytorch.eager(step), 0.5)
         error = _crossed(COMPRESSORS[name], min(d, 10**6))
-        yield Row(f"`{name}`, {n} × {d:.0e}".replace("+0", ""), ours, rivals, error)
+        yield Row(f"`{name}`, {n} × {d:,}", ours, rivals, error)
 
 
 def gossip(name: str, small: bool) -> Iterator[Row]:
@@ -129,4 +129,4 @@ def gossip(name: str, small: bool) -> Iterator[Row]:
         np.testing.assert_allclose(step()[:, -8:].cpu(), wanted, atol=1e-5)
         rivals["cuSPARSE"] = Rival(pytorch.eager(step), 1)
     error = distance(ours.carry[0][:, -8:], wanted)
-    yield Row(f"{name} × {d:.0e}".replace("+0", ""), ours, rivals, error)
+    yield Row(f"{name} × {d:,}", ours, rivals, error)

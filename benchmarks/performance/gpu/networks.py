@@ -117,4 +117,4 @@ def bilevel(label: str, role: str, small: bool) -> Iterator[Row]:
 
     ours = Loop(step, (jax.jit(method.init)(x, y), batch))
     floor = Rival(Loop(descend, ((x, y, y), batch)), 2)
-    yield Row(f"{label}, ResNet-8 as {role}", ours, {"its gradients": floor})
+    yield Row(f"{label}, ResNet-8 as {role}", ours, {"the gradients": floor})

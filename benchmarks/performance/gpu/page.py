@@ -31,7 +31,7 @@ def _times(rows: list[dict[str, Any]]) -> Iterator[dict[str, str]]:
         cells = {
             "row": row["name"],
             "ms": f"{1e3 * row['seconds']:.3f}",
-            "kernels": f"{sum(count for _, count, _ in row['kernels']):.0f}",
+            "kernels": str(round(sum(count for _, count, _ in row["kernels"])) or ""),
         }
         cells |= {f"÷ {name}": _ratio(row["rivals"].get(name)) for name in rivals}
         if row["error"] is not None:

@@ -27,9 +27,7 @@ def eager(step: Callable) -> Repeated:
 
 
 def graphed(step: Callable) -> Repeated:
-    """Time the replay of a step as a CUDA graph; a CPU has none."""
-    if not IS_GPU:
-        return eager(step)
+    """Time the replay of a step as a CUDA graph."""
     step()  # libraries must allocate their work space before the capture
     with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
         step()

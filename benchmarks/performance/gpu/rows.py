@@ -13,7 +13,7 @@ from benchmarks.common.timing import Repeated, in_turns
 from dbojax.base import Tree
 
 TURNS = 5
-KERNELS = "its kernels"  # the rival whose time the profiler measures
+KERNELS = "the kernels"  # the rival whose time the profiler measures
 
 
 class Rival(NamedTuple):

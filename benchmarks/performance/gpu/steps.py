@@ -20,7 +20,7 @@ def step(label: str, hidden: int, small: bool) -> Iterator[Row]:
     work = w.work(4 if small else hidden)
     program = getattr(ours, method)(work, compressor)
     floor = floors.timer(*getattr(ours, f"{method}_floor")(work), work.batch)
-    rivals = {"its floor": Rival(floor)}
+    rivals = {"the floor": Rival(floor)}
 
     def move(state: object, batch: object) -> jax.Array:
         with jax.default_matmul_precision("highest"):  # rounding changes the top k
@@ -43,7 +43,8 @@ def step(label: str, hidden: int, small: bool) -> Iterator[Row]:
             raise SystemExit(f"{label}: PyTorch is {gap:.0%} of a step away.")
         torch.backends.cuda.matmul.allow_tf32 = method != "c2dfb"  # as in dbojax
         rivals["PyTorch"] = Rival(pytorch.eager(first), 0.5)
-        rivals["its CUDA graph"] = Rival(pytorch.graphed(second), 1)
+        if pytorch.IS_GPU:
+            rivals["a CUDA graph"] = Rival(pytorch.graphed(second), 1)
     name = f"{label}, {len(work.y[1])} units"
     timer = floors.timer(program.step, program.state, work.batch)
     yield Row(name, timer, rivals, error)
