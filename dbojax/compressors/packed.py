@@ -198,7 +198,9 @@ def dct(compressor: Compressor, chunk: int = 64) -> Compressor:
 
     def roundtrip(key: jax.Array, v: jax.Array) -> jax.Array:
         coefficients = turned(v, basis.T)
-        sent = direct.roundtrip(compressor)(key, coefficients, coefficients)
+        sent = direct.roundtrip(compressor)(
+            key, coefficients, _trees.wide(coefficients)
+        )
         return turned(sent, basis)[: v.size]
 
     def padded(law):

@@ -80,3 +80,10 @@ def test_the_layout_of_codes_is_that_of_stored_messages(levels, codes, words):
     packed = _codes.pack(jnp.array(codes), levels)
     assert packed.tolist() == words
     assert _codes.unpack(packed, levels, len(codes)).tolist() == codes
+
+
+def test_dct_decodes_half_precision_as_from_its_payload(key):
+    compressor, like = COMPRESSORS["dct"], jnp.zeros(100, jnp.float32)
+    v = jax.random.normal(key, like.shape, jnp.bfloat16)
+    wanted = compressor.decompress(compressor.compress(key, v), like)
+    np.testing.assert_array_equal(direct.roundtrip(compressor)(key, v, like), wanted)
