@@ -328,7 +328,7 @@ def test_sent_counts_forced_and_omitted_exchanges(fragments):
     assert used == pytest.approx(
         (exchanges * 8e-3, exchanges * 4e-3 / 60, 0.144, 1.2e-3)
     )
-    with pytest.raises(ValueError, match=r"sent\(state, params\)"):
+    with pytest.raises(TypeError, match="positional"):  # a period is no `link`
         dbo.optim.sent(state, params, 4)
 
 

@@ -58,12 +58,6 @@ def test_a_mask_of_the_finite_nodes_trains_without_a_broken_one(name):
     np.testing.assert_allclose(params, TARGETS[:2].mean(), atol=1e-3)
 
 
-def test_no_period_passes_for_the_link():
-    tx = OPTIMIZERS["local"]()
-    with pytest.raises(TypeError, match="positional"):
-        dbo.optim.sent(tx.init(jnp.zeros(3)), jnp.zeros(3), 2)
-
-
 def test_a_worker_that_fails_while_it_is_masked_may_return():
     tx, start = OPTIMIZERS["local"](), jnp.zeros(3)
 
