@@ -117,7 +117,7 @@ def uses_running_average(layer: Any, args: tuple, kwargs: Mapping[str, Any]) -> 
 
 
 def power_iterations(layer: Any, update_stats: bool) -> int:
-    """Return the iterations of a spectral normalization that starts anew in each call.
+    """Return the iterations of a spectral normalization that restarts in each call.
 
     flax's training continues the iteration from call to call. Zero disables the layer.
     """
