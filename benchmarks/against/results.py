@@ -11,12 +11,12 @@ from typing import Any
 
 import jax
 
-from benchmarks.against import survey, training
+from benchmarks.against import survey, training, yardstick
 from benchmarks.common.versions import digest, results_directory, run_worker
 
-Program = training.Program | survey.Program
+Program = training.Program | survey.Program | yardstick.Program
 # Each has a `Program`, the function `rows_of`, and the `SOURCES` that it depends on.
-_MODULES = {module.__name__: module for module in (training, survey)}
+_MODULES = {module.__name__: module for module in (training, survey, yardstick)}
 _LIBRARIES = "jax", "jaxlib", "optax", "flax", "numpy"
 # Compiling takes most of the time of such small programs.
 _FLAGS = "--xla_backend_optimization_level=1 --xla_cpu_multi_thread_eigen=false"

@@ -17,7 +17,7 @@ from dbojax._compose.compose import BilevelState, Phase
 from dbojax._compose.phases import delayed, numbered_keys
 from dbojax._helpers import _trees
 from dbojax._helpers._staging import Stages, staged, stages
-from dbojax._systems.c2dfb import agreement
+from dbojax._systems.c2dfb import agreement, ahead
 from dbojax._systems.c2dfb import state as gossip_state
 from dbojax._systems.c2dfb.agreement import Report
 from dbojax._systems.c2dfb.at_nodes import Node, Nodes, for_each
@@ -173,6 +173,10 @@ class Step(NamedTuple):
         """
         monitor, speed = memory.monitor, self.channels.speed(memory.gammas)
         value, tracker = self.channels.lower(memory.gammas, memory.channel)
+        if not self.channels.has_preconditioner:  # the user's optimizer
+            n = len(self.channels.mix.neighbours)
+            strategy = ahead.tracking(value, self.rule.transform(), tracker, n)
+            return Phase(y=strategy, z=strategy, times=self.inner_steps)
         strategy = gradient_tracking(value, self.rule.transform(), tracker)
         curvatures = Curvatures(largest, *for_each(state, monitor.curvatures[1:]))
         extras = self.rule.arguments(
