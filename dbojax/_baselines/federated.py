@@ -219,7 +219,7 @@ def fednest(
         return state, metrics._replace(ok=rest <= TRUSTED, error=jnp.minimum(rest, 1))
 
     made = Algorithm(lambda x, y: start(channel, soba(problem), x, y), step)
-    return solving(made, LowerLevel(), problem)
+    return solving(made, LowerLevel(sample=sample), problem)
 
 
 def _gradient(client: Client, level: str, name: str) -> Callable[..., Tree]:

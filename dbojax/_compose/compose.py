@@ -166,7 +166,7 @@ def compose(
     Returns:
         An algorithm on stacked trees. A batch of type ``dbo.InnerBatches`` has separate
         samples for each round of a repeated phase, or for each step of an estimator's
-        inner solver; ``run`` draws those of the rounds. With a server, ``step`` takes a
+        inner solver; ``run`` draws them from a sampler. With a server, ``step`` takes a
         ``dbo.Participation`` as ``mask``, in place of the drawn participants.
 
     Raises:
@@ -211,7 +211,7 @@ class _Parts(NamedTuple):
 
     problem: Problem
     oracle: Oracle  # which also takes flattened variables
-    solver: Callable | None  # the oracle's inner one
+    solver: LowerLevel  # the oracle's own
     moves: dict[str, Strategy]  # of x, y and z, as given
     phases: tuple[Phase, ...]  # without the fixed variables
     participants: int | None
@@ -255,7 +255,7 @@ def _checked(
     _check.kind(oracle, Oracle, "oracle", "dbo.oracles.soba(problem)")
     check_phases(phases, participants, shared)
     moves = {name: own for phase in phases for name, own in phase.moves.items()}
-    solver = lower_level(oracle).inner
+    solver = lower_level(oracle)
     oracle, tied = _joined.oracle(oracle), _tie.checked(tie)
     check_oracle(oracle, moves, tied)
     phases = moving(phases)
@@ -352,11 +352,12 @@ def _described(parts: _Parts, init: Callable, step: Callable) -> Algorithm:
     declare(method.step, common=bool(parts.participants) and one_row_suffices)
 
     fixed = [name for name in "xy" if name not in parts.strategies]
+    rounds = max(phase.times for phase in parts.phases)
     level = LowerLevel(
         personal=functools.partial(is_silent, parts.moves["y"]),
-        inner=parts.solver,
+        inner=parts.solver.inner,
         other=f"does not move {fixed[0]}" if fixed else "",
-        rounds=max(phase.times for phase in parts.phases),
+        rounds=parts.solver.rounds if rounds == 1 else rounds,
     )
     return solving(method, level, parts.problem)
 

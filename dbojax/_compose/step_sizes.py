@@ -17,6 +17,17 @@ from dbojax._helpers import _check
 from dbojax._pairings import rules as pairings
 from dbojax._tracing.constants import editable, with_rate
 
+_KINDS = (
+    "A step size is a number, a schedule or an optax transform, e.g. `0.1` or "
+    "`optax.adam(1e-3)`"
+)
+_NOT_OF_X = (
+    "`lower_step` cannot be a function of x. To tune a weight decay, add the penalty "
+    "`jnp.exp(x) * optax.tree.norm(y, squared=True) / 2` to g. To tune the optimizer "
+    "itself, pass the function to `dbo.hypergradients.descent`, and that as `inner` to "
+    "`dbo.algorithms.fg2u`."
+)
+
 
 def is_transform(step: Any) -> bool:
     """Return whether a step is an optax transform, and no number or schedule."""
@@ -28,12 +39,15 @@ def as_optimizer(step: Step) -> optax.GradientTransformation:
     if is_transform(step):
         return _check.optimizer(step)
     step = cast(StepSize, step)
-    first = step(np.int32(0)) if callable(step) else step
-    if not isinstance(first, numbers.Real | np.ndarray | jax.Array):
+    try:
+        first = step(np.int32(0)) if callable(step) else step
+    except (AttributeError, IndexError, TypeError) as error:  # it expects a tree
         raise TypeError(
-            "A step size is a number, a schedule or an optax transform, e.g. `0.1` or "
-            f"`optax.adam(1e-3)`; got {step!r}."
-        )
+            f"{_KINDS}; got a function that fails for the step count 0. {_NOT_OF_X}"
+        ) from error
+    if not isinstance(first, numbers.Real | np.ndarray | jax.Array):
+        got = f"a function that returns no number. {_NOT_OF_X}"
+        raise TypeError(f"{_KINDS}; got " + (got if callable(step) else f"{step!r}."))
     if callable(step):
         sgd: Any = optax.sgd(lambda count: size_at(step, count))
     else:

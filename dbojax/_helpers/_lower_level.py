@@ -24,6 +24,7 @@ class LowerLevel(NamedTuple):
     counted: bool = True  # whether the `calls` of a step include those of its solver
     bounds: Tree = None  # `(low, high)`, within which the method keeps x
     steps: int | None = None  # after which the learning rate of x has decayed to zero
+    sample: Callable | None = None  # (key, a node's data) -> the batch that it draws
 
 
 def solving(

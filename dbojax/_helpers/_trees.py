@@ -130,6 +130,12 @@ def far(distance: float | jax.Array, v: Tree, unit: float = 1.0) -> jax.Array:
     return distance > 0.3 * jnp.maximum(norm(v), unit)
 
 
+def perturbed(leaf: jax.Array) -> jax.Array:
+    """Move each entry, but keep its sign, on which the domain may depend."""
+    noise = jnp.cos(jnp.arange(leaf.size) ** 1.5).reshape(leaf.shape)
+    return jnp.where(leaf == 0, noise / 10, leaf * (1 + noise / 4)).astype(leaf.dtype)
+
+
 def magnitude(v: jax.Array) -> jax.Array:
     """Return ``max(abs(v))``, clipped so that ``1 / result`` is finite and not zero.
 

@@ -1,4 +1,4 @@
-"""The nodes whose data may have spoiled a run. They are examined after its steps."""
+"""The nodes whose data may have spoiled a run. Most are examined after its steps."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ import numpy as np
 
 from dbojax import _joined
 from dbojax._helpers import _check, _trees, _warnings
-from dbojax._helpers._lower_level import lower_level
-from dbojax._runner.batches import Source
+from dbojax._helpers._lower_level import LowerLevel, lower_level
+from dbojax._runner.batches import Source, batch_types
 from dbojax._runner.history import History
 from dbojax._tracing import cache as programs
 from dbojax._tracing import rules
 from dbojax.base import Equilibrium, InnerBatches, State, Tree
+from dbojax.data.padding import counted_padding
 from dbojax.hypergradients import _broken
+from dbojax.nodes._padded import Shard, is_padded
 
 _LAG = 2  # steps that a NaN may take from a batch to the metrics
 _FIRST = 8  # batches whose gradients are compared; a single minibatch is too noisy
@@ -32,10 +34,10 @@ _DETACHED = (
 
 
 def start_of(method: Any, state: State) -> tuple:
-    """Return the problem of a method, and the stacked x and y; () if unknown."""
-    problem = lower_level(method).problem
-    is_known = problem and hasattr(state, "x") and hasattr(state, "y")
-    return (problem, state.x, state.y) if is_known else ()
+    """Return the `LowerLevel` of a method, and the stacked x and y; () if unknown."""
+    level = lower_level(method)
+    is_known = level.problem and hasattr(state, "x") and hasattr(state, "y")
+    return (level, state.x, state.y) if is_known else ()
 
 
 class Suspects:
@@ -46,13 +48,29 @@ class Suspects:
         self.draw = source.sampler and programs.jit(source.sampler)
 
     def check_field(self) -> None:
-        """Raise if a ``stop_gradient`` hides a part of an equilibrium's Jacobian."""
-        if not (self.start and isinstance(self.start[0].lower, Equilibrium)):
-            return
-        is_found = False
-        with _warnings.optional_check():
-            is_found = any(map(self._examiner.is_detached, self._batches(range(1), 1)))
-        _check.that(not is_found, _DETACHED)
+        """Raise if an objective counts padding, or a field hides its Jacobian."""
+        for find in (self._counted_padding, self._detached) if self.start else ():
+            fault = ""
+            with _warnings.optional_check():
+                fault = find()
+            _check.that(not fault, fault)
+
+    def _detached(self) -> str:
+        is_field = isinstance(self.start[0].problem.lower, Equilibrium)
+        batches = self._batches(range(1), 1) if is_field else ()
+        return _DETACHED * any(self._examiner.is_detached(batch) for batch in batches)
+
+    def _counted_padding(self) -> str:
+        level, source = self.start[0], self.source
+        types = batch_types(source, self.key.ravel()[0]) if source.sampler else None
+        if types is not None and not _has_shards(types):  # spares compiling the draw
+            return ""
+        for batch in filter(_has_shards, self._batches(range(1), 1)):
+            if level.sample:
+                draw = programs.jit(jax.vmap(level.sample, (None, 0)))
+                batch = draw(jax.random.key(0), _broken.own_rows(batch)[0])
+            return counted_padding(level.problem, *self._examiner.point, batch)
+        return ""
 
     def advice(self, step: int, usual: str) -> str:
         """Return the advice after a divergence in this step."""
@@ -104,9 +122,9 @@ class Suspects:
 
     @functools.cached_property
     def _examiner(self) -> _broken.Examiner:
-        problem, *point = self.start or (None, (), ())
+        level, *point = self.start or (LowerLevel(), (), ())
         first = jax.tree.map(lambda a: np.array(_broken.own_rows(a)[0][0]), point)
-        return _broken.Examiner(problem, *_joined.split(first))
+        return _broken.Examiner(level.problem, *_joined.split(first))
 
     def _sampled(self) -> list:
         """Return the arrays from which the sampler draws, without the masks."""
@@ -134,6 +152,10 @@ class Suspects:
         each = itertools.islice((b for batch in drawn for b in _rounds(batch)), most)
         # A step of the user's may take a batch without a node axis, such as a number.
         return (batch for batch in each if all(map(np.ndim, jax.tree.leaves(batch))))
+
+
+def _has_shards(batch: Tree) -> bool:
+    return any(isinstance(part, Shard) for part in jax.tree.leaves(batch, is_padded))
 
 
 def _rounds(batch: Tree) -> Iterator[Tree]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -32,9 +32,10 @@ def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
 
     Args:
         batch_at: a function of the index ``0, 1, ...`` that returns the same batch in
-            each call, since a resumed run repeats steps. A step takes one index for
-            each of its local steps or inner rounds. The batch holds NumPy arrays,
-            equal in all processes, or arrays on the mesh of the state. If it raises
+            each call, since a resumed run repeats steps. With K local or inner steps,
+            step t gives them the indices ``t K, ..., t K + K - 1``. A variable that
+            moves once per step gets the index t. The batch holds NumPy arrays, equal
+            in all processes, or arrays on the mesh of the state. If it raises
             ``StopIteration`` or ``IndexError``, ``run`` raises a ``ValueError``.
 
     Examples:
@@ -49,12 +50,17 @@ def from_host(batch_at: Callable[[int], Tree]) -> FromHost:
 
 
 def for_local_steps(
-    batches: Any, count: int | None, axis: int = 0, is_wrapped: bool = False
+    batches: Any,
+    count: int | None,
+    axis: int = 0,
+    is_wrapped: bool = False,
+    is_local: bool = False,
 ) -> Any:
     """Let a sampler or the host give a new batch to ``count`` local steps or rounds.
 
     These batches are on ``axis``. A fixed batch and ``InnerBatches`` stay as they are.
-    If the step ``is_wrapped``, a warning describes the new layout.
+    If the step ``is_wrapped``, a warning describes the new layout. If it
+    ``is_local``, only the metrics read the outer batch, so the host loads none for it.
     """
     is_loaded = isinstance(batches, FromHost)
     if count is None or not (is_loaded or callable(batches)):
@@ -70,7 +76,7 @@ def for_local_steps(
             "them, pass the wrapper itself to `dbo.run`, in place of the method."
         )
     if isinstance(batches, FromHost):
-        return FromHost(_InnerLoader(batches.batch_at, count, axis))
+        return FromHost(_InnerLoader(batches.batch_at, count, axis, is_local))
 
     def draw(key: jax.Array, step: Any) -> InnerBatches:
         if isinstance(batch := batches(key, step), InnerBatches):
@@ -91,11 +97,19 @@ class _InnerLoader(NamedTuple):
     batch_at: Callable[[int], Tree]
     length: int
     axis: int
+    is_local: bool
 
     def __call__(self, step: int) -> InnerBatches:
         first = step * self.length
         inner = stacked(self.batch_at, range(first, first + self.length))
-        return _moved(InnerBatches(_trees.first(inner), inner), self.axis)
+        # Every K-th batch of a cycle through the data may be the same one.
+        outer = inner if self.is_local else stacked(self.batch_at, [step])
+        return _moved(InnerBatches(_trees.first(outer), inner), self.axis)
+
+    def indices(self, step: int) -> list[int]:
+        """Return the indices of a step's batches, each once."""
+        inner = list(range(step * self.length, (step + 1) * self.length))
+        return inner if self.is_local or step in inner else [step, *inner]
 
 
 def _moved(batch: InnerBatches, axis: int) -> InnerBatches:
@@ -127,9 +141,9 @@ class Source(NamedTuple):
     def reloaded(self, step: int) -> Iterator[Tree]:
         """Load the batches of a step again, each only when it is needed."""
         own: Any = self.loader
-        batch_at, count = own[:2] if isinstance(own, _InnerLoader) else (own, 1)
-        for t in range(step * count, (step + 1) * count):
-            yield _trees.first(stacked(batch_at, range(t, t + 1)))
+        is_inner = isinstance(own, _InnerLoader)
+        for t in own.indices(step) if is_inner else [step]:
+            yield _trees.first(stacked(own.batch_at if is_inner else own, [t]))
 
 
 def source(batches: Tree | Callable, key: jax.Array, replicated, last: int) -> Source:
@@ -220,7 +234,9 @@ def _kept(leaf):
     return np.copy(leaf)
 
 
-def stacked(batch_at: Callable[[int], Tree], steps: range, length: int = 0) -> Tree:
+def stacked(
+    batch_at: Callable[[int], Tree], steps: Sequence[int], length: int = 0
+) -> Tree:
     """Load and stack the batches of some steps; the last pads them to ``length``."""
 
     def stack(*rows):

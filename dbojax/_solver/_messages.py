@@ -45,7 +45,10 @@ DETACHED = (
     "straight-through quantizer, x may be right, but its grid is too coarse for a "
     "check."
 )
-SMOOTHING = "If g has a term `abs(y)`, smooth it: write `jnp.sqrt(y**2 + 1e-6)`."
+SMOOTHING = (
+    "If g computes in bfloat16 or float16, use float32. If it has a term `abs(y)`, "
+    "smooth it: write `jnp.sqrt(y**2 + 1e-6)`."
+)
 # Methods that need no exact lower solution, for a shared and for a personal y.
 SHARED = (
     "If y is a network, pass `steps=1000` and `method=functools.partial("

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 from jax.extend import source_info_util
@@ -57,6 +58,14 @@ def equations(program: Jaxpr, skipped: tuple[str, ...] = ()) -> Iterator[JaxprEq
 def contains(program: Jaxpr, name: str) -> bool:
     """Return whether a program has an operation whose name starts like this."""
     return any(each.primitive.name.startswith(name) for each in equations(program))
+
+
+def eps(program: Jaxpr) -> float:
+    """Return the largest relative rounding error of any float that is computed."""
+    results = (v for each in equations(program) for v in each.outvars)
+    types = {getattr(v.aval, "dtype", bool) for v in results}
+    floats = [dtype for dtype in types if jnp.issubdtype(dtype, jnp.floating)]
+    return max((float(jnp.finfo(dtype).eps) for dtype in floats), default=0.0)
 
 
 def evaluate(

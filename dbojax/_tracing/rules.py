@@ -11,9 +11,10 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, jaxprs_in_params
-from jax.interpreters.partial_eval import dce_jaxpr
+from jax.interpreters.partial_eval import dce_jaxpr, partial_eval_jaxpr_nounits
 
-from dbojax._tracing.jaxprs import contains, equations
+from dbojax._helpers import _trees
+from dbojax._tracing.jaxprs import contains, eps, equations
 from dbojax.base import Tree
 
 _ROUNDING = "dbojax_rounding"
@@ -47,6 +48,19 @@ def transpose(f: Callable, like: jax.Array) -> Callable:
 def smooth(f: Callable, v: Tree) -> bool:
     """Return whether derivatives of ``f`` in v are neither zero by rule nor stopped."""
     return moves(f, v) and not contains(jax.make_jaxpr(f)(v).jaxpr, "stop_gradient")
+
+
+def coarsest(f: Callable, v: Tree) -> float:
+    """Return the largest relative rounding error of v and of what f makes of it.
+
+    Values that do not depend on v, such as frozen features, round alike in each call.
+    """
+    program, own = jax.make_jaxpr(f)(v), _trees.eps(v)
+    if eps(program.jaxpr) <= own:
+        return own
+    is_moved = [True] * len(program.in_avals)
+    moved = partial_eval_jaxpr_nounits(program, is_moved, instantiate=False)[1]
+    return max(own, eps(moved.jaxpr))
 
 
 def rounding(f: Callable) -> Callable:

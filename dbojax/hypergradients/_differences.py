@@ -9,9 +9,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from dbojax._helpers import _trees
-from dbojax.base import Tree
-
 Array = Any  # of NumPy on the host, and of JAX in a program
 _SHRINK = 4.0  # ratio of successive steps
 _AGREE, _USABLE = 0.05, 0.3  # relative gaps between their quotients
@@ -19,9 +16,8 @@ _TOLERANCE = 2e-3  # relative changes below this may be the noise of a solver
 _ZERO = 1e-8  # the smallest scale that is tried for an entry of 0
 
 
-def unit_step(tree: Tree) -> float:
-    """Return the step for entries of order 1, far above every leaf's rounding error."""
-    eps = _trees.eps(tree)
+def unit_step(eps: float) -> float:
+    """Return the step for entries of order 1, far above the rounding error ``eps``."""
     return 1e-4 if eps < 1e-10 else 1e-2 if eps < 1e-5 else 0.1
 
 

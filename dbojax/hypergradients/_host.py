@@ -104,12 +104,16 @@ def _derivative(
     fit: Callable,
     step: float | None,
     warn: Callable,
+    returned: set[float],
     at: Tree,
     tangents: dict,
     here: Tree,
     box: Tree,
 ) -> Tree:
-    """Differentiate ``fit(*at)`` on the host, along tangents by the index of a leaf."""
+    """Differentiate ``fit(*at)`` on the host, along tangents by the index of a leaf.
+
+    ``returned`` has the rounding errors of its results before they were cast like y.
+    """
     leaves, structure = jax.tree.flatten(at)
     moving = {i: leaves[i] for i in tangents}
     x, v, y = _flat(moving), _flat(tangents), _flat(here)
@@ -120,6 +124,7 @@ def _derivative(
         side[is_x] = _flat([a for i, a in enumerate(given) if i in moving])
     if not np.isfinite(v[np.isfinite(x)]).all():
         return _unflat(y * np.nan, here)
+    rounding = max([_trees.eps(here), *returned])
     is_known = np.isfinite(y)  # f may mask the others
     y = np.where(is_known, y, 0)
 
@@ -142,12 +147,12 @@ def _derivative(
             return np.where(np.isfinite(b - a), (b - a) / by, np.nan)
 
         if step is None:
-            unit = max(0.01, _differences.unit_step((moving, here)))
+            eps = max(_trees.eps(moving), rounding)
+            unit = max(0.01, _differences.unit_step(eps))
             entries = x[own]
             if not is_x[own].any():
                 # Features have a common scale, and always take trials.
                 entries, unit = 0 * entries, unit * (abs(entries).max() or 1)
-            eps = _trees.eps((moving, here))
             search = functools.partial(
                 _differences.search,
                 quotient=lambda by: quotient(float(by)),
@@ -165,8 +170,8 @@ def _derivative(
         else:
             by, ok = min(float(step) * length, 2 * room), True
         moved = _flat(_unflat(x + by * u, moving))[own] - x[own]
-        change, eps = by * abs(quotient(by)).max(initial=0), _trees.eps(here)
-        ok &= not 0 < change <= 3 * eps * abs(y).max(initial=0)
+        change = by * abs(quotient(by)).max(initial=0)
+        ok &= not 0 < change <= 3 * rounding * abs(y).max(initial=0)
         if np.isnan(change):
             warn(f"`fit` is not finite near x. {_SHIFTED}")
         elif not ok or abs(moved).max() < by / 2:
@@ -217,12 +222,13 @@ def black_box(
             Devices call it concurrently, so it must not seed a global generator, or
             compute with JAX. Its exceptions reach you inside an error of JAX.
         step: :math:`\mu`. It must change y by much more than the solver's tolerance.
-            By default, entries of order 1 move by 0.01, and positive ones stay
-            positive. If the smallest entry is below 0.05 or above 20, or if y changes
-            by over 5 %, further fits search for a step at which y is linear. A warning
-            says if there is none, or if the change of y is as small as its rounding
-            error. Without a ``step``, entries whose sizes differ by orders of magnitude
-            can take separate differences, which costs further fits.
+            By default, entries of order 1 move by 0.01, or by 0.1 if ``fit`` returns
+            half precision, and positive ones stay positive. If the smallest entry is
+            below 0.05 or above 20, or if y changes by over 5 %, further fits search for
+            a step at which y is linear. A warning says if there is none, or if the
+            change of y is as small as its rounding error. Without a ``step``, entries
+            whose sizes differ by orders of magnitude can take separate differences,
+            which costs further fits.
         bounds: ``(low, high)``, each None, a number or a tree like x. ``fit`` is called
             only within them: differences at a bound point inward, for at most one more
             fit each, and an x beyond them is clipped. They do not limit the iterates.
@@ -245,7 +251,16 @@ def black_box(
         _check.positive(step, "step")
 
     warn = _warnings.once()  # scikit-learn resets Python's own record
-    derivative = functools.partial(_derivative, fit, step, warn)
+    returned: set[float] = set()
+    derivative = functools.partial(_derivative, fit, step, warn, returned)
+
+    def noting_dtypes(x: Tree, batch: Tree) -> Tree:
+        y = fit(x, batch)
+        types = (getattr(leaf, "dtype", None) for leaf in jax.tree.leaves(y))
+        known = (dtype for dtype in types if isinstance(dtype, np.dtype))
+        floats = [dtype for dtype in known if jnp.issubdtype(dtype, jnp.floating)]
+        returned.update(float(jnp.finfo(dtype).eps) for dtype in floats)
+        return y
 
     def inside(x: Tree, box: Tree) -> Tree:
         return jax.tree.map(jnp.clip, x, *box) if box else x
@@ -263,7 +278,7 @@ def black_box(
             if not isinstance(v, SymbolicZero) and v.dtype != jax.dtypes.float0
         }
         at, box = (inside(x, box), batch), list(map(jax.tree.leaves, box))
-        here = called(fit, y, *at)
+        here = called(noting_dtypes, y, *at)
         return here, called(derivative, y, at, moving, here, box)
 
     def solver(key: jax.Array, x: Tree, y: Tree, batch: Tree) -> Tree:

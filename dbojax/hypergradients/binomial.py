@@ -85,7 +85,7 @@ def binomial(problem: Problem, inner: Inner, checkpoints: int = 8) -> Hypergradi
         hypergrad, ends = optax.tree.cast_like(total, x), (start, inner.read(end))
         return _common.finish(hypergrad, ends, value, calls, state)
 
-    return Hypergradient(_common.no_state, estimate, calls)
+    return _common.drawing(Hypergradient(_common.no_state, estimate, calls), inner)
 
 
 def _restore(

@@ -10,6 +10,8 @@ import optax
 
 from dbojax import oracles
 from dbojax._helpers import _check, _precision, _printing, _trees
+from dbojax._helpers._traits import declare
+from dbojax._tracing import rules
 from dbojax._tracing.constants import editable
 from dbojax.base import Calls, Hypergradient, InnerBatches, Problem, Tree
 from dbojax.hypergradients import _common
@@ -37,8 +39,9 @@ def darts(
         problem: the two objectives.
         step_size: the inner step size xi.
         epsilon: norm of the perturbation of y; use at least 0.01 in float32.
-            ``info.error`` estimates the relative rounding error. ``info.ok`` is False
-            if ``epsilon > 0.3 * max(1, norm(y))``.
+            ``info.error`` estimates the relative rounding error, for the coarsest dtype
+            in which g computes with y. ``info.ok`` is False if that is above 0.1, or if
+            ``epsilon > 0.3 * max(1, norm(y))``.
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, b: (y - 1) ** 2 / 2,
@@ -75,11 +78,12 @@ def darts(
         cross = jax.tree.map(jnp.subtract, ahead, g_x(-1))
         hypergrad = jax.tree.map(lambda f, d: f - _trees.times(weight, d), f_x, cross)
         size = rate * length / 2 * _trees.norm(ahead)
-        error = _common.rounding(start, epsilon, size, hypergrad)
+        eps = rules.coarsest(lambda y: problem.lower(x, y, samples), start)
+        error = _common.rounding(eps, start, epsilon, size, hypergrad)
         info = {"ok": ~_trees.far(epsilon, start), "error": error}
         return _common.finish(hypergrad, (start, y), value, calls, state, **info)
 
-    return Hypergradient(_common.no_state, estimate, calls)
+    return _common.drawing(Hypergradient(_common.no_state, estimate, calls))
 
 
 class _State(NamedTuple):
@@ -113,8 +117,8 @@ def penalty(
 
     Returns:
         An estimator that returns the penalized y. Its state holds z, which starts at y.
-        ``info.error`` estimates the bias, and ``info.distance`` the relative error of
-        y - z. ``InnerBatches`` give each step its own samples.
+        ``info.error`` estimates the bias and the rounding error, and ``info.distance``
+        the relative error of y - z. ``InnerBatches`` give each step its own samples.
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, b: (y - 1) ** 2 / 2,
@@ -164,8 +168,12 @@ def penalty(
         far = given * _trees.norm(rest) / _trees.norm(f_y)
         # Rounding may ruin y - z, which is about f_y / weight, and the difference of
         # the gradients there.
-        size, g_x = _trees.norm(f_y), jax.grad(problem.lower)(x, y, levels(batch)[1])
-        error = _common.rounding(y, size / given, size * _trees.norm(g_x), hypergrad)
+        samples = levels(batch)[1]
+        size, g_x = _trees.norm(f_y), jax.grad(problem.lower)(x, y, samples)
+        eps = rules.coarsest(lambda y: problem.lower(x, y, samples), y)
+        error = _common.rounding(
+            eps, y, size / given, size * _trees.norm(g_x), hypergrad
+        )
         # The penalty moves y away from z, which changes grad_y f. This change is the
         # bias.
         _, plain_y = upper(x, moved.z, levels(batch)[0])
@@ -178,4 +186,5 @@ def penalty(
             hypergrad, (start, y), value, calls, state, ok, distance=far, error=error
         )
 
+    declare(estimate, local_steps=steps)
     return Hypergradient(init, estimate, calls)

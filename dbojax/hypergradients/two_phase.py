@@ -78,7 +78,8 @@ def two_phase(first: Hypergradient, steps: int, second: Hypergradient) -> Hyperg
         return hypergrad, y, state._replace(done=done), info
 
     calls = Calls(*map(max, first.calls, second.calls, strict=True))
-    return Hypergradient(init, estimate, calls, max(first.guides, second.guides))
+    made = Hypergradient(init, estimate, calls, max(first.guides, second.guides))
+    return _common.drawing(made, first, second)
 
 
 def _with_fields(phase, other: Info):

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from dbojax._helpers import _check, _precision, _printing, _trees
+from dbojax._tracing import rules
 from dbojax.base import Calls, Hypergradient, Problem, Tree
 from dbojax.hypergradients import _bounds, _common, _differences, _host
 from dbojax.hypergradients import directions as sampling
@@ -59,10 +60,10 @@ def zeroth_order(
             :func:`black_box` does. Its key is an array of integers, for use as a seed.
         directions: b.
         step: :math:`\mu`. For entries of order 1, the default is 1e-4 in float64, 1e-2
-            in float32 and 0.1 in half precision, for the least precise of x and h. If
-            the smallest entry is far from 1, or if y changes by over 5 %, further runs
-            search for a step at which h is linear. ``info.ok`` is False if there is
-            none. An array of positive entries stays positive.
+            in float32 and 0.1 in half precision, for the coarsest dtype on the way from
+            x to h. If the smallest entry is far from 1, or if y changes by over 5 %,
+            further runs search for a step at which h is linear. ``info.ok`` is False if
+            there is none. An array of positive entries stays positive.
             With a given step, ``info.ok`` is False if
             ``step > 0.3 * max(1, rms(x))``, where ``rms`` is the root mean square.
         central: whether to use :math:`(h(x + \mu v) - h(x - \mu v)) / 2 \mu`. The bias
@@ -112,7 +113,9 @@ def zeroth_order(
 
         x = inside(given)
         solver, shifted = _host.traceable(inner, key, x, start, batch)
-        value, y = objective(problem, solver)(key, x, start, batch)
+        solved = objective(problem, solver)
+        value, y = solved(key, x, start, batch)
+        eps = rules.coarsest(lambda x: solved(key, x, start, batch), x)
         flat = _trees.widened(_trees.ravel(x))
         here = value.astype(jnp.result_type(flat, value))
         low, high = _limits(box, x, keeps_sign=step is None)
@@ -150,8 +153,7 @@ def zeroth_order(
         def attempt(before: _Attempt | None) -> _Attempt:
             if step is None:
                 free = jnp.where(is_free, flat, 1).astype(here.dtype)
-                unit = _differences.unit_step((x, value))
-                eps = _trees.eps((x, value, y))
+                unit = _differences.unit_step(eps)
                 doubts = before is not None and before.runs > 0
                 found = _differences.search(
                     quotient, here, free, unit, eps, room.min() / 2, doubts
@@ -183,7 +185,7 @@ def zeroth_order(
         variance = sampling.sample_variance(law, swept)
         w = swept.coefficients
         size = value * root * w.size**0.5
-        error = _common.rounding(x, jnp.minimum(mu, room.min()) * root, size, w)
+        error = _common.rounding(eps, x, jnp.minimum(mu, room.min()) * root, size, w)
         ok &= (_trees.ravel(given) == _trees.ravel(_bounds.clip(bounds, given))).all()
         info = {"ok": ok, "variance": variance, "error": error}
         runs -= differences  # `calls` has these
@@ -192,7 +194,7 @@ def zeroth_order(
         )
         return _common.finish(hypergrad, (start, y), value, cost, state, **info)
 
-    return Hypergradient(_common.no_state, estimate, calls)
+    return _common.drawing(Hypergradient(_common.no_state, estimate, calls), inner)
 
 
 def _largest(tree: Tree) -> jax.Array:

@@ -3,9 +3,11 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import dbojax as dbo
+from dbojax.algorithms import Phase, compose
 
 
 @pytest.mark.parametrize("random", [False, True])
@@ -62,3 +64,22 @@ def test_large_batches_of_a_chunk_are_not_in_memory_together(key, tmp_path, fail
     assert seen == [(end, sums[end - 1]) for end in ends]
     assert len((tmp_path / "history.csv").read_text().splitlines()) == 1 + ends[-1]
     assert max(held) - held[0] <= 2**27 + 2**20  # a chunk has 240 MiB
+
+
+def test_a_cycle_as_long_as_the_inner_rounds_gives_x_all_its_batches(key):
+    problem = dbo.Problem(lambda x, y, b: -b * x, lambda x, y, b: (y - x) ** 2 / 2)
+    move = dbo.strategies.allreduce(dbo.channels.server(), optax.sgd(1.0))
+    phases = Phase(y=move, z=move, times=3), Phase(x=move)
+    method = compose(problem, dbo.oracles.soba(problem), *phases)
+    data = np.array([[1.0], [10.0], [100.0]])
+    batches = dbo.from_host(lambda step: data[step % len(data)])
+    state, _ = dbo.run(method, key, method.init(*np.zeros((2, 1))), batches, 3)
+    assert state.x[0] == 111
+
+
+def test_a_nan_in_the_outer_batch_of_a_loader_is_named(key):
+    problem = dbo.Problem(lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2)
+    method = dbo.algorithms.fg2u(problem, upper_step=0.1, lower_step=0.1, directions=1)
+    batches = dbo.from_host(lambda t: np.array([0, np.nan if t == 7 else 0]))
+    with pytest.raises(dbo.DivergedError, match="not finite at node 1"):
+        dbo.run(method, key, method.init(*np.zeros((2, 2))), batches, 9)

@@ -215,3 +215,18 @@ def test_schedules_that_cannot_be_followed_are_refused():
         A.source_weighting(PROBLEM, graph=RING, outer_step=second_step_only, **TWO)
     with pytest.raises(TypeError, match="A step size is"):
         F.simfbo(PROBLEM, **CLIENTS, upper_step=optax.adam, lower_step=0.1)
+
+
+@pytest.mark.parametrize("local_steps", [None, 2])
+@pytest.mark.parametrize(
+    "decay", [lambda x: x, lambda x: x[0], lambda x: x["a"], lambda x: x.a, sum]
+)
+def test_an_optimizer_that_reads_x_is_refused_with_the_penalty(decay, local_steps):
+    options = {
+        "lower_step": lambda x: optax.adamw(0.1, weight_decay=decay(x)),
+        "local_steps": local_steps,
+    }
+    with pytest.raises(TypeError, match=r"`lower_step` cannot be.*squared=True"):
+        A.ef_soba_plus(PROBLEM, 100, **options)
+    with pytest.raises(TypeError, match=r"`lower_step` cannot be.*squared=True"):
+        A.c2dfb_plus(PROBLEM, 100, graph=RING, **options)

@@ -57,8 +57,8 @@ def personal(
     y minimizes g on the step's batch. If x is a network, draw a new episode in each
     step. If x is a prior or a regularization strength, pass all lower rows: minibatches
     would tune it for smaller sites. For the same reason, y fits the single dropout mask
-    of the batch's key, and not the mean over masks. Switch dropout off in g, or pass a
-    ``hyper`` and give each inner step its own key in ``dbo.InnerBatches``.
+    of the batch's key, and not the mean over masks. To train y on minibatches or with
+    dropout, pass a ``hyper``, whose inner steps each get their own batch and key.
 
     Args:
         problem: objectives of one node.
@@ -89,8 +89,9 @@ def personal(
         An algorithm whose ``y`` has a row for each node. That belongs to the x and the
         batch of the node's last step. To fit it to other data, take a few steps with
         ``upper_step=optax.set_to_zero()``. ``calls`` counts the solver as one solve,
-        and leaves out its gradients and Hessian-vector products. With ``hyper``, a
-        ``dbo.InnerBatches`` has samples for each inner step.
+        and leaves out its gradients and Hessian-vector products. With ``hyper``,
+        ``dbo.run`` draws a minibatch for each step of a
+        :func:`~dbojax.hypergradients.descent` without a ``start``.
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2)
@@ -136,8 +137,8 @@ def personal(
         x = strategies.projected(x, project)
     _check_solver(problem, hyper)
     oracle = oracles.from_hypergradient(hyper or solved(problem))
-    inner = lower_level(oracle).inner if hyper else None  # otherwise g defines y
-    level = LowerLevel(lambda _: True, inner, counted=hyper is not None, bounds=bounds)
+    level = lower_level(oracle) if hyper else LowerLevel(counted=False)  # g defines y
+    level = level._replace(personal=lambda _: True, bounds=bounds)
     phase = Phase(x=x, y=local_update(), z=local_update())
     method = compose(problem, oracle, phase, participants=participants)
     method = solving(method, level, problem)

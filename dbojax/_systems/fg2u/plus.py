@@ -57,7 +57,8 @@ def fg2u_plus(
         upper_step: step size of x, a schedule, or an optax transform.
         lower_step: the same for the inner solver, which starts its schedule in each
             step.
-        inner_steps: T, the number of unrolled steps. Memory does not grow with it.
+        inner_steps: T, the number of unrolled steps. Memory does not grow with it,
+            except for the T minibatches of a step.
         windows: number of windows into which the T steps are divided.
         depth: number of directions for each window.
         inner: instead of ``lower_step`` and ``inner_steps``, any inner solver whose
@@ -81,7 +82,9 @@ def fg2u_plus(
 
     Returns:
         An algorithm. The inner solver starts from its last y (warm start). A batch of
-        type ``dbo.InnerBatches`` has separate samples for each inner step.
+        type ``dbo.InnerBatches`` has separate samples for each inner step, which
+        ``dbo.run`` draws from a sampler. For an ``inner`` with a ``start``, see
+        :func:`~dbojax.hypergradients.descent`.
 
     Examples:
         >>> p = dbo.Problem(lambda x, y, b: jnp.sum((y - b) ** 2),

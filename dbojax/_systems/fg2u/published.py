@@ -20,7 +20,7 @@ from dbojax._compose.settings import Step
 from dbojax._compose.step_sizes import as_optimizer
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, solving
-from dbojax._helpers._traits import declare
+from dbojax._helpers._traits import declare, declared
 from dbojax._rounds.protocols import with_server_step
 from dbojax._rounds.steps import ServerStep, Signals
 from dbojax.base import (
@@ -88,7 +88,8 @@ def fg2u(
         upper_step: step size of x, a schedule, or an optax transform.
         lower_step: the same for the inner solver, which starts its schedule in each
             step.
-        inner_steps: T, the number of unrolled steps. Memory does not grow with it.
+        inner_steps: T, the number of unrolled steps. Memory does not grow with it,
+            except for the T minibatches of a step.
         directions: b, the number of random directions per step.
         hyper: instead of the last three arguments, any inner solver and distribution
             of directions, e.g. ``dbo.hypergradients.forward_scalars(problem, inner)``.
@@ -105,7 +106,9 @@ def fg2u(
 
     Returns:
         An algorithm. The inner solver starts from its last y (warm start). A batch of
-        type ``dbo.InnerBatches`` has separate samples for each inner step.
+        type ``dbo.InnerBatches`` has separate samples for each inner step, which
+        ``dbo.run`` draws from a sampler. For an ``inner`` with a ``start``, see
+        :func:`~dbojax.hypergradients.descent`.
 
     Raises:
         TypeError: if ``channel`` has the wrong type for ``shared``.
@@ -195,6 +198,7 @@ def fg2u(
     joins = _joined.accepted(hyper.combine)
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     level = LowerLevel(lambda _: True, lambda *args: hyper.coefficients(*args)[1])
+    level = level._replace(rounds=declared(hyper.coefficients).local_steps or 1)
     declare(*method, replicas=("x",))
     if isinstance(channel, Channel):
         with_server_step(method, _server_step(hyper, channel, optimizer))

@@ -15,7 +15,7 @@ from dbojax._compose.step_sizes import size_at
 from dbojax._helpers import _trees
 from dbojax._joined import _derivatives
 from dbojax._systems.rabo.clients import Client
-from dbojax.base import Oracle, Problem, State, Tree, Variables, by_level
+from dbojax.base import InnerBatches, Oracle, Problem, State, Tree, Variables, by_level
 from dbojax.oracles import Estimated
 
 
@@ -39,6 +39,7 @@ class LocalSettings(NamedTuple):
     inner_steps: int  # number of steps of y alone, which come first
     project: Callable[[Tree], Tree]  # applied to z after each step
     holds_x: bool = False  # add up the moves of x, but do not take them
+    draws: int = 1  # minibatches for the oracle's inner solver, in each local step
 
     def at(self, number: jax.Array | int) -> LocalSettings:
         """Return the options of one round, in which all step sizes are numbers."""
@@ -75,6 +76,13 @@ def take_local_steps(
     def batch_of(step):
         return client.batch(jax.random.fold_in(key_sample, step))
 
+    def batches_of(step):
+        if settings.draws == 1:
+            return batch_of(step)
+        own = step * (1 + settings.draws)
+        inner = jax.vmap(batch_of)(own + 1 + jnp.arange(settings.draws))
+        return InnerBatches(batch_of(own), inner)
+
     def descend(step, y):
         _, samples = by_level(batch_of(step))
         d_y = _derivatives.gradient_in_y(
@@ -91,7 +99,7 @@ def take_local_steps(
 
     def take_step(carry, step):
         now, memory = carry
-        batch = batch_of(settings.inner_steps + step)
+        batch = batches_of(settings.inner_steps + step)
         key = jax.random.fold_in(key_oracle, step)
         directions, memory = oracle.directions(key, *point_of(now), memory, batch)
         now = Variables(
