@@ -20,7 +20,7 @@ from dbojax._tracing import rules
 from dbojax.base import Equilibrium, InnerBatches, State, Tree
 from dbojax.data.padding import counted_padding
 from dbojax.hypergradients import _broken
-from dbojax.nodes._padded import Shard, is_padded
+from dbojax.nodes._padded import Shard
 
 _LAG = 2  # steps that a NaN may take from a batch to the metrics
 _FIRST = 8  # batches whose gradients are compared; a single minibatch is too noisy
@@ -62,15 +62,22 @@ class Suspects:
 
     def _counted_padding(self) -> str:
         level, source = self.start[0], self.source
-        types = batch_types(source, self.key.ravel()[0]) if source.sampler else None
-        if types is not None and not _has_shards(types):  # spares compiling the draw
-            return ""
-        for batch in filter(_has_shards, self._batches(range(1), 1)):
-            if level.sample:
-                draw = programs.jit(jax.vmap(level.sample, (None, 0)))
-                batch = draw(jax.random.key(0), _broken.own_rows(batch)[0])
+
+        def fault(batch: Tree) -> str:
+            if not any(map(_is_shard, jax.tree.leaves(batch, _is_shard))):
+                return ""
             return counted_padding(level.problem, *self._examiner.point, batch)
-        return ""
+
+        # A draw takes seconds to compile, so it only confirms a finding.
+        key = self.key.ravel()[0]
+        if source.sampler and not fault(_half_padded(batch_types(source, key))):
+            return ""
+        batches = self._batches(range(1), 1)
+        if level.sample:
+            draw = programs.jit(jax.vmap(level.sample, (None, 0)))
+            of_shards = (batch for batch in batches if fault(batch))
+            batches = (draw(key, _broken.own_rows(batch)[0]) for batch in of_shards)
+        return "".join(map(fault, batches))
 
     def advice(self, step: int, usual: str) -> str:
         """Return the advice after a divergence in this step."""
@@ -154,8 +161,23 @@ class Suspects:
         return (batch for batch in each if all(map(np.ndim, jax.tree.leaves(batch))))
 
 
-def _has_shards(batch: Tree) -> bool:
-    return any(isinstance(part, Shard) for part in jax.tree.leaves(batch, is_padded))
+def _is_shard(part: Tree) -> bool:
+    return isinstance(part, Shard)
+
+
+def _half_padded(types: Tree) -> Tree:
+    """Return a batch of one node, whose shards have ones and then as many zeros."""
+
+    def rows(leaf: Any) -> np.ndarray:
+        made = np.ones((1, *leaf.shape[1:]), leaf.dtype)
+        made[:, (made.shape[1] + 1) // 2 :] = 0
+        return made
+
+    def of_part(part: Tree) -> Tree:
+        return jax.tree.map(rows, part) if _is_shard(part) else part
+
+    outer = types.outer if isinstance(types, InnerBatches) else types
+    return jax.tree.map(of_part, outer, is_leaf=_is_shard)
 
 
 def _rounds(batch: Tree) -> Iterator[Tree]:

@@ -54,12 +54,12 @@ class Examiner:
             trials.append(("lower", self.second, lower))
         for name, program, stacked in trials:
             samples, numbers = own_rows(stacked)
-            whole = jax.tree.map(filled, samples, is_leaf=is_padded)
-            bad = missing = _has_missing(whole, len(numbers))
+            filled = jax.tree.map(_filled, samples, is_leaf=is_padded)
+            bad = missing = _has_missing(filled, len(numbers))
             if (norms := self._norms(program, samples)) is not None:
                 if not np.isnan(norms).any():  # an objective may handle missing values
                     continue
-                if not (bad := np.isnan(self._norms(program, whole))).any():
+                if not (bad := np.isnan(self._norms(program, filled))).any():
                     return _PADDING.format(name, listed(numbers[np.isnan(norms)]))
             if (bad & missing).any():
                 where = listed(numbers[bad & missing])
@@ -155,7 +155,7 @@ def _noise(rows: np.ndarray) -> np.ndarray:
     return np.sqrt(max(np.median(rows), _MANY) / rows.clip(1)).clip(1)
 
 
-def filled(part: Any) -> Any:
+def _filled(part: Any) -> Any:
     """Replace the padding by the first sample, but keep the mask."""
     if not is_padded(part) or not (real := np.asarray(part.mask, bool)).any():
         return part

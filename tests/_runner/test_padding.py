@@ -41,16 +41,24 @@ def test_a_mean_over_the_padding_is_refused(form, level, key):
 
 
 def test_a_plain_mean_runs_on_nodes_of_one_size(key):
-    assert train(counting, dbo.shards(*[[np.full(4, 5.0)] * 3] * 2), key) == 5
+    data = dbo.shards(*[[ROWS[1]] * 3] * 2)
+    assert train(counting, data, key) == 5
+    assert train(counting, dbo.data.samplers.minibatches(data, 2), key) == 5
 
 
-def test_a_loss_with_a_weight_for_each_row_is_judged_too(key):
+def test_a_loss_with_a_weight_for_each_row_runs(key):
     def weighted(x, y, batch):
         return batch.mean(jnp.ones(7) * (y - batch.data) ** 2)
 
     assert train(weighted, DATA, key) == pytest.approx(5)
-    with pytest.raises(ValueError, match="depends on padded"):
-        train(lambda x, y, b: jnp.ones(7) @ (y - b.data) ** 2, DATA, key)
+
+
+def test_a_sum_to_which_rows_of_zeros_add_nothing_runs(key):
+    def squares(x, y, batch):
+        return jnp.sum((batch.data * (y - 5)) ** 2) / 275
+
+    rows = [*ROWS[:2], ROWS[2][:0]]
+    assert train(squares, dbo.shards(rows, rows), key) == pytest.approx(5 / 3)
 
 
 def test_a_plain_mean_runs_if_the_clients_draw_no_padding(key):
