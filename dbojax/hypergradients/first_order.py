@@ -10,7 +10,6 @@ import optax
 
 from dbojax import oracles
 from dbojax._helpers import _check, _precision, _printing, _trees
-from dbojax._helpers._traits import declare
 from dbojax._tracing import rules
 from dbojax._tracing.constants import editable
 from dbojax.base import Calls, Hypergradient, InnerBatches, Problem, Tree
@@ -83,7 +82,7 @@ def darts(
         info = {"ok": ~_trees.far(epsilon, start), "error": error}
         return _common.finish(hypergrad, (start, y), value, calls, state, **info)
 
-    return _common.drawing(Hypergradient(_common.no_state, estimate, calls))
+    return Hypergradient(_common.no_state, estimate, calls, batches=1)
 
 
 class _State(NamedTuple):
@@ -186,5 +185,4 @@ def penalty(
             hypergrad, (start, y), value, calls, state, ok, distance=far, error=error
         )
 
-    declare(estimate, local_steps=steps)
-    return Hypergradient(init, estimate, calls)
+    return Hypergradient(init, estimate, calls, batches=steps)

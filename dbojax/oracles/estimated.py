@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from dbojax import _joined
 from dbojax._helpers import _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel
-from dbojax._helpers._traits import declare, declared
+from dbojax._helpers._traits import declare
 from dbojax.base import (
     Calls,
     Hypergradient,
@@ -84,7 +84,7 @@ def from_hypergradient(hyper: Hypergradient) -> Oracle:
     def inner(key, x, y, batch):
         return hyper.estimate(key, x, y, hyper.init(x, y), batch)[1]
 
-    rounds = declared(hyper.estimate).local_steps or 1
-    declare(init, directions, lower_level=LowerLevel(inner=inner, rounds=rounds))
+    level = LowerLevel(inner=inner, rounds=hyper.batches or 1)
+    declare(init, directions, lower_level=level)
     made = Oracle(init, directions, (hyper.calls, Calls(), Calls()))
     return _joined.marked(made, hyper)

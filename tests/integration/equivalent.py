@@ -114,7 +114,7 @@ class Parts:
         return A.compose(PROBLEM, oracle, A.Phase(move, move, move), **options)
 
     def estimator(self):
-        inner = H.descent(PROBLEM, optax.sgd(0.2), 2)
+        inner = H.descent(PROBLEM, optax.sgd(0.2), self.inner(2))
         return self("estimator", H.reverse(PROBLEM, inner))
 
     def with_server(self, factory):
@@ -148,7 +148,9 @@ METHODS = {
     ),
     "ef_soba": lambda p: p.with_server(A.ef_soba),
     "rafbo": lambda p: p.on_clients(F.rafbo),
-    "fg2u": lambda p: A.fg2u(PROBLEM, inner_steps=2, directions=2, **p.sizes()),
+    "fg2u": lambda p: A.fg2u(
+        PROBLEM, inner_steps=p.inner(2), directions=2, **p.sizes()
+    ),
     "cd_adam_plus": lambda p: p.one_level(dbo.optim.cd_adam_plus, optax.adam(p.rate)),
     "allreduce": lambda p: p.composed(S.allreduce, C.server(p.compressor()), **p.few),
     "tracking": lambda p: p.composed(
@@ -168,7 +170,7 @@ METHODS = {
     "rabo": lambda p: p.on_clients(F.rabo),
     "rafbo_plus": lambda p: p.on_clients(F.rafbo_plus),
     "fg2u_plus": lambda p: A.fg2u_plus(
-        PROBLEM, inner_steps=2, windows=1, depth=1, **p.sizes()
+        PROBLEM, inner_steps=p.inner(2), windows=1, depth=1, **p.sizes()
     ),
     "cd_adam": lambda p: p.one_level(dbo.optim.cd_adam, p.rate),
 }
@@ -249,7 +251,8 @@ class Program:
         if not count:
             return self.load(t)
         inner = [self.load(t * count + k) for k in range(count)]
-        return dbo.InnerBatches(inner[0], jax.tree.map(lambda *a: np.stack(a), *inner))
+        outer = inner[0] if self.parts.local_steps else self.load(t)
+        return dbo.InnerBatches(outer, jax.tree.map(lambda *a: np.stack(a), *inner))
 
     def loop(self, run=None):
         """Take the steps by hand, with the keys of a single run or of a sweep's."""

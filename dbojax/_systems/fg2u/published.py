@@ -20,7 +20,7 @@ from dbojax._compose.settings import Step
 from dbojax._compose.step_sizes import as_optimizer
 from dbojax._helpers import _check, _printing, _trees
 from dbojax._helpers._lower_level import LowerLevel, solving
-from dbojax._helpers._traits import declare, declared
+from dbojax._helpers._traits import declare
 from dbojax._rounds.protocols import with_server_step
 from dbojax._rounds.steps import ServerStep, Signals
 from dbojax.base import (
@@ -198,7 +198,7 @@ def fg2u(
     joins = _joined.accepted(hyper.combine)
     method = _joined.algorithm(init, step) if joins else Algorithm(init, step)
     level = LowerLevel(lambda _: True, lambda *args: hyper.coefficients(*args)[1])
-    level = level._replace(rounds=declared(hyper.coefficients).local_steps or 1)
+    level = level._replace(rounds=hyper.batches or 1)
     declare(*method, replicas=("x",))
     if isinstance(channel, Channel):
         with_server_step(method, _server_step(hyper, channel, optimizer))

@@ -76,6 +76,12 @@ def test_every_estimator_passes_on_the_needs_of_its_solver(name):
     assert needs == [3, 5, None, None]
 
 
+def test_a_wrapped_estimator_keeps_them():
+    hyper = H.reverse(PROBLEM, WARM)
+    wrapped = hyper._replace(estimate=lambda *args: hyper.estimate(*args))
+    assert batches_of(personal(wrapped)).fresh == 3
+
+
 def test_so_do_penalty_and_compose_but_no_solver_of_the_user():
     hyper = H.penalty(PROBLEM, 10.0, optax.sgd(0.1), 4)
     own = local_update()
