@@ -32,7 +32,7 @@ def estimate(hyper):
 
 
 ESTIMATORS = {
-    "darts": lambda p: H.darts(p, 0.5),
+    "darts": lambda p: H.darts(p, 0.5, epsilon=0.02),
     "penalty": lambda p: H.penalty(p, 300.0, optax.sgd(0.5), 40),
     "zeroth_order": lambda p: H.zeroth_order(
         p, H.descent(p, optax.sgd(0.5), 9), 1, step=1e-3
