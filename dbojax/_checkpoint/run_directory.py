@@ -10,12 +10,22 @@ from typing import Any
 import numpy as np
 from etils import epath
 
-from dbojax._checkpoint import hosts, listing, loading, lock, paths, plan, trees
+from dbojax._checkpoint import (
+    hosts,
+    listing,
+    loading,
+    lock,
+    paths,
+    plan,
+    run_identity,
+    sketches,
+    trees,
+)
+from dbojax._checkpoint._earlier import identities
 from dbojax._checkpoint.history_file import HistoryFile, parse
 from dbojax._checkpoint.manifest import Entry
-from dbojax._checkpoint.run_identity import FROM_SCRATCH, Identity, check
+from dbojax._checkpoint.run_identity import FROM_SCRATCH, Identity, Subject
 from dbojax._helpers import _check
-from dbojax._tracing.fingerprint import digest
 from dbojax.base import State, Tree
 from dbojax.nodes._sites import gather
 
@@ -59,7 +69,7 @@ class RunDirectory:
 
     def restore(
         self,
-        identity: Identity,
+        run: Subject,
         fetch: Callable[[int, int], Tree] | None,
         state: State,
         history: Any,
@@ -67,13 +77,14 @@ class RunDirectory:
         """Return the last state, or ``state`` without one; append the stored rows.
 
         Args:
-            identity: of this run.
+            run: the run that asks for it.
             fetch: ``(first, length) -> batches``, if the host loads them.
-            state: the initial state, whose placement the result gets.
+            state: the template, whose placement the result gets.
             history: an empty ``History``.
         """
-        self.notes, self.fetch = dict(identity), fetch
-        again = fetch is None or digest(fetch(0, 1)) == identity["data"]
+        ours = self.notes = run_identity.identity(run)
+        self.fetch = fetch
+        again = fetch is None or sketches.of(fetch(0, 1)) == ours["data"]
         advice = "Resumed runs repeat steps: seed random numbers by the step."
         _check.that(again, f"`batch_at(0)` gave another batch when repeated. {advice}")
         saved: Identity = {}
@@ -82,8 +93,8 @@ class RunDirectory:
         def damage(save: plan.Save) -> str | None:
             nonlocal saved, content
             saved = min(save.copies, key=lambda c: c.manifest.process).manifest.notes
-            ours = identity | {"last_batch": self._last_batch(save.step)}
-            check(self.path, saved, ours, state, save.step, history.num_steps)
+            steps = save.step, history.num_steps
+            run_identity.check_fits(self.path, saved, ours, run.state, *steps)
             content = self._history(save)
             return None if content or "history" in saved else "history.csv has changed."
 
@@ -93,8 +104,15 @@ class RunDirectory:
         )
         if loaded is None:
             return state
-        self._continue(saved, content, loaded[0], history)
-        return loaded[1]
+        step, state = loaded
+        ours["last_batch"] = self._batch(step - 1)
+        if "starts" not in saved:
+            saved = identities.upgraded(saved, ours, run, fetch and fetch(step - 1, 1))
+        # Newton's method saves each iteration as a stopped run, and continues from it.
+        is_over = step == history.num_steps or saved["stopped"]
+        self.notes = run_identity.continued(self.path, saved, ours, run, state, is_over)
+        self._continue(saved, content, step, history)
+        return state
 
     def _history(self, save: plan.Save) -> bytes | None:
         """Return the history up to a save: from this disk, or else from another."""
@@ -110,9 +128,6 @@ class RunDirectory:
     ) -> None:
         """Take over the history of a checkpoint."""
         columns = self.notes["columns"] = saved["columns"]
-        # The methods of a later version may have more metrics than the file has.
-        upgraded = saved.get("version") != self.notes["version"]
-        self.notes["upgraded"] = upgraded or saved.get("upgraded", False)
         if content is None:  # format 2 on several disks kept the rows in its notes
             history.append(
                 {
@@ -127,9 +142,9 @@ class RunDirectory:
         if self.writes:
             self.file.reset(content)
 
-    def _last_batch(self, step: int) -> str | None:
-        """Return the digest of the last batch before ``step``, if the host loads it."""
-        return digest(self.fetch(step - 1, 1)) if self.fetch else None
+    def _batch(self, step: int) -> list[sketches.Sketch]:
+        """Return the sketches of a step's batch, if the host loads it."""
+        return sketches.of(self.fetch(step, 1)[1]) if self.fetch else []
 
     def save(self, state: State, history: Any, first: int, stopped: bool) -> None:
         """Append the rows from ``first`` on, then save the state."""
@@ -137,7 +152,7 @@ class RunDirectory:
             history = type(history)({n: history[n] for n in self.notes["columns"]})
         self._check_columns(history)
         step = len(history)
-        notes = self.notes | {"stopped": stopped, "last_batch": self._last_batch(step)}
+        notes = self.notes | {"stopped": stopped, "last_batch": self._batch(step - 1)}
         if self.writes:
             self.file.append(history, first)
             notes |= self.file.notes()

@@ -1,20 +1,27 @@
-"""The identity of a run: digests that show whether a checkpoint belongs to it."""
+"""Whether a checkpoint belongs to a run: by its key, its data, its start and its steps.
+
+Steps that are written as before are the same if their constants are. Steps that are
+written in another way must repeat the first steps of the saved run.
+"""
 
 from __future__ import annotations
 
 import ast
-import os
 import re
+from collections import Counter
+from collections.abc import Callable
 from importlib import import_module, metadata
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from dbojax._checkpoint._earlier.batches import have_same_samples
+from dbojax._checkpoint import sketches, trajectories
 from dbojax._checkpoint._forms import Forms
-from dbojax._helpers import _check, _trees, _warnings
-from dbojax._tracing.fingerprint import digest, named
+from dbojax._helpers import _check, _warnings
+from dbojax._tracing import callbacks
+from dbojax._tracing.cache import Program
+from dbojax._tracing.fingerprint import digest, named, of_program
 from dbojax.base import State, Tree
 from dbojax.nodes._sites import gather
 
@@ -24,11 +31,33 @@ _ON_PURPOSE = (
     "state)`, and run that state with a new directory. With `minimize`, start "
     "from the `x` and `y` that the earlier call returns"
 )
-# The leaves of a start that the user gave. A method's own depend on the environment.
-_GIVEN = re.compile(r"state(\.(x|y|params)\b|[^.]*$)")
+_METHOD, _DATA, _START = "another method", "other data", "another start"
+_OTHER_SOLVER = (
+    "whose first steps had other results: a solver outside JAX has changed, or lacks "
+    "a fixed seed"
+)
+_UNKNOWN = (
+    "that another version of dbojax finished or stopped, or other libraries or "
+    "devices. It may be of another method"
+)
 _NUMBER = re.compile(r"(\w+)=(-?\d+(?:\.\d+)?(?:e[+-]\d+)?)[,)\n]")
 _LIBRARIES = "jaxlib", "optax", "flax", "equinox", "numpy", "scipy"
 Identity = dict[str, Any]  # JSON; its keys are part of the checkpoint format
+
+
+class Subject(NamedTuple):
+    """A run that asks for a checkpoint."""
+
+    key: jax.Array
+    state: State  # the initial one
+    data: Tree  # the batch, the first one of the host, or what a sampler reads
+    program: Program | None  # of a step; None if real clients hold it
+    arrays: list  # that the program reads
+    replay: trajectories.Replay | None
+    earlier_digest: Callable[[], str]  # of the method, as earlier versions stored it
+    call: str = ""  # of the method's factory, as it prints
+    is_sampled: bool = False
+    options: Tree = ()  # of a method, which its program does not show
 
 
 def version() -> str:
@@ -36,109 +65,138 @@ def version() -> str:
     return import_module("dbojax").__version__
 
 
-def identity(
-    method: str, key: jax.Array, state: State, data: Tree, sampled: bool = False
-) -> Identity:
-    """Return the identity of a run.
+def processor() -> str:
+    """Return the kind of processor."""
+    return jax.devices()[0].device_kind
 
-    Args:
-        method: digest of the traced step.
-        key: key of the run.
-        state: the initial state.
-        data: the batch, or the arrays that a sampler reads.
-        sampled: whether a sampler draws the batches.
+
+def rounding(saved: Identity) -> float:
+    """Bound the relative rounding errors of a step, between a saved run and this one.
+
+    Processors of another kind may multiply matrices with fewer bits.
     """
-    leaves = named(state).items()
-    devices = max((len(leaf.sharding.device_set) for _, leaf in leaves), default=1)
-    meshes = [
-        str(a.sharding.mesh.shape) for _, a in leaves if hasattr(a.sharding, "mesh")
-    ]
+    return 1e-5 if saved.get("processor") == processor() else 1e-3
+
+
+def identity(run: Subject) -> Identity:
+    """Return the notes of a run that starts now."""
+    leaves = named(run.state)
+    shardings = [leaf.sharding for leaf in leaves.values()]
+    meshes = [str(each.mesh.shape) for each in shardings if hasattr(each, "mesh")]
     versions = [d.version for n in _LIBRARIES for d in metadata.distributions(name=n)]
+    method = written(run.program, run.arrays)
     return {
-        "key": digest(key),
-        "method": method,
-        # If known, the same digest without the values of its constants, and those.
-        "operations": None,
-        "numbers": [],
-        "call": "",  # of the method's factory, as it prints
-        "data": digest(data),
-        "start": digest(state),
-        "where": [jax.__version__, jax.process_count(), devices],
-        "host": [jax.devices()[0].device_kind, os.cpu_count(), *meshes[:1], *versions],
-        "mesh": bool(meshes),
-        "leaves": {name: f"{leaf.dtype} {leaf.shape}" for name, leaf in leaves},
+        "key": digest(run.key),
+        "leaves": {name: f"{a.dtype} {a.shape}" for name, a in leaves.items()},
+        "data": sketches.of(run.data),
+        # A resumed run adds its own to these two lists.
+        "starts": [sketches.by_name(run.state)],
+        "methods": [method],
+        "last_method": method,  # as the callbacks have left it
+        "options": sketches.of(run.options),
+        "call": run.call,
+        "trajectory": {},
         "version": version(),
-        "rounding": digest(jax.random.normal(jax.random.key(0), (256,))),
-        "sums": {"data": _sums(data), "start": _sums(state)},
-        # Which arrays of the data are a sampler's tables of rows; None without a
-        # sampler.
-        "tables": [bool(a.dtype == np.uint32) for a in data] if sampled else None,
+        "libraries": [jax.__version__, *versions],
+        "processor": processor(),
+        "devices": [jax.process_count(), *meshes[:1]],
+        "mesh": bool(meshes),
     }
 
 
-def _sums(tree: Tree) -> list[float]:
-    """Return two sums over each leaf; with several processes, return an empty list.
-
-    On a processor that rounds differently, a digest changes, and the sums hardly do.
-    """
-    return [] if jax.process_count() > 1 else local_sums(tree)
-
-
-def local_sums(tree: Tree) -> list[float]:
-    """Return two sums over the part of each leaf that this process holds."""
-    sums = []
-    for leaf in jax.tree.leaves(tree):
-        leaf = jax.random.key_data(leaf) if _trees.is_key(leaf) else leaf
-        if not getattr(leaf, "is_fully_addressable", True):
-            leaf = [shard.data for shard in leaf.addressable_shards]
-        values = np.real(np.asarray(leaf)).astype(float).ravel()
-        values[~np.isfinite(values)] = 0  # a missing cell must not hide the others
-        signs = np.resize([1.0, 0.5, -1.0, 0.25, -0.5], values.shape)
-        sums += [float(abs(values).sum()), float(values @ signs)]
-    return sums
+def written(program: Program | None, arrays: list) -> Identity:
+    """Describe how a step is written: its operations, and their constants."""
+    numbers = Counter[float]()
+    operations = program and of_program(program.content, (), numbers)
+    arrays = sketches.of(arrays)
+    return {"operations": operations, "numbers": list(numbers), "arrays": arrays}
 
 
-def check(
+def check_fits(
     where: Any, saved: Identity, ours: Identity, state: State, step: int, steps: int
 ) -> None:
-    """Raise if a checkpoint is of another run. All processes call this.
+    """Raise if a run of so many ``steps`` cannot take the state that a save holds."""
+    if saved["key"] != ours["key"]:
+        problem = "belongs to a run with another `key`"
+    elif not (problem := _difference(saved, ours, state)) and step > steps:
+        problem = f"holds a run at step {step}, beyond num_steps={steps}"
+    _check.that(not problem, f"{where} {problem}. {FROM_SCRATCH}")
+
+
+def continued(
+    where: Any, saved: Identity, ours: Identity, run: Subject, end: State, is_over: bool
+) -> Identity:
+    """Return the notes with which a run continues; raise if the save is of another.
+
+    All processes call this, and follow process 0, whose notes they have.
 
     Args:
         where: the directory, for messages.
         saved: the notes of the checkpoint.
-        ours: the identity of this run, with ``"last_batch"`` for this step.
-        state: the initial state.
-        step: of the checkpoint.
-        steps: of the whole run.
+        ours: the `identity` of this run, with ``"last_batch"`` for the saved step.
+        run: this run.
+        end: the saved state. A run may get it as its start, to extend the saved one.
+        is_over: whether the saved run has ended.
     """
-    own = [change for change, is_found in _changes(saved, ours).items() if is_found]
-    changed = " and ".join(gather(own)[0])  # the notes are those of process 0
-    # Newton's method saves each iteration as a stopped run, and continues from it.
-    over, problem = step == steps or saved["stopped"], None
-    if saved["key"] != ours["key"]:
-        problem = "belongs to a run with another `key`"
-    elif difference := _difference(saved, ours, state):
-        problem = difference
-    elif step > steps:
-        problem = f"holds a run at step {step}, beyond num_steps={steps}"
-    elif changed:
-        problem = f"holds a run with {changed}. {_ON_PURPOSE}"
-    _check.that(not problem, f"{where} {problem}. {FROM_SCRATCH}")
-    if jax.process_index():
-        return
-    outcome = "Its stored result is used" if over else "It continues"
-    is_unknown = _differ(saved, ours, "method") and not _is_alike(saved, ours)
-    if is_unknown and (over or not _differ(saved, ours, "version", "where")):
-        _warnings.warn(
-            f"{where} holds a run that another version of dbojax "
-            f"{'finished or stopped' if over else 'began'}, or other libraries or "
-            f"devices. {outcome}, but may be of another method. {FROM_SCRATCH}"
-        )
-    elif saved["where"] == ours["where"] and not _same_first_step(saved, ours):
-        _warnings.warn(
-            f"{where} holds a run whose first step had other results: a solver outside "
-            f"JAX has changed, or lacks a fixed seed. {outcome}. {FROM_SCRATCH}"
-        )
+    rtol, (start,), (method,) = 10 * rounding(saved), ours["starts"], ours["methods"]
+    starts = [*saved["starts"], sketches.by_name(end)]
+    methods = [*saved["methods"], saved["last_method"]]
+    alike = [old for old in methods if old["operations"] == method["operations"]]
+    is_upgraded = saved["version"] != ours["version"]  # its defaults may have changed
+    is_comparable = not _differ(saved, ours, "version", "libraries", "leaves")
+    # What is not as it was, and what is therefore of another run.
+    edits = {
+        _METHOD: not any(_same_constants(old, method, rtol) for old in alike),
+        _DATA: not sketches.all_close(saved["data"], ours["data"], rtol),
+        _START: not any(is_same_start(a, start, rtol, whole=True) for a in starts),
+    }
+    has_other_constants = edits[_METHOD] and bool(alike)
+    has_other_options = not sketches.all_close(saved["options"], ours["options"], rtol)
+    changes = {
+        _METHOD: (has_other_constants or has_other_options) and not is_upgraded,
+        _DATA: not _has_data(saved, ours, rtol),
+        _START: not any(is_same_start(old, start, rtol) for old in starts),
+    }
+    can_replay = is_comparable and run.replay and len(saved["trajectory"]) > 1
+    can_replay = bool(can_replay) and is_same_start(starts[0], start, rtol)
+    is_hidden = bool(run.program and callbacks.hide_results(run.program.jaxpr))
+    own = edits, changes, can_replay, is_hidden
+    edits, changes, can_replay, is_hidden = gather(own)[0]
+    _refuse(where, changes)
+
+    is_edited, doubt = any(edits.values()), ""
+    if can_replay and run.replay and (is_edited or is_hidden):
+        repeats = trajectories.repeats(run.replay, saved["trajectory"], rounding(saved))
+        _refuse(where, {_METHOD: is_edited and not repeats})
+        doubt = "" if repeats else _OTHER_SOLVER
+    elif is_comparable and not _differ(saved, ours, "processor", "devices"):
+        _refuse(where, edits)
+    elif edits[_METHOD]:
+        _refuse(where, {_METHOD: _has_other_keywords(saved["call"], ours["call"])})
+        doubt = _UNKNOWN if is_over else ""
+    if doubt and not jax.process_index():
+        outcome = "Its stored result is used" if is_over else "It continues"
+        _warnings.warn(f"{where} holds a run {doubt}. {outcome}. {FROM_SCRATCH}")
+    methods = [] if is_upgraded else saved["methods"]
+    return ours | {
+        "starts": saved["starts"] + [start] * (start not in saved["starts"]),
+        "methods": methods + [method] * (method not in methods),
+        "trajectory": saved["trajectory"] if is_comparable else {},
+        # The step may now have other metrics than the file has columns.
+        "upgraded": is_upgraded or edits[_METHOD] or saved.get("upgraded", False),
+    }
+
+
+def _refuse(where: Any, changes: dict[str, bool]) -> None:
+    found = " and ".join(gather([name for name in changes if changes[name]])[0])
+    problem = f"holds a run with {found}. {_ON_PURPOSE}"
+    _check.that(not found, f"{where} {problem}. {FROM_SCRATCH}")
+
+
+def is_same_start(a: dict, b: dict, rtol: float, whole: bool = False) -> bool:
+    """Compare two starts by the leaves that the user gave, or as a ``whole``."""
+    names = [n for n in a.keys() & b if whole or trajectories.GIVEN.match(n)]
+    return all(sketches.close(a[name], b[name], rtol) for name in names)
 
 
 def _differ(saved: Identity, ours: Identity, *names: str) -> bool:
@@ -146,84 +204,20 @@ def _differ(saved: Identity, ours: Identity, *names: str) -> bool:
     return any(saved.get(name) != ours[name] for name in names)
 
 
-def _changes(saved: Identity, ours: Identity) -> dict[str, bool]:
-    """Return what differs, by more than other devices or versions explain."""
-    if not _differ(saved, ours, "version", "where", "host", "rounding"):
-        return {
-            "another method": _differ(saved, ours, "method"),
-            "other data": _differ(saved, ours, "data", "last_batch"),
-            "another start": _differ(saved, ours, "start"),
-        }
-    return {
-        "another method": _has_other_method(saved, ours),
-        "other data": _has_other_data(saved, ours),
-        "another start": _has_other_start(saved, ours),
-    }
+def _same_constants(a: Identity, b: Identity, rtol: float) -> bool:
+    same_numbers = np.allclose(a["numbers"], b["numbers"], rtol=1e-4, atol=0)
+    return same_numbers and sketches.all_close(a["arrays"], b["arrays"], rtol)
 
 
-def _has_other_method(saved: Identity, ours: Identity) -> bool:
-    """Compare the constants, or else the numbers that both calls pass by keyword."""
-    if _is_alike(saved, ours):
-        return not np.allclose(saved["numbers"], ours["numbers"], rtol=1e-4, atol=0)
-    before, now = (dict(_NUMBER.findall(run.get("call", ""))) for run in (saved, ours))
+def _has_data(saved: Identity, ours: Identity, rtol: float) -> bool:
+    """Return whether a run still has each saved array, in whichever order."""
+    before, now = (run["data"] + run["last_batch"] for run in (saved, ours))
+    return all(now and sketches.close(each, now, rtol).any() for each in before)
+
+
+def _has_other_keywords(*calls: str) -> bool:
+    before, now = (dict(_NUMBER.findall(call)) for call in calls)
     return any(float(before[name]) != float(now[name]) for name in before.keys() & now)
-
-
-def _is_alike(saved: Identity, ours: Identity) -> bool:
-    """Return whether the constants of both methods are comparable.
-
-    Other devices and libraries may write the same method in other operations. Another
-    version of dbojax may also have other constants, since it corrects defaults.
-    """
-    return ours["operations"] and not _differ(saved, ours, "version", "operations")
-
-
-def _has_other_data(saved: Identity, ours: Identity) -> bool:
-    if saved["data"] == ours["data"]:
-        return _differ(saved, ours, "last_batch")
-    if "sums" not in saved or saved["where"][1] * ours["where"][1] > 1:
-        # There are only the digests of what process 0 holds.
-        is_drawn = ours["tables"] or ours["last_batch"]
-        return (
-            saved["where"][1:] == ours["where"][1:]
-            and saved.get("rounding") in (None, ours["rounding"])
-            and not (is_drawn and _differ(saved, ours, "version"))
-        )
-    before, now = (np.reshape(run["sums"]["data"], (-1, 2)) for run in (saved, ours))
-    if len(before) == len(now) and _close(before, now).all():
-        return False
-    return not (
-        _differ(saved, ours, "version")
-        and have_same_samples(_close(before[:, None], now), ours["tables"])
-    )
-
-
-def _has_other_start(saved: Identity, ours: Identity) -> bool:
-    before, now = (
-        dict(zip(run["leaves"].items(), np.reshape(sums, (-1, 2)), strict=False))
-        for run in (saved, ours)
-        for sums in [run.get("sums", {}).get("start", [])]
-    )
-    given = (leaf for leaf in before.keys() & now if _GIVEN.match(leaf[0]))
-    return not all(_close(before[leaf], now[leaf]) for leaf in given)
-
-
-def _close(a: np.ndarray, b: np.ndarray) -> Any:
-    """Compare pairs of `local_sums` up to rounding. The second sum may cancel.
-
-    Earlier versions stored sums that are not finite, which agree with any.
-    """
-    return ~(abs(a - b) > 1e-3 * abs(a) + 1e-6 * a[..., :1]).any(-1)
-
-
-def _same_first_step(saved: Identity, ours: Identity) -> bool:
-    """Compare what callbacks have computed, since no digest covers their code."""
-    a, b = (np.reshape(run.get("first_step", []), (-1, 2)) for run in (saved, ours))
-    if a.shape != b.shape or saved["method"] != ours["method"]:  # of another version
-        return True
-    rtol = 1e-4 if saved.get("rounding") == ours["rounding"] else 1e-2
-    with np.errstate(invalid="ignore"):
-        return not (abs(a - b) > rtol * a[:, :1]).any()
 
 
 def _difference(saved: Identity, ours: Identity, state: State) -> str:

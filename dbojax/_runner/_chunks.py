@@ -68,15 +68,24 @@ class Steps:
             # A lambda is new in each trace, and must not compile the loop again.
             self.called[:] = host_calls.of(program.jaxpr)
 
-    def trial(self, state: State, key: jax.Array) -> tuple[State, Tree]:
-        """Return state and metrics of the first step, without advancing the run."""
-        other, data = copy.copy(self), self.source.fetch(0, 1, self.longest)
-        other.growth, other.donated = Growth(), []
-        state = batching.copied(state, self.replicated)
-        other.prepare(state, key, data)
-        results = other.take(1, state, key, data)
-        self.chunk = other.chunk
-        return results[:2]
+    def muted(self) -> Steps:
+        """Return a copy for `advance`, which logs nothing."""
+        other, callbacks = copy.copy(self), host_calls.muted(self.program.jaxpr)
+        is_logged = callbacks != host_calls.of(self.program.jaxpr)
+        other.called = callbacks if is_logged else self.called
+        return other
+
+    def advance(self, state: State, key: jax.Array, first: int, end: int) -> State:
+        """Return the state after these steps, which are not recorded."""
+        for start in range(first, end, self.longest):
+            length = min(self.longest, end - start)
+            data = self.source.fetch(start, length, self.longest)
+            self.prepare(state, key, data)
+            leaves, structure = jax.tree.flatten(state)
+            span = np.int32(start), np.int32(length)
+            leaves, *_ = self.chunk(leaves, self.arrays, key, data, *span)
+            state = jax.block_until_ready(structure.unflatten(leaves))
+        return state
 
     def prepare(self, state: State, key: jax.Array, data: Tree) -> None:
         """Compile the loop if it is new; the state stays valid."""

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Callable
 
 import jax
 import numpy as np
 
-from dbojax._checkpoint.run_identity import identity, local_sums, version
+from dbojax import _joined
+from dbojax._checkpoint import trajectories
+from dbojax._checkpoint.run_identity import Identity, Subject, version, written
 from dbojax._helpers import _check
 from dbojax._runner._chunks import Steps
-from dbojax._runner.batches import Source
+from dbojax._runner.batches import Source, copied
 from dbojax._runner.history import History
 from dbojax._tracing import callbacks as host_calls
 from dbojax._tracing import fingerprint
@@ -63,19 +65,60 @@ def check_history(earlier: History, own: History, key: jax.Array, state: State) 
     )
 
 
-def identity_of(
-    steps: Steps, source: Source, key: jax.Array, state: State, tree: State
-) -> dict:
-    """Describe a run for its checkpoints; ``tree`` is the state as users see it."""
+def subject(
+    steps: Steps, source: Source, key: jax.Array, state: State, as_tree: Callable
+) -> Subject:
+    """Describe a run for its checkpoints; ``as_tree`` gives the state of users."""
     steps.trace(key, state, steps.source.fetch(0, 1))
-    method = fingerprint.of_program(steps.program.content, steps.arrays)
-    data = source.fetch(0, 1) if source.on_host else source.data
-    ours = identity(method, key, tree, data, source.sampler is not None)
-    if jax.process_count() == 1:
-        numbers, content = Counter[float](), steps.program.content
-        ours["operations"] = fingerprint.of_program(content, steps.arrays, numbers)
-        ours["numbers"] = list(numbers)
-    if host_calls.hide_results(steps.program.jaxpr):
+    program, arrays, muted = steps.program, steps.arrays, steps.muted()
+    shardings = jax.tree.map(lambda leaf: leaf.sharding, state)
+
+    def advance(tree: State, first: int, end: int) -> State:
+        joined = jax.device_put(_joined.like(state, tree), shardings)
         with _departures.exchange(_sites.spans_all(steps.replicated)):
-            ours["first_step"] = local_sums(steps.trial(state, key))
-    return ours
+            return as_tree(muted.advance(joined, key, first, end))
+
+    replay = trajectories.Replay(
+        lambda: as_tree(copied(state, steps.replicated)), advance
+    )
+    return Subject(
+        key,
+        as_tree(state),
+        source.fetch(0, 1) if source.on_host else source.data,
+        program,
+        arrays,
+        replay if host_calls.can_repeat(program.jaxpr) else None,
+        lambda: fingerprint.of_program(program.content, arrays),
+        is_sampled=source.sampler is not None,
+    )
+
+
+class Recorder:
+    """Notes for a run's checkpoints what its first steps do, and how a step changes."""
+
+    def __init__(self, notes: Identity, steps: Steps, is_new: bool):
+        self.notes, self.steps, self.is_recording = notes, steps, is_new
+        self.program, self.arrays = steps.program, steps.arrays
+
+    def stops(self, first: int, end: int) -> list[int]:
+        """Return the steps between two others at which `record` needs the state."""
+        return [t for t in trajectories.STEPS if self.is_recording and first < t < end]
+
+    def record(self, step: int, as_tree: Callable, state: State) -> None:
+        """Add the state after so many steps to the trajectory, if it belongs there."""
+        is_last = step == self.steps.history.num_steps < trajectories.STEPS[-1]
+        if self.is_recording and (step in (0, *trajectories.STEPS) or is_last):
+            self.notes["trajectory"][str(step)] = trajectories.point(as_tree(state))
+
+    def note_method(self) -> None:
+        """Note the step as it was last traced. A replay could not repeat a change."""
+        program, arrays = self.steps.program, self.steps.arrays
+        is_same = list(map(id, arrays)) == list(map(id, self.arrays))
+        if all(_sites.gather(is_same and program is self.program)):
+            return
+        self.program, self.arrays = program, arrays
+        before, self.notes["last_method"] = (
+            self.notes["last_method"],
+            written(program, arrays),
+        )
+        self.is_recording &= all(_sites.gather(self.notes["last_method"] == before))

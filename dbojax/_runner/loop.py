@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -91,12 +92,21 @@ def run(
 
     **Resuming another run.** A checkpoint of another method, start or data is a
     ``ValueError``. To continue from its state on purpose, read it with :func:`restore`,
-    and run it with a new directory. On other devices or after an upgrade, only the
-    numbers that a method's factory got by keyword may be comparable, and not those in
-    an optax transform; a finished run then warns. Other data go unnoticed if the number
-    of processes changes. A solver outside JAX is compared by repeating the first step,
-    and only warns, since it may be random. That comparison is skipped if the step has
-    an ``io_callback`` or a ``jax.debug.callback``, which must not run twice.
+    and run it with a new directory. The saved state itself is no other start. Arrays
+    are equal within 1e-4 of their norm, or 1e-2 on another kind of processor.
+
+    A step with the saved operations must have the saved constants, as they were at the
+    start or after the last callbacks. A step with other operations, e.g. after an edit
+    or on other devices, repeats up to 64 first steps of the run, and must move the
+    variables as they did. This misses changes that begin later, or that are as small
+    as the effects of rounding. It refuses a step whose results depend on the number of
+    devices. A solver outside JAX is always repeated, but only warns, since it may be
+    random.
+
+    Nothing is repeated after an upgrade of dbojax or of a library, from a returned
+    state, or for a step with an ``io_callback``. Other operations are then refused only
+    if devices and versions are the same. Otherwise, the numbers that the method's
+    factory got by keyword must agree, and a finished run warns.
 
     **Broken nodes.** Errors and ``history.problems()`` name a node whose batch, loss or
     gradient is not finite. Given three nodes with data, they also name one whose
@@ -250,8 +260,12 @@ class _Run:
         if options.earlier is not None:
             _resuming.check_history(options.earlier, history, key, state)
             self.is_stopped = options.earlier._is_stopped
-        taken = np.max(getattr(state, "step", 0)) if needs.steps else len(history)
-        needs.check_steps(int(taken) + options.num_steps - len(history))
+        # A checkpoint may show that the steps of this state count towards `num_steps`.
+        self._check_steps(None if options.checkpoint and options.resume else state)
+        self.recorder: _resuming.Recorder | None = None
+        self.is_traced = (
+            False  # whether each chunk ends with a trace for its checkpoint
+        )
 
         replicated = batching.replicated_like(state)
         self.is_remote = _sites.spans_all(replicated)
@@ -266,6 +280,12 @@ class _Run:
         self.suspects.check_field()
         if options.donate:
             self.suspects = _suspects.Suspects((), source, self.keys, history)
+
+    def _check_steps(self, state: State) -> None:
+        """Check that the method has the remaining steps left."""
+        needs, done = batches_of(self.method), len(self.history)
+        taken = np.max(getattr(state, "step", 0)) if needs.steps else done
+        needs.check_steps(int(taken) + self.options.num_steps - done)
 
     def _steps(self, step: Callable, source: batching.Source, replicated: Any) -> Steps:
         """Return the steps, once all processes have agreed on them."""
@@ -293,14 +313,18 @@ class _Run:
 
     def restore(self, directory: Any) -> None:
         """Continue from the last checkpoint of a directory, if it has one."""
-        state, tree, source = self.state, self.as_tree(self.state), self.steps.source
+        state, source = self.state, self.steps.source
         if self.given is not None:
             given = _inputs.step_of(self.method, self.given)[1]
             source = batching.source(given, self.key, self.steps.replicated, 0)
-        ours = _resuming.identity_of(self.steps, source, self.keys, state, tree)
-        ours["call"] = _printing.brief(self.method)
+        ours = _resuming.subject(self.steps, source, self.keys, state, self.as_tree)
+        ours = ours._replace(call=_printing.brief(self.method))
         self.state, fetch = None, source.fetch if source.on_host else None
-        tree = directory.restore(ours, fetch, tree, self.history)
+        tree = directory.restore(ours, fetch, ours.state, self.history)
+        self._check_steps(tree)
+        is_new = not len(self.history)
+        self.recorder = _resuming.Recorder(directory.notes, self.steps, is_new)
+        self.recorder.record(0, lambda tree: tree, tree)
         saved = as_saved(state, [name for name, _ in trees.named(tree)])
         if saved is not state:  # the step computes something else for this form
             is_placed = self.steps.replicated and not self.options.seeds
@@ -319,7 +343,9 @@ class _Run:
         steps, history, done = self.steps, self.history, len(self.history)
         length = min(steps.every - done % steps.every, history.num_steps - done)
         data = steps.source.fetch(done, min(length, steps.longest), steps.longest)
-        if steps.changing or steps.program is None:
+        # The host's batches may have new shapes.
+        is_stale = steps.changing and (steps.source.on_host or not self.is_traced)
+        if is_stale or steps.program is None:
             steps.trace(self.keys, self.state, data)
         if steps.chunk is None:
             announce(self.callbacks, history)
@@ -348,6 +374,10 @@ class _Run:
             is_read = self.callbacks or directory is not None
             tree = self.as_tree(state) if is_read else None
             self._call_back(tree, set(rows))
+            if self.recorder and steps.changing:
+                steps.trace(self.keys, state, data)
+                self.is_traced = True
+                self.recorder.note_method()
             if directory is not None:
                 directory.save(tree, history, done, self.is_stopped)
 
@@ -357,11 +387,13 @@ class _Run:
         ``data`` has the first batches. If the host has more, they are loaded in turn.
         """
         steps, history, parts, finite = self.steps, self.history, [], True
-        for first in range(len(history), end, steps.longest):
-            length = min(steps.longest, end - first)
-            if parts:
+        loads = range(len(history), end, steps.longest)
+        stops = self.recorder.stops(len(history), end) if self.recorder else []
+        for first, stop in itertools.pairwise(sorted({*loads, *stops, end})):
+            if parts and first in loads:
+                length = min(steps.longest, end - first)
                 data = steps.source.fetch(first, length, steps.longest)
-            state, self.state = self.state, None
+            state, self.state, length = self.state, None, stop - first
             with _departures.exchange(self.is_remote):
                 state, metrics, finite, spent = steps.take(
                     length, state, self.keys, data
@@ -371,6 +403,8 @@ class _Run:
             self.state = state
             if self.options.stop_on_nonfinite and not finite:
                 break
+            if self.recorder:
+                self.recorder.record(stop, self.as_tree, state)
         rows = {name: np.concatenate([p[name] for p in parts]) for name in parts[0]}
         return rows, finite
 

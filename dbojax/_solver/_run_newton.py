@@ -8,23 +8,27 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
+from dbojax._checkpoint import trajectories
 from dbojax._checkpoint.run_directory import opened
-from dbojax._checkpoint.run_identity import Identity, identity
+from dbojax._checkpoint.run_identity import Subject
 from dbojax._helpers import _check, _progress, _trees
 from dbojax._runner import History
 from dbojax._runner.callbacks import call
 from dbojax._solver import _newton, _search
 from dbojax._solver._newton import Settings
 from dbojax._solver._node import Vector
-from dbojax._solver._questions import Absent, Nodes, Question
+from dbojax._solver._questions import Absent, Nodes, Question, flat
 from dbojax._solver._solution import End, Run
+from dbojax._tracing import callbacks as host_calls
 from dbojax._tracing import fingerprint
 from dbojax.base import Traffic, Variables
-from dbojax.nodes import _sites
+from dbojax.nodes import _departures, _sites
 
 _SETTLED = "settled"  # the phase after a search has found no reason to continue
+_POINTS = 1, 2, 3  # at which a checkpoint records the objectives
 _ADVICE = "To continue, pass `resume=result` and a larger `max_rounds`."
 
 
@@ -59,7 +63,11 @@ def run_newton(
         _progress.bar(max_rounds, progress, unit="round") as bar,
     ):
         if directory:
-            state = directory.restore(_identity(nodes, state), None, state, history)
+            ours = _subject(nodes, settings, state)
+            state = directory.restore(ours, None, state, history)
+            if ours.replay and not len(history):
+                values = trajectories.replayed(ours.replay, _POINTS)
+                directory.notes["trajectory"] = values
         driver = _Driver(nodes, settings, state, max_rounds, bar)
         try:
             if directory and len(history):
@@ -183,9 +191,33 @@ def _begin(
     return state._replace(server=server, first_error=math.inf)
 
 
-def _identity(nodes: Nodes, state: Counted) -> Identity:
-    method = fingerprint.digest(nodes.digest(), state.settings)
-    return identity(method, jax.random.key(0), (nodes.node.x, nodes.node.y), nodes.data)
+def _subject(nodes: Nodes, settings: Settings, state: Counted) -> Subject:
+    """Describe a run for its checkpoints; the objectives stand for its step."""
+    program, arrays = (
+        (None, []) if not jax.tree.leaves(nodes.data) else nodes.objectives
+    )
+
+    def values(_: Any, __: int, point: int) -> tuple:
+        # At the start itself, terms such as a regularizer are often zero.
+        x, y = settings.origin, flat(nodes.node.y)
+        x = x + settings.unit * np.cos(point * np.arange(1, x.size + 1)) / 4
+        y = y + (1 + abs(y)) * np.cos(point * np.arange(1, y.size + 1)) / 4
+        sent = nodes.message(Question("values", x.clip(settings.low, settings.high), y))
+        with _departures.exchange(_sites.spans_all(nodes.data)):
+            return program.now(arrays, nodes.data, *sent)
+
+    replay = trajectories.Replay(lambda: (jnp.zeros(()),) * 2, values)
+    options = settings.rtol, settings.lower.hessian, nodes.count
+    return Subject(
+        jax.random.key(0),
+        (nodes.node.x, nodes.node.y),
+        nodes.data,
+        program,
+        arrays,
+        replay if program and host_calls.can_repeat(program.jaxpr) else None,
+        lambda: fingerprint.digest(nodes.digest(), state.settings),
+        options=(options, settings.low, settings.high, nodes.initial().ndim),
+    )
 
 
 def _point(nodes: Nodes, state: Counted) -> Variables:

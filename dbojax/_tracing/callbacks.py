@@ -40,10 +40,23 @@ def of(program: Jaxpr) -> list[Callable]:
 
 
 def hide_results(program: Jaxpr) -> bool:
-    """Return whether callbacks compute a part of a program that is safe to repeat."""
+    """Return whether callbacks compute a part of a program."""
     names = {equation.primitive.name for equation in jaxprs.equations(program)}
-    is_logged = names & {"io_callback", "debug_callback"}
-    return bool(names & {"pure_callback", "buffer_callback"}) and not is_logged
+    return bool(names & {"pure_callback", "buffer_callback"})
+
+
+def can_repeat(program: Jaxpr) -> bool:
+    """Return whether a program has no effects once its callbacks are `muted`."""
+    return not jaxprs.contains(program, "io_callback")
+
+
+def muted(program: Jaxpr) -> list[Callable]:
+    """Return the callbacks of a program, of which those that log do nothing."""
+    return [
+        (lambda *_: ()) if each.primitive.name == "debug_callback" else callback
+        for each in jaxprs.equations(program)
+        if (callback := each.params.get(PARAMETER))
+    ]
 
 
 def redirected(program: Jaxpr, targets: list[Callable]) -> Jaxpr:
