@@ -71,15 +71,15 @@ class RunDirectory:
         self,
         run: Subject,
         fetch: Callable[[int, int], Tree] | None,
-        state: State,
+        like: State,
         history: Any,
     ) -> State:
-        """Return the last state, or ``state`` without one; append the stored rows.
+        """Return the last state, or ``like`` without one; append the stored rows.
 
         Args:
             run: the run that asks for it.
             fetch: ``(first, length) -> batches``, if the host loads them.
-            state: the template, whose placement the result gets.
+            like: the template, whose placement the result gets.
             history: an empty ``History``.
         """
         ours = self.notes = run_identity.identity(run)
@@ -100,17 +100,18 @@ class RunDirectory:
 
         entries = _entries(self.path) if self.resume else []
         loaded = loading.load(
-            self.path, entries, state, damage=damage, advice=FROM_SCRATCH
+            self.path, entries, like, damage=damage, advice=FROM_SCRATCH
         )
         if loaded is None:
-            return state
+            return like
         step, state = loaded
         ours["last_batch"] = self._batch(step - 1)
         if "starts" not in saved:
             saved = identities.upgraded(saved, ours, run, fetch and fetch(step - 1, 1))
         # Newton's method saves each iteration as a stopped run, and continues from it.
         is_over = step == history.num_steps or saved["stopped"]
-        self.notes = run_identity.continued(self.path, saved, ours, run, state, is_over)
+        end = state if like is run.state else run.state  # Newton's is no start
+        self.notes = run_identity.continued(self.path, saved, ours, run, end, is_over)
         self._continue(saved, content, step, history)
         return state
 

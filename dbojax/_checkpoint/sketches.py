@@ -66,9 +66,11 @@ def _of_own_part(leaf: Any) -> Sketch:
             block = entries[max(start - first, 0) : start + _BLOCK - first]
             block = np.real(block).astype(float)
             block[~np.isfinite(block)] = 0  # a missing cell must not hide the others
-            weights = _weights()[max(first - start, 0) :][: block.size]
-            signs = np.sign(_weights()[start // _BLOCK % _BLOCK])
-            total += [*(block @ weights * signs), block @ block]
+            weights = _weights()[:, max(first - start, 0) :][:, : block.size]
+            signs = np.sign(_weights()[:, start // _BLOCK % _BLOCK])
+            # Unlike `@`, these wait for no threads, which is slow on a busy host.
+            total[:-1] += signs * np.einsum("ij,j", weights, block)
+            total[-1] += np.einsum("j,j", block, block)
     return total.tolist()
 
 
@@ -92,4 +94,4 @@ def _spans(leaf: Any) -> Iterator[tuple[int, np.ndarray]]:
 @functools.cache
 def _weights() -> np.ndarray:
     # Only this generator draws the same numbers in every release of NumPy.
-    return np.random.RandomState(0).standard_normal((_BLOCK, _PROJECTIONS))
+    return np.random.RandomState(0).standard_normal((_PROJECTIONS, _BLOCK))

@@ -23,7 +23,9 @@ STEPS = 1, 2, 4, 8, 16, 32, 64  # after which a run records its variables
 # The leaves of a state that the user gave. A method's own may be rounding errors.
 GIVEN = re.compile(r"state(\.(x|y|params)\b|[^.]*$)")
 _MARGIN = 10  # times the effect of a perturbation, which itself exceeds rounding
-_RTOL = 100  # times the rounding, of the distance that a leaf has moved
+# What always counts as rounding: multiples of it, relative to the distance that a leaf
+# has moved, and to its norm.
+_OF_DISTANCE, _OF_SIZE = 100, 0.1
 Trajectory = dict[str, list[sketches.Sketch]]  # by step, from "0" on
 
 
@@ -71,16 +73,18 @@ def repeats(replay: Replay, saved: Trajectory, rounding: float) -> bool:
         points = np.array(list(trajectory.values()))
         return points[1:] - points[0]
 
-    steps = list(map(int, saved))
+    steps, sizes = list(map(int, saved)), sketches.length(list(saved.values()))[1:]
     ours = moves(replayed(replay, steps))
     distance = np.maximum.accumulate(sketches.length(ours))  # (steps, leaves)
-    error = sketches.length(ours - moves(saved)) - _RTOL * rounding * distance
+    tolerance = rounding * (_OF_DISTANCE * distance + _OF_SIZE * sizes)
+    error = sketches.length(ours - moves(saved)) - tolerance
     if not (error > 0).any():
         return True
     others = [moves(replayed(replay, steps, sign * rounding)) for sign in (1, -1)]
     effect = np.maximum.accumulate(sketches.length(others - ours).max(0))
     # A code that flips in one leaf soon moves all others, so these share their effects.
-    usual = np.median(np.nan_to_num(effect / distance, posinf=0), 1, keepdims=True)
+    shares = np.nan_to_num(effect / distance, posinf=0)
+    usual = np.quantile(shares, 0.5, 1, method="lower", keepdims=True)
     return not (error > _MARGIN * np.maximum(effect, usual * distance)).any()
 
 

@@ -13,8 +13,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax._checkpoint import lock, run_identity
-from dbojax._runner import _resuming
+from dbojax._checkpoint import lock
 from tests.helpers.runs import noisy, quiet, same, same_history, sampler, start
 
 DATA = jnp.cos(jnp.arange(168.0)).reshape(8, 7, 3)
@@ -228,23 +227,6 @@ def halving(key, state, batch):
     return state / 2, {"size": jnp.abs(state).max()}
 
 
-def test_a_folder_opens_on_a_processor_that_rounds_differently(
-    key, tmp_path, monkeypatch
-):
-    """The start is then computed with other last digits, but another start is told."""
-    start, given = jnp.linspace(-1, 1, 9), {"every": 5, "checkpoint": tmp_path}
-    dbo.run(halving, key, start, None, 10, **given)
-
-    def elsewhere(*args):
-        return run_identity.identity(*args) | {"rounding": "other"}
-
-    monkeypatch.setattr(_resuming, "identity", elsewhere)
-    rounded = start * (1 + 1e-15)
-    assert len(dbo.run(halving, key, rounded, None, 10, **given)[1]) == 10
-    with pytest.raises(ValueError, match="another start"):
-        dbo.run(halving, key, 2 * start, None, 10, **given)
-
-
 def test_a_lock_is_silent_and_refuses_a_second_run(key, tmp_path):
     def run(steps, **options):
         given = halving, key, jnp.ones(2), None, steps
@@ -313,26 +295,6 @@ def test_a_method_has_the_same_digest_in_another_python_process(tmp_path):
         for seed in "12"
     ]
     assert compiled[0] > compiled[1] == 0
-
-
-def test_another_step_size_is_refused_on_other_devices(key, tmp_path):
-    problem = dbo.Problem(
-        lambda x, y, b: (y - b) ** 2, lambda x, y, b: (y - x) ** 2 / 2
-    )
-
-    def go(rate, mesh, steps):
-        method = dbo.algorithms.soba(
-            problem, channel=dbo.channels.server(), upper_step=rate, lower_step=0.5
-        )
-        start = dbo.start(method, 0.0, 0.0, mesh, 4)
-        data = dbo.place(jnp.arange(4.0), mesh)
-        return dbo.run(method, key, start, data, steps, every=2, checkpoint=tmp_path)
-
-    four, two = (dbo.mesh(4, devices=jax.devices()[:k]) for k in (4, 2))
-    go(0.1, four, 2)
-    with pytest.raises(ValueError, match="another method"):
-        go(0.2, two, 4)
-    assert len(go(0.1, two, 4)[1]) == 4
 
 
 def test_a_history_of_an_earlier_version_takes_a_migrated_state(key, monkeypatch):

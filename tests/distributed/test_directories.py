@@ -71,6 +71,20 @@ def test_a_server_refuses_the_directory_of_another_method(build, tmp_path, monke
         assert deploy(build(0.01), tmp_path, 0).round == 1
 
 
+def test_a_server_refuses_the_directory_of_another_start(tmp_path):
+    def build(start):
+        tx = [dbo.communicate(dbo.channels.server(), nodes=2), optax.sgd(0.1)]
+        return dbo.optim.protocol(tx, lambda w, _: jnp.sum(w**2), start)
+
+    start = np.ones(2)
+    model = deploy(build(start), tmp_path, 1).model
+    with pytest.raises(ValueError, match="holds a run with another start"):
+        deploy(build(7 * start), tmp_path, 2)
+    for until, same in enumerate([model, start + 1e-9, model], 2):
+        end = deploy(build(same), tmp_path, until).model
+        np.testing.assert_allclose(end, 0.8**until)
+
+
 def test_the_model_of_a_penalty_method_has_not_seen_the_upper_data(tmp_path):
     step = dbo.strategies.allreduce(dbo.channels.server(), optax.sgd(0.1))
     phase = dbo.algorithms.Phase(x=step, y=step, z=step)

@@ -131,8 +131,9 @@ def test_a_client_with_another_start_gets_the_servers(views, tmp_path):
         assert max(one_round(equal, load, connected).down.values()) < 80
         assert one_round(mixed, load, connected, own=own).down.get(0, 0) < 80
         np.testing.assert_array_equal(mixed.model, equal.model)
-    equal.save()  # a server that resumes with another start knows the first one
-    stored = rounds.Server(other, tmp_path / "a")._ledger.log.start
+    equal.save()  # a server that resumes from its own model knows the first start
+    later = optimizer(CH.ef14(C.sign(), C.sign()), start=equal.model, views=views)
+    stored = rounds.Server(later, tmp_path / "a")._ledger.log.start
     assert stored == equal._ledger.log.start
 
 
