@@ -26,7 +26,7 @@ def of(tree: Tree) -> list[Sketch]:
     leaves = jax.tree.leaves(tree)
     sketches = list(map(_of_own_part, leaves))
     if shared := [i for i, leaf in enumerate(leaves) if _is_shared(leaf)]:
-        totals = np.sum(gather([sketches[i] for i in shared]), 0)
+        totals = np.array(gather([sketches[i] for i in shared])).sum(0)
         for i, total in zip(shared, totals.tolist(), strict=True):
             sketches[i] = total
     return sketches
@@ -60,11 +60,12 @@ def _is_shared(leaf: Any) -> bool:
 
 @np.errstate(all="ignore")
 def _of_own_part(leaf: Any) -> Sketch:
-    total = np.zeros(_PROJECTIONS + 1)
+    total, memory = np.zeros(_PROJECTIONS + 1), np.empty(_BLOCK)
     for first, entries in _spans(leaf):
         for start in range(first - first % _BLOCK, first + entries.size, _BLOCK):
-            block = entries[max(start - first, 0) : start + _BLOCK - first]
-            block = np.real(block).astype(float)
+            own = entries[max(start - first, 0) : start + _BLOCK - first]
+            block = memory[: own.size]  # allocating would take most of the time
+            block[:] = own.real
             block[~np.isfinite(block)] = 0  # a missing cell must not hide the others
             weights = _weights()[:, max(first - start, 0) :][:, : block.size]
             signs = np.sign(_weights()[:, start // _BLOCK % _BLOCK])

@@ -198,6 +198,7 @@ def _subject(nodes: Nodes, settings: Settings, state: Counted) -> Subject:
     )
 
     def values(_: Any, __: int, point: int) -> tuple:
+        assert program
         # At the start itself, terms such as a regularizer are often zero.
         x, y = settings.origin, flat(nodes.node.y)
         x = x + settings.unit * np.cos(point * np.arange(1, x.size + 1)) / 4

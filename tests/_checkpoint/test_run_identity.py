@@ -109,7 +109,7 @@ REAL = {
     ),
     "one label": (
         "other data",
-        {"labels": np.where(LABELS == LABELS[2, 3], 0, LABELS)},
+        {"labels": np.where(LABELS[2, 3] == LABELS, 0, LABELS)},
     ),
     "start": (
         "another start",
