@@ -47,7 +47,7 @@ class Suspects:
         self.start, self.source, self.key, self.history = start, source, key, history
         self.draw = source.sampler and programs.jit(source.sampler)
 
-    def check_field(self) -> None:
+    def check_objectives(self) -> None:
         """Raise if an objective counts padding, or a field hides its Jacobian."""
         for find in (self._counted_padding, self._detached) if self.start else ():
             fault = ""

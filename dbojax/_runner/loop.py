@@ -134,9 +134,10 @@ def run(
         batches: one batch for all steps, ``dbo.from_host(batch_at)``, or a sampler
             ``(key, step) -> batch``. A sampler runs inside ``jit`` and gets the same
             key in every step: draw from ``jax.random.fold_in(key, step)``. A method
-            with K local steps or inner rounds gets K batches per step, those of
-            ``dbo.data.samplers.fresh_rounds(sampler, K)``. The methods of
-            ``dbo.federated`` draw theirs with ``sample`` instead.
+            with K local steps, inner rounds or unrolled steps gets K batches per step,
+            those of ``dbo.data.samplers.fresh_rounds(sampler, K)``. The methods of
+            ``dbo.federated`` draw theirs with ``sample`` instead. An objective that
+            counts the padding of :func:`shards` is a ``ValueError``.
         num_steps: number of steps, including those before a checkpoint. The run must
             end within the ``steps`` that the method was built for, if it has any.
         evaluate: function ``state -> scores``, a number or a dict, called before the
@@ -245,7 +246,7 @@ class _Run:
         # A checkpoint knows the data as given, unless local steps divide them.
         self.given = batches if needs.fresh != needs.local_steps else None
         batches = batching.for_local_steps(
-            batches, needs.fresh, needs.axis, needs.is_wrapped
+            batches, needs.fresh, needs.axis, needs.is_wrapped, bool(needs.local_steps)
         )
         step, batches = _inputs.step_of(method, batches)
         runs = step.runs if isinstance(step, SweepStep) else None
@@ -263,9 +264,7 @@ class _Run:
         # A checkpoint may show that the steps of this state count towards `num_steps`.
         self._check_steps(None if options.checkpoint and options.resume else state)
         self.recorder: _resuming.Recorder | None = None
-        self.is_traced = (
-            False  # whether each chunk ends with a trace for its checkpoint
-        )
+        self.is_traced = False  # whether a chunk ends with a trace for its checkpoint
 
         replicated = batching.replicated_like(state)
         self.is_remote = _sites.spans_all(replicated)
@@ -277,7 +276,7 @@ class _Run:
         self.keys, self.state = _inputs.seeded(key, self.state, options)
         start = _suspects.start_of(method, state)
         self.suspects = _suspects.Suspects(start, source, self.keys, history)
-        self.suspects.check_field()
+        self.suspects.check_objectives()
         if options.donate:
             self.suspects = _suspects.Suspects((), source, self.keys, history)
 
