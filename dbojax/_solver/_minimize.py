@@ -37,6 +37,7 @@ from dbojax.hypergradients import _broken
 from dbojax.hypergradients._bounds import Bounds, as_pair, box
 from dbojax.hypergradients._roots import SMALL
 from dbojax.nodes import _sites
+from dbojax.nodes.placing import at_this_process
 
 if TYPE_CHECKING:
     import scipy.optimize
@@ -151,8 +152,8 @@ def minimize(
             ``dbo.federated``. It gets ``problem``, and ``steps`` and ``personal`` if it
             takes them. Bind its other arguments with ``functools.partial``.
         personal: whether each node has its own y, so that ``result.y`` has a node axis.
-            ``dbo.unload(result.y)[i]`` is that of node i. Between processes,
-            ``result.y[i]`` with each site's own i would give the sum of all.
+            Between processes, it has NumPy arrays in which the rows of other processes
+            are NaN; ``dbo.place(result.y, mesh)`` joins them to global arrays.
             By default ``method`` decides, and Newton's method shares y. A value that
             contradicts ``method`` is refused.
         bounds: ``(low, high)``, for Newton's method or one that takes them; each is
@@ -299,7 +300,7 @@ def minimize(
         method, steps = _method.with_bounds(method, bounds), steps or 0
         node, data = nodes.node, nodes.data
         ready = _method.prepared(method, node, data, steps, batch_size, personal, keyed)
-        if ready.personal:
+        if personal := ready.personal:
             _check.minimization(problem, "`minimize` with a personal y")
         every = min(_EVERY, steps // EVALUATIONS or 1) if stopping else _EVERY
         run = run_method(ready, steps, key, every, **common)
@@ -334,6 +335,7 @@ def minimize(
         message = message if found in message else f"{message} {found}"
     if has_failed:
         _warnings.warn(f"`minimize` ended with {status!r}. {message}")
+    y = at_this_process(y) if personal else y
     return Solution(
         run.x, y, loss, status, message, run.history, run.traffic, check.traffic, run
     )

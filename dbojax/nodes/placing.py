@@ -418,8 +418,8 @@ def load(read: Callable[[int], Tree], n: int, mesh: jax.sharding.Mesh) -> Tree:
 def unload(tree: Tree) -> dict[int, Tree]:
     """Return the rows of this process's nodes, as the inverse of ``dbo.load``.
 
-    Use it to read a site's own y. Between processes, ``y[site]`` gives the sum of all
-    sites' rows, since JAX assumes that all processes pass the same index.
+    Use it to read a site's own y in a state. Between processes, ``y[site]`` gives the
+    sum of all rows, since JAX assumes that all processes pass the same index.
 
     Args:
         tree: stacked arrays ``(n, ...)``. Beside them, an array of one row belongs to
@@ -453,7 +453,32 @@ def unload(tree: Tree) -> dict[int, Tree]:
     }
 
 
+class _OwnRows(np.ndarray):
+    """A stacked array in which the rows of other processes are NaN."""
+
+    held: tuple[int, ...] | None = (
+        None  # the rows of this one; unknown in derived arrays
+    )
+
+
+def at_this_process(tree: Tree) -> Tree:
+    """Replace stacked arrays of several processes by ones that each may index alone."""
+
+    def of_leaf(leaf: Any) -> Any:
+        if getattr(leaf, "is_fully_addressable", True) or leaf.is_fully_replicated:
+            return leaf
+        own, rows = np.full(leaf.shape, np.nan, leaf.dtype), _held_rows(leaf)
+        own[list(rows)] = list(rows.values())
+        own = own.view(_OwnRows)
+        own.held = tuple(rows)
+        return own
+
+    return jax.tree.map(of_leaf, tree)
+
+
 def _held_rows(leaf: Any) -> dict[int, np.ndarray]:
+    if isinstance(leaf, _OwnRows) and leaf.held:
+        return {node: np.array(leaf[node]) for node in leaf.held}
     if getattr(leaf, "is_fully_addressable", True):
         return dict(enumerate(np.array(leaf)))
     rows, entries = {}, 0
