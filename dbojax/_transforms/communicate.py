@@ -19,17 +19,18 @@ from dbojax._helpers._memory import needs_buckets
 from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import checked
 from dbojax._tracing import cache as programs
+from dbojax._transforms import absences
+from dbojax._transforms.absences import leave_out
 from dbojax._transforms.conventions import as_in_optax, row_specs
+from dbojax._transforms.freezing import check_other_groups
 from dbojax._transforms.meter import is_stacked
 from dbojax._transforms.places import (
     ONE_PER_DEVICE,
     find_mesh,
     is_apart,
-    leave_out,
     numbers,
     own_key,
     unless_copied,
-    with_departed,
 )
 from dbojax._transforms.sides import Sides, with_sides
 from dbojax._transforms.states import (
@@ -57,7 +58,7 @@ class _CommunicateState(NamedTuple):
     key: jax.Array  # (2,) uint32, data of the random key for the next exchange
     channel: State
     # (n,) int32, number of updates per worker that were not finite. It is negative
-    # while a mask leaves out a worker with a control variate; see `with_departed`.
+    # while a mask leaves out a worker with a control variate; see `_with_departed`.
     skipped: jax.Array
     traffic: Traffic  # static; one exchange of all workers
 
@@ -106,6 +107,10 @@ def communicate(
     ``skipped`` counts those, less one per 100 steps, and above ten the parameters
     become NaN. On a graph, ``mask=dbo.Participation(None, n)`` lifts that limit.
 
+    Inside your own ``pmap`` or ``shard_map``, such an update voids the step on all
+    devices, so a loss scaler may undo it on one. That takes four bytes in each step.
+    If a ``mask`` names no worker, the updates are zero.
+
     Biased compressors, e.g. ``top_k`` and ``sign``, need error feedback: use the
     channels ``ef14`` or ``ef21``. Without it, ``init`` gives a ``dbo.BiasWarning``.
 
@@ -115,8 +120,8 @@ def communicate(
       ``per_node(optax.clip_by_global_norm(1.0), nodes=n)`` before this transform.
       Without ``per_node``, it would clip the gradients of all workers jointly.
     - In ``optax.partition`` and ``optax.masked``, freeze the other parameters with
-      :func:`dbojax.optim.frozen`. Other transforms, also ``optax.set_to_zero``, would
-      return the updates of all workers, and the parameters would get a worker axis.
+      :func:`dbojax.optim.frozen`. Other transforms would return the updates of all
+      workers, and the parameters would get a worker axis.
     - ``optax.MultiSteps`` and ``optax.apply_if_finite`` around this transform do not
       work with a server channel. Average the gradients of several batches before
       ``update``.
@@ -215,9 +220,9 @@ class Door(NamedTuple):
     """What a transform does around its step: checks, the mesh, and joined vectors."""
 
     init: Callable[[Tree], Any]
-    # `with opened(updates, state, params, mask) as (rows, finite, mask, state)` checks
-    # and joins the arguments, and sets the mesh. With `as_trees=True`, a large model
-    # and its state stay trees. See `counted` for `finite` and `mask`.
+    # `with opened(updates, state, params, mask) as (rows, finite, mask, state, void)`
+    # checks and joins the arguments, and sets the mesh. With `as_trees=True`, a large
+    # model and its state stay trees. See `counted` and `is_void` for the others.
     opened: Callable[..., contextlib.AbstractContextManager]
     # Puts `step(rows, state, finite, mask, **extra) -> (updates, state)` into that
     # block. The outermost transform still needs `for_users`.
@@ -365,7 +370,7 @@ def _door(
     @contextlib.contextmanager
     def opened(
         updates: Tree, state: State, params: Tree, mask: Any, as_trees: bool = False
-    ) -> Iterator[tuple[Tree, jax.Array, Any, State]]:
+    ) -> Iterator[tuple[Tree, jax.Array, Any, State, Any]]:
         updates, params = jax.tree.map(jnp.asarray, (updates, params))
         apart = is_apart(axis_name)
         _check_updates(updates, params, state, shared, apart)
@@ -386,22 +391,43 @@ def _door(
                 state = _joined.like(form, state)
             else:
                 finite, rows = node_axis.vmap(_is_finite)(trees), trees
-            rows, finite, mask, skipped = with_departed(rows, finite, mask, state)
-            yield rows, finite, mask, state._replace(skipped=skipped)
+            void = absences.is_void(finite, mask, axis_name)
+            yield _with_departed(rows, finite, mask, state, void)
 
     def transform(step: Callable) -> optax.GradientTransformationExtraArgs:
         def update(updates, state, params=None, *, mask=None, **extra) -> Any:
             updates, apart = jax.tree.map(jnp.asarray, updates), is_apart(axis_name)
             if not state and not _trees.size(updates):
                 return _trees.first(updates) if shared and not apart else updates, state
-            with opened(updates, state, params, mask) as (rows, finite, mask, state):
-                out, state = step(rows, state, finite, mask, **extra)
+            with opened(updates, state, params, mask) as given:
+                rows, finite, mask, state, void = given
+                out, new = step(rows, state, finite, mask, **extra)
+                lost = optax.tree.full_like(out, jnp.nan)
+                out, state = absences.unless_void(void, (out, new), (lost, state))
+                out = absences.unless_empty(mask, out, optax.tree.zeros_like(out))
                 out = _trees.first(out) if apart and not shared else out
                 return _joined.split((out, state))
 
         return optax.GradientTransformationExtraArgs(init, update)
 
     return Door(init, opened, transform)
+
+
+def _with_departed(
+    rows: Tree, finite: jax.Array, mask: Any, state: Any, void: Any
+) -> tuple:
+    """Return the arguments with stand-ins for the workers that have left.
+
+    The new ``skipped`` counts the steps of an absence downward from zero.
+    """
+    skipped = jnp.maximum(state.skipped, 0) + ~finite
+    mean = absences.mean_variate(state)
+    if absences.names_workers(mask) and jax.tree.leaves(mean):
+        chosen = node_axis.present(mask.mask, finite)
+        skipped = jnp.where(chosen, skipped, jnp.minimum(state.skipped, 0) - 1)
+    counting = absences.with_stand_ins(rows, finite, mask, -skipped, mean)
+    skipped = absences.only_failures(void, skipped, state.skipped)
+    return *counting, state._replace(skipped=skipped), void
 
 
 def _without_variates(memory: State) -> State:
@@ -454,6 +480,7 @@ def _check_updates(updates, params, state, shared, apart):
     )
     if apart or not shared:
         return
+    check_other_groups(updates, params)
     shapes = _shapes(params)
     one = shapes[0] if shapes else ()
     _check.that(

@@ -12,14 +12,9 @@ import optax
 
 from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
-from dbojax._transforms.places import (
-    PATIENCE,
-    counted,
-    dense_mean,
-    leave_out,
-    tolerates_failures,
-    unless_empty,
-)
+from dbojax._transforms import absences
+from dbojax._transforms.absences import counted, leave_out, unless_empty, unless_void
+from dbojax._transforms.places import dense_mean
 from dbojax._transforms.workers import map_workers
 from dbojax.base import Channel, Tree
 from dbojax.channels import _corrections
@@ -90,7 +85,7 @@ def _joined(parts):
     return jax.tree.map(present, *parts, is_leaf=lambda leaf: leaf is None)
 
 
-def outer_step(rule, parts, state, params, updates, mask, sync):
+def outer_step(rule, parts, state, params, updates, mask, sync, void):
     """Send the fragments that are due, and use the results that are due."""
     updates = optax.tree.cast_like(updates, _trees.wide_shapes(params))
     done, surplus, failures = [], state.surplus, state.failures
@@ -98,17 +93,24 @@ def outer_step(rule, parts, state, params, updates, mask, sync):
         values, change = part.take(params), part.take(updates)
         held = _Outer(part.take(state.anchor), state.outer[i], state.channel[i])
         send_now = _is_due(rule, part, state.step, sync)
+        if send_now is not False:
+            send_now = unless_void(void, send_now, False)
         key = exchange_key(jax.random.wrap_key_data(state.key), state.step, i)
-        exchange = functools.partial(_exchange, rule, key, mask, state.failures)
+        record, missed = absences.attended(failures, mask)
+        broken = absences.is_broken(state.failures)
+        exchange = functools.partial(
+            _exchange, rule, key, mask, broken, missed // len(parts)
+        )
         held = _when(send_now, exchange, held, optax.apply_updates(values, change))
         held = _keep_placed(rule, held, len(state.skipped))
-        if getattr(mask, "mask", None) is not None:  # an absent worker loses no weight
-            counts = node_axis.present(mask.mask, failures)
-            failures = jnp.where(send_now & ~counts, 0, failures)
+        failures = jnp.where(send_now, record, failures)
         beyond = jnp.float32(send_now) - (state.step % state.every == 0)
+        beyond = unless_void(void, beyond, 0)
         surplus += beyond * (_trees.size(values) / _trees.size(params))
         sent = jnp.where(send_now, state.step, state.sent[i])
-        use_now = sent + rule.delay == state.step if rule.delay else send_now
+        use_now = send_now
+        if rule.delay:
+            use_now = unless_void(void, sent + rule.delay == state.step, False)
         use = functools.partial(_use, rule)
         unsent = held.channel.workers if rule.keep_unsent else ()
         change = _when(use_now, use, (change, unsent), values, held.anchor)
@@ -174,29 +176,38 @@ def _keep_placed(rule, held, n):
     )
 
 
-def _exchange(rule, key, mask, failures, held, params):
+def _exchange(rule, key, mask, broken, missed, held, params):
     """Exchange the changes of the parameters, and apply ``outer`` to the anchor."""
     anchor, outer, memory = held
     wide = optax.tree.cast_like(params, _trees.wide_shapes(params))
     # A worker that has stopped learning must not pass for one that has converged.
     weighs = True if rule.samples is None else own_samples(rule, params) > 0
-    if rule.channel.kind == "server" or not tolerates_failures(mask):
-        wide, _ = leave_out(wide, ~(weighs & (failures > PATIENCE)), None)
+    if rule.channel.kind == "server" or not absences.tolerates_failures(mask):
+        wide, _ = leave_out(wide, ~(weighs & broken), None)
     if rule.channel.kind == "server":
         change = _trees.difference(as_held(anchor, params), wide)
-        finite = node_axis.vmap(_trees.finite)(change)
-        mean_of = functools.partial(_server_mean, rule, key, finite, mask)
         if rule.corrects:
-            present, _ = counted(finite, mask)
             message = _corrections.message(memory, change, rule.unforced(params))
-            sums, kept = mean_of(message, memory.channel)
+            stand_ins = _corrections.stand_ins(memory, message)
+        else:
+            message, stand_ins = change, absences.mean_variate(memory)
+        finite = node_axis.vmap(_trees.finite)(change)
+        message, finite, mask = absences.with_stand_ins(
+            message, finite, mask, missed, stand_ins
+        )
+        mean_of = functools.partial(_server_mean, rule, key, finite, mask, message)
+        if rule.corrects:
+            sums, kept = mean_of(memory.channel)
             gradient, memory = _corrections.received(
-                memory._replace(channel=kept), message[0], sums, present
+                memory._replace(channel=kept),
+                message[0],
+                sums,
+                counted(finite, mask)[0],
             )
             common = unless_empty(mask, memory.common, held.channel.common)
             memory = memory._replace(common=common)
         else:
-            gradient, memory = mean_of(change, memory)
+            gradient, memory = mean_of(memory)
     else:
         mixed, memory, _ = rule.channel.send(key, wide, memory)
         gradient = _trees.difference(anchor, mixed)

@@ -14,6 +14,7 @@ from dbojax import _joined
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._memory import is_large, settled
 from dbojax._tracing.constants import with_rate
+from dbojax._transforms.absences import PATIENCE, unless_empty
 from dbojax.base import State
 
 
@@ -55,9 +56,9 @@ def check_decays(eps: float | jax.Array = 1.0, **decays: float | jax.Array) -> N
 def guarded(*transforms: optax.GradientTransformation) -> optax.GradientTransformation:
     """Chain transforms that follow an exchange.
 
-    Up to ten steps in a row are ignored if the mean update is not finite. If a moment
-    overflows, the updates are NaN from then on: divided by an infinite moment they
-    would be zero, and nobody would see why the training stands still.
+    Steps without workers are ignored, and up to ten in a row whose mean update is not
+    finite. If a moment overflows, the updates are NaN from then on: divided by an
+    infinite moment they would be zero, and nobody would see why the training stalls.
     """
     chain = optax.chain(*transforms)
 
@@ -69,7 +70,14 @@ def guarded(*transforms: optax.GradientTransformation) -> optax.GradientTransfor
         return optax.tree.cast_like(out, updates), state
 
     inner = optax.GradientTransformationExtraArgs(chain.init, update)
-    return optax.apply_if_finite(inner, 10)
+    guard = optax.apply_if_finite(inner, PATIENCE)
+
+    def if_anyone(updates, state, params=None, **extra) -> Any:
+        taken = guard.update(updates, state, params, **extra)
+        rest = optax.tree.zeros_like(taken[0]), state
+        return unless_empty(extra.get("mask"), taken, rest)
+
+    return optax.GradientTransformationExtraArgs(guard.init, if_anyone)
 
 
 def tolerant(

@@ -15,8 +15,9 @@ from dbojax import nodes as node_axis
 from dbojax._helpers import _trees
 from dbojax._strategies.parts import split_extra
 from dbojax._tracing.in_place import if_likely, if_unlikely
+from dbojax._transforms.absences import failures, unless_void
 from dbojax._transforms.per_node import repeat_numbers
-from dbojax._transforms.places import failures, numbers
+from dbojax._transforms.places import numbers
 from dbojax.base import Tree
 
 
@@ -24,29 +25,33 @@ def inner_steps(
     inner: optax.GradientTransformationExtraArgs,
     extra: dict[str, Any],
     n: int | None,
+    void: jax.Array | bool,
     gradients: Tree,
     state: Any,
     params: Tree,
 ) -> tuple[Tree, Any]:
-    """Apply ``inner`` at each worker; return the updates and the new state."""
+    """Apply ``inner`` at each worker; return the updates and the new state.
+
+    All workers skip a ``void`` step, but only those that have failed count it.
+    """
     update, rows = split_extra(inner.update, extra, n)
-    guarded = node_axis.vmap(functools.partial(inner_step, update))
+    guarded = node_axis.vmap(functools.partial(inner_step, update, void=void))
     before = repeat_numbers(state.inner, len(state.skipped))
     # A worker may be the copy of another one, as after `resize`.
     before = jax.vmap(_trees.reseed)(before, numbers(params))
-    step = functools.partial(_fast_steps, update, guarded)
+    step = functools.partial(_fast_steps, update, guarded, void)
     if extra or not isinstance(jax.tree.leaves(params)[0], Tracer):
         step = guarded  # outside `jit`, loops would be compiled in every step
     updates, after, finite = node_axis.on_blocks(step)(rows, gradients, before, params)
     return updates, state._replace(
-        step=optax.safe_increment(state.step),
+        step=unless_void(void, optax.safe_increment(state.step), state.step),
         inner=after,
         skipped=state.skipped + ~finite,
         failures=failures(state.failures, finite, state.step),
     )
 
 
-def _fast_steps(update, guarded, rows, gradients, state, params):
+def _fast_steps(update, guarded, void, rows, gradients, state, params):
     """Do the same as ``guarded``, on CPU in a third of the time.
 
     There, a choice between the old and the new state takes longer than Adam. It is not
@@ -62,12 +67,13 @@ def _fast_steps(update, guarded, rows, gradients, state, params):
         def careful(carry):  # one worker after the other, which takes little memory
             def one(i, carry):
                 args = jax.tree.map(lambda a: a[i], (rows, *carry[:2], params))
-                new = inner_step(update, *args)
+                new = inner_step(update, *args, void)
                 return jax.tree.map(lambda a, row: a.at[i].set(row), carry, new)
 
             return jax.lax.fori_loop(0, len(carry[2]), one, carry)
 
         moderate = node_axis.vmap(_is_moderate)(gradients)
+        moderate = unless_void(void, moderate, False)
         finite = jnp.ones_like(moderate)
         carry = _if_overflow(~moderate.all(), careful, gradients, state, finite)
         return if_likely(moderate.all(), fast, carry)
@@ -113,7 +119,7 @@ def _is_moderate(gradient):
     return _trees.norm(gradient) < limit**0.5
 
 
-def inner_step(update, own, gradient, state, params):
+def inner_step(update, own, gradient, state, params, void=False):
     """Update one worker, unless its gradient or its new state is not finite.
 
     The square of a large gradient may overflow. With an infinite second moment, Adam
@@ -129,5 +135,5 @@ def inner_step(update, own, gradient, state, params):
     ]
     finite = _trees.finite(gradient) & jnp.array(kept, bool).all()
     skipped = jax.tree.map(jnp.zeros_like, updates), state
-    choose = functools.partial(jnp.where, finite)
+    choose = functools.partial(jnp.where, unless_void(void, finite, False))
     return *jax.tree.map(choose, (updates, after), skipped), finite

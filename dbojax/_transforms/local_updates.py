@@ -19,13 +19,14 @@ from dbojax._helpers._traits import declared
 from dbojax._pairings import rules as pairings
 from dbojax._strategies.parts import optimizer_states
 from dbojax._tracing import cache as programs
+from dbojax._tracing.in_place import if_unlikely
+from dbojax._transforms import absences
 from dbojax._transforms import exchanges as _exchanges
 from dbojax._transforms.conventions import as_in_optax
 from dbojax._transforms.corrections import like_params, unforced
 from dbojax._transforms.inner import inner_step, inner_steps
 from dbojax._transforms.per_node import per_node
 from dbojax._transforms.places import (
-    PATIENCE,
     check_copies,
     dense_mean,
     find_mesh,
@@ -89,16 +90,20 @@ def local_updates(
     ``every=1`` on a graph, ``init`` gives a ``dbo.BiasWarning``, since
     :func:`communicate` with gradient tracking does the same without that bias.
 
-    The first ``update`` takes the anchor from its parameters, so you may load weights
-    after ``init``. If you replace them later, e.g. to merge an adapter, call ``init``
-    again. The next exchange would otherwise take the difference for progress, and
-    ``outer`` would move the model by it.
+    The first ``update`` takes the anchor from its parameters, whose rows must be equal.
+    So you may load weights after ``init``. If you replace them later, e.g. to merge an
+    adapter, call ``init`` again. The next exchange would otherwise take the difference
+    for progress, and ``outer`` would move the model by it.
 
     A worker skips steps in which its gradient is not finite; ``skipped`` in the state
     counts them. Above ten, less one per 100 steps, the next exchange gives NaN, unless
     a ``mask`` leaves that worker out. On a graph, ``mask=dbo.Participation(None, n)``
     lifts that limit. A real client is absent from a round that ends with over ten such
     steps, or has no other.
+
+    Inside your own ``pmap`` or ``shard_map``, all workers skip such a step, so a loss
+    scaler may undo it on one device. That takes eight bytes in each step, unless you
+    pass ``sync=False``.
 
     An ``inner`` Adam or Muon erases a weight in a worker's loss. Weight the workers
     with ``samples``, or learn weights with :func:`dbojax.algorithms.source_weighting`.
@@ -171,8 +176,7 @@ def local_updates(
         - ``sync``: False sends nothing, True sends all fragments, and an integer
           sends that fragment. By default, the number of the step decides. A program
           with ``sync=False`` has no communication. Under a ``vmap`` over training runs,
-          pass it, or every step pays for an exchange. If the first step has ``sync``,
-          the anchor is that of ``init``, so load your weights before ``init``.
+          pass it, or every step pays for an exchange.
         - ``mask=dbo.participation(...)``: workers that take part in the exchange. The
           others are not counted in the mean, and continue from the new anchor. If
           nobody takes part, the anchor stays.
@@ -264,18 +268,22 @@ def local_updates(
                 state = state._replace(**_counters(every, state.skipped))
             params, gradients = rows(params), rows(updates)
             check_copies(_NAME, (params, gradients), len(state.skipped))
-            if sync is None:  # a program with `sync` sends only what it names
-                state = _anchored(rule, state, params)
+            void = False
+            if is_apart(axis_name) and sync is not False:
+                state, void = _agreed(state, gradients, mask, axis_name)
+            # A program with `sync` sends only what it names.
+            state = _anchored(rule, state, params, may_send=sync is None)
             # Inside `shard_map`, the extra arguments are those of one worker.
             n = None if is_apart(axis_name) else len(state.skipped)
-            step = functools.partial(inner_steps, inner, extra, n)
+            step = functools.partial(inner_steps, inner, extra, n, void)
             if rule.corrects:
                 step = functools.partial(_corrected, step)
             changes, state = step(gradients, state, params)
             parts = _exchanges.split(params, fragments)
             idle = functools.partial(unforced, inner, extra, n, state.inner)
+            own = rule._replace(unforced=idle)
             changes, state = _exchanges.outer_step(
-                rule._replace(unforced=idle), parts, state, params, changes, mask, sync
+                own, parts, state, params, changes, mask, sync, void
             )
             if not is_apart(axis_name):
                 return changes, state
@@ -292,20 +300,37 @@ def local_updates(
     return with_sides(tx._replace(init=init), sides)
 
 
-def _anchored(rule: _exchanges.Rule, state: _LocalState, params: Tree) -> _LocalState:
+def _agreed(
+    state: _LocalState, gradients: Tree, mask: Any, axis: Any
+) -> tuple[_LocalState, jax.Array]:
+    """Return the state with the devices' common step, and whether that `is_void`.
+
+    A device that has undone a step would otherwise miss the others' exchanges.
+    """
+    finite = node_axis.vmap(_trees.finite)(gradients)
+    failed = absences.has_failed(finite | absences.is_broken(state.failures), mask)
+    step, void = jax.lax.pmax(jnp.stack([state.step, jnp.int32(failed)]), axis)
+    return state._replace(step=step), void > 0
+
+
+def _anchored(
+    rule: _exchanges.Rule, state: _LocalState, params: Tree, may_send: bool
+) -> _LocalState:
     """Take the anchor again in the first step: weights may be loaded after `init`."""
 
     def precise(anchor: jax.Array, held: jax.Array, own: jax.Array) -> jax.Array:
         # Parameters in half precision may be the rounded anchor, whose digits stay.
         return jnp.where(held == own, anchor.reshape(held.shape), own)
 
-    def taken() -> Tree:
-        held = _exchanges.as_held(state.anchor, params)
-        rows = jax.tree.map(precise, state.anchor, held, _trees.wide(params))
-        return optax.tree.cast_like(_anchor(rule, rows), state.anchor)
+    def taken(anchor: Tree) -> Tree:
+        is_silent = rule.channel.kind == "server" and not may_send
+        own = _trees.as_row(first(params)) if is_silent else params  # all are equal
+        held = _exchanges.as_held(anchor, own)
+        rows = jax.tree.map(precise, anchor, held, _trees.wide(own))
+        new = _trees.first(rows) if is_silent else _anchor(rule, rows)
+        return optax.tree.cast_like(new, anchor)
 
-    anchor = jax.lax.cond(state.step == 0, taken, lambda: state.anchor)
-    return state._replace(anchor=anchor)
+    return state._replace(anchor=if_unlikely(state.step == 0, taken, state.anchor))
 
 
 def _anchor(rule: _exchanges.Rule, params: Tree) -> Tree:
@@ -339,7 +364,7 @@ def _corrected(
     """Take the workers' inner ``step`` along their corrected gradients."""
     gradients = _corrections.corrected(state.channel[0], gradients)
     changes, new = step(gradients, state, params)
-    taken = new.skipped == state.skipped
+    taken = (new.skipped == state.skipped) & (new.step != state.step)
     memory = _corrections.after_step(state.channel[0], gradients, taken)
     return changes, new._replace(channel=(memory,))
 
@@ -382,7 +407,7 @@ def _sides(inner, rule, fragments, nodes, seed) -> Sides:
         change = _trees.difference(
             _exchanges.as_held(anchor, params), _trees.widened(params)
         )
-        is_stuck = failures >= min(rule.every, PATIENCE + 1)
+        is_stuck = failures >= min(rule.every, absences.PATIENCE + 1)
         change = jax.tree.map(lambda a: jnp.where(is_stuck, jnp.nan, a), change)
         return change, state, channel_state
 

@@ -17,7 +17,6 @@ from dbojax._helpers import _check, _trees, _warnings
 from dbojax._transforms.conventions import differentiated
 from dbojax.base import Participation, State, Traffic, Tree
 from dbojax.channels import server
-from dbojax.channels._codec import ServerState
 from dbojax.nodes.placing import automatic
 
 ONE_PER_DEVICE = (
@@ -25,9 +24,6 @@ ONE_PER_DEVICE = (
     "`dbo.optim.specs(tx, params, axis_name)` for the state. With `jax.pmap`, call "
     "`init` inside it. Its state differs between devices, so map it in and out."
 )
-PATIENCE = 10  # `failures` of a worker, as many as `guarded` allows in a row
-_FORGIVEN = 100  # steps for each failure that is forgotten
-_GONE_AFTER = 10  # usual waits, as at a server of real clients
 
 
 def find_mesh(
@@ -95,81 +91,6 @@ def is_apart(axis: str | None) -> bool:
         "JAX sums the gradients over the workers before they are compressed.",
     )
     return True
-
-
-def counted(finite: jax.Array, mask: Any) -> tuple[jax.Array, Participation]:
-    """Return whether each worker's update counts, and the mask for the channel.
-
-    Args:
-        finite: stacked, whether the update of each worker is finite.
-        mask: a `Participation`, the workers that the user selects; None selects all.
-            The exchange is void unless all of them count.
-    """
-    if mask is None:
-        n = node_axis.count(finite)
-        return finite, Participation(np.ones(n, bool), n)  # pyright: ignore
-    _check.kind(mask, Participation, "mask", "dbo.participation(key, n, count)")
-    chosen = True if mask.mask is None else node_axis.present(mask.mask, finite)
-    return finite & chosen, Participation(mask.mask, mask.count)
-
-
-def unless_empty(mask: Participation | None, new: Tree, old: Tree) -> Tree:
-    """Return ``new``, or ``old`` if the mask names no worker."""
-    if mask is None or mask.mask is None:
-        return new
-    return optax.tree.where(jnp.asarray(mask.mask).any(), new, old)
-
-
-def leave_out(rows: Tree, finite: jax.Array, mask: Any) -> tuple[Tree, Participation]:
-    """Overwrite the rows that are not `counted` with NaN."""
-    present, mask = counted(finite, mask)
-    return _trees.where(present, rows, optax.tree.full_like(rows, jnp.nan)), mask
-
-
-def with_departed(
-    rows: Tree, finite: jax.Array, mask: Any, state: Any
-) -> tuple[Tree, jax.Array, Any, jax.Array]:
-    """Return the first three arguments with stand-ins for workers that have left.
-
-    A stand-in sends the mean of the control variates. Its own variate then tends to
-    that of the others, and no longer moves the solution. The fourth result is the new
-    ``skipped``, which counts the steps of an absence downward from zero.
-    """
-    skipped = jnp.maximum(state.skipped, 0) + ~finite
-    parts = jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, ServerState))
-    mean = next((a.server for a in parts if isinstance(a, ServerState)), ())
-    if getattr(mask, "mask", None) is None or not jax.tree.leaves(mean):
-        return rows, finite, mask, skipped
-    chosen = node_axis.present(mask.mask, finite)
-    skipped = jnp.where(chosen, skipped, jnp.minimum(state.skipped, 0) - 1)
-    gone = skipped < -_GONE_AFTER * len(mask.mask) // mask.least
-    mean = jax.tree.map(lambda m, a: jnp.broadcast_to(m, a.shape), mean, rows)
-    rows = _trees.where(gone, optax.tree.cast_like(mean, rows), rows)
-    # A stand-in must not make up for a participant whose update is not finite.
-    sound = unless_empty(mask, node_axis.gather(finite | ~chosen).all(), False)
-    return rows, sound & (chosen | gone), Participation(None, mask.count), skipped
-
-
-def failures(before: jax.Array, finite: jax.Array, step: jax.Array) -> jax.Array:
-    """Count each worker's steps without a finite gradient, but forget rare ones.
-
-    A worker that skips many steps would silently lose that share of its weight.
-    """
-    forgets = finite & (before > 0) & (step % _FORGIVEN == 0)
-    return jnp.minimum(before + ~finite - forgets, PATIENCE + 1)
-
-
-def tolerates_failures(mask: Any) -> bool:
-    """Check a mask on a graph, and return whether it allows any number of `failures`.
-
-    A node without a gradient still gossips, so the others find their own optimum.
-    """
-    _check.that(
-        mask is None or (isinstance(mask, Participation) and mask.mask is None),
-        "Only channels with a server take a `mask` that names nodes. On a graph, pass "
-        "`dbo.Participation(None, n)`, and NaN as the gradient of an absent node.",
-    )
-    return mask is not None
 
 
 def numbers(stacked: Tree) -> jax.Array:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -14,21 +16,20 @@ from dbojax import nodes as node_axis
 from dbojax._helpers import _check, _trees
 from dbojax._strategies.parts import has_replicas
 from dbojax._tracing import cache as programs
+from dbojax._transforms import absences
 from dbojax._transforms.conventions import as_in_optax
 from dbojax._transforms.places import (
     ONE_PER_DEVICE,
-    PATIENCE,
     check_copies,
-    failures,
     find_mesh,
     is_apart,
     numbers,
     own_key,
-    tolerates_failures,
     unless_copied,
 )
 from dbojax._transforms.states import is_placeholder, register_with_flax, state_like
 from dbojax.base import Participation, State, Strategy, Traffic, Tree, _static_traffic
+from dbojax.channels.gossip import leaves_apart
 
 _NAME = "`communicate(strategy)`"
 _STACK = (
@@ -44,7 +45,7 @@ class _StrategyState(NamedTuple):
     step: jax.Array  # (), int32, number of updates
     key: jax.Array  # (2,) uint32, data of a random key
     strategy: State
-    skipped: jax.Array  # (n,) int32, each node's recent `failures`
+    skipped: jax.Array  # (n,) int32, each node's record of `failures` and absences
     traffic: Traffic  # static; one update of all nodes
 
 
@@ -72,8 +73,11 @@ def moving(
     arguments = inspect.signature(strategy.update).parameters.values()
     takes_extra = not has_server and any(a.kind == a.VAR_KEYWORD for a in arguments)
 
-    def along(*trees: Tree) -> Any:
-        return node_axis.along(axis_name, find_mesh(axis_name, mesh, *trees))
+    @contextlib.contextmanager
+    def along(*trees: Tree) -> Iterator[None]:
+        placement = find_mesh(axis_name, mesh, *trees)
+        with node_axis.along(axis_name, placement), leaves_apart():
+            yield
 
     def rows(tree: Tree, n: int | None) -> Tree:
         if is_apart(axis_name):
@@ -120,12 +124,10 @@ def moving(
         **extra: Any,
     ) -> Any:
         _check.that(params is not None, "Write `tx.update(gradients, state, params)`.")
-        is_patient = not has_server and tolerates_failures(mask)
+        is_patient = not has_server and absences.tolerates_failures(mask)
         if mask is not None and has_server:
             _check.kind(mask, Participation, "mask", "dbo.participation(key, n, count)")
-            extra = {"mask": mask}
-        elif not takes_extra:
-            extra = {}
+        extra = extra if takes_extra else {}
         if key is None:
             key = jax.random.fold_in(jax.random.wrap_key_data(state.key), state.step)
         updates, params = jax.tree.map(jnp.asarray, (updates, params))
@@ -139,25 +141,36 @@ def moving(
             n, updates = len(state.skipped), optax.tree.cast_like(updates, params)
             v, directions = rows(params, n), rows(updates, n)
             finite = node_axis.vmap(_trees.finite)(directions)
-            skipped = failures(state.skipped, finite, state.step)
-            stand_in = jnp.where(skipped > PATIENCE, 0 if is_patient else jnp.nan, 0)
-            stand_ins = node_axis.scale(stand_in, node_axis.zeros(directions))
-            directions = _trees.where(finite, directions, stand_ins)
+            skipped = absences.failures(state.skipped, finite, state.step)
+            is_broken = absences.is_broken(skipped)
+            void = absences.is_void(finite | is_broken, mask, axis_name)
+            filler = jnp.where(is_broken, 0 if is_patient else jnp.nan, 0)
+            fillers = node_axis.scale(filler, node_axis.zeros(directions))
+            directions = _trees.where(finite, directions, fillers)
             memory = _joined.like(jax.eval_shape(strategy.init, v), state.strategy)
             if isinstance(state, _MappedStrategyState):
                 worker, memory = unless_copied(
                     state.worker, axis_name, memory, lambda: strategy.init(v)
                 )
                 state = state._replace(worker=worker)
-            moved, memory, _ = strategy.update(key, v, directions, memory, **extra)
-            changes, memory = _joined.split((optax.tree.sub(moved, v), memory))
-            return _trees.first(changes) if is_apart(axis_name) else changes, (
-                state._replace(
-                    step=optax.safe_increment(state.step),
-                    strategy=memory,
-                    skipped=skipped,
+            if has_server:
+                if mask is not None and mask.mask is None:
+                    mask = Participation(node_axis.gather(finite), mask.count)
+                skipped, missed = absences.attended(skipped, mask)
+                directions, _, mask = absences.with_stand_ins(
+                    directions, finite, mask, missed, absences.mean_variate(memory)
                 )
-            )
+                extra = {} if mask is None else {"mask": mask}
+            moved, new, _ = strategy.update(key, v, directions, memory, **extra)
+            after, before = (moved, new), (v, memory)
+            after = absences.unless_empty(mask, after, before)
+            moved, memory = absences.unless_void(void, after, before)
+            changes, memory = _joined.split((optax.tree.sub(moved, v), memory))
+            step = optax.safe_increment(state.step)
+            step = absences.unless_void(void, step, state.step)
+            skipped = absences.only_failures(void, skipped, state.skipped)
+            state = state._replace(step=step, strategy=memory, skipped=skipped)
+            return _trees.first(changes) if is_apart(axis_name) else changes, state
 
     tx = optax.GradientTransformationExtraArgs(init, update)
     return as_in_optax(tx, axis_name, mesh, stacked=True)

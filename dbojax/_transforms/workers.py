@@ -35,7 +35,7 @@ class _LocalState(NamedTuple):
     skipped: jax.Array  # (n,) int32, number of steps that each worker has skipped
     traffic: Traffic  # static; one exchange of all fragments
     # Earlier pickles lack the following fields; `update` and `dbo.migrate` add them.
-    failures: Any = None  # (n,) int32, each worker's recent skipped steps
+    failures: Any = None  # (n,) int32, each worker's record of `failures` and absences
     worker: Any = None  # (n,) int32, the workers' numbers; see `unless_copied`
     every: Any = None  # (), int32
     # (), float32, number of exchanges minus `step // every`. A fragment counts by its

@@ -99,6 +99,13 @@ def message(
     return nodes.vmap(of_worker)(state.workers, changes, idle)
 
 
+def stand_ins(state: Corrections, like: tuple[Tree, jax.Array]) -> tuple:
+    """Return the `message` of workers that rest, and whose gradient is ``common``."""
+    common = _trees.as_row(state.common)
+    sizes = _drift.with_count(jnp.zeros_like(like[1][0, :-1]))
+    return corrected(state, common), sizes
+
+
 def received(
     state: Corrections, signals: Tree, sums: tuple, present: jax.Array | None
 ) -> tuple[Tree, Corrections]:

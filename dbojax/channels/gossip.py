@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
 import dataclasses
+from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
@@ -20,9 +23,26 @@ from dbojax.channels import _momentum
 from dbojax.channels._momentum import Momentum
 from dbojax.channels._one_device import visit
 from dbojax.compressors import direct
+from dbojax.compressors._balanced import by_leaf
 from dbojax.compressors._sharded import on_shards
 from dbojax.mixing import Mix
 from dbojax.nodes._summaries import is_remote, unless_equal
+
+_LEAVES_APART = contextvars.ContextVar("leaves_apart", default=False)
+
+
+@contextlib.contextmanager
+def leaves_apart() -> Iterator[None]:
+    """Let compressed gossip keep the noise of each leaf to itself; see `by_leaf`.
+
+    A transform cannot replace the channels that its strategy has closed over.
+    """
+    with _LEAVES_APART.set(True):
+        yield
+
+
+def _prepared(compressor: Compressor) -> Compressor:
+    return direct.for_joined(by_leaf(compressor) if _LEAVES_APART.get() else compressor)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -168,38 +188,38 @@ def choco(
         )
     momentum = _momentum.chosen(momentum, mix, compressor, gamma)
     gamma = _momentum.stable_gamma(gamma, momentum)
-    compressor = direct.for_joined(compressor)
 
-    def refresh(key, given, copy):
+    def refresh(whole, key, given, copy):
         v, units = given
         difference = direct.divided(_trees.difference(v, copy), units)
-        sent = direct.roundtrip(compressor)(key, difference, copy)
+        sent = direct.roundtrip(whole)(key, difference, copy)
         return (), jax.tree.map(jnp.add, copy, direct.multiplied(sent, units))
 
     # `units` is a state of this channel. Differences are compressed in the units that
     # `unit_of` computes from its copies.
     @staged
     def exchange(key, v, public, units=None, unit_of=lambda copy: copy):
-        codec = on_shards(compressor, v)
+        whole = _prepared(compressor)
+        codec = on_shards(whole, v)
 
         def updated(message, copy, units=None):
             sent = codec.decompress(message, copy)
             return jax.tree.map(jnp.add, copy, direct.multiplied(sent, unit_of(units)))
 
         keys, own, like = nodes.keys(key, v), units and unit_of(units.own), nodes.one(v)
-        if direct.is_direct(compressor) and nodes.mesh_of((v, public)) is None:
-            _, copies = visit(refresh, keys, (v, own), public.own)  # without payloads
+        if direct.is_direct(whole) and nodes.mesh_of((v, public)) is None:
+            without_payloads = partial(refresh, whole)
+            _, copies = visit(without_payloads, keys, (v, own), public.own)
             public = mixing.publish(mix, copies)
             change = mixing.pull(mix, public, v, gamma)
-            return change, public, _traffic(mix, compressor, v)
+            return change, public, _traffic(mix, whole, v)
         difference = direct.divided(_trees.difference(v, public.own), own)
         message = nodes.vmap(codec.compress)(keys, difference)
         message, public = settled(like, (message, public))
         # A node and its neighbors add the same decoded message to their copies.
         before = filter(None, (public, units))
         public = yield from stages(mixing.publish, mix, message, updated, *before)
-        is_whole = codec is compressor
-        traffic = mix.traffic(message) if is_whole else _traffic(mix, compressor, v)
+        traffic = mix.traffic(message) if codec is whole else _traffic(mix, whole, v)
         return mixing.pull(mix, public, v, gamma), public, traffic
 
     def init(known):
@@ -256,7 +276,6 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         Our formulation of CHOCO-Gossip, arXiv:1902.00340, for links that fail.
     """
     _check_gossip(mix, compressor, gamma, "choco_links")
-    compressor = direct.for_joined(compressor)
     _check.symmetric(mix.is_symmetric(), "choco_links")
     here, others = np.broadcast_arrays(mix.neighbours[:, :1], mix.neighbours[:, 1:])
     links = np.arange(others.size).reshape(others.shape)
@@ -300,19 +319,15 @@ def choco_links(mix: Mix, compressor: Compressor, gamma: float) -> Channel:
         difference = _trees.difference(
             jax.tree.map(lambda a: a[:, None], v), state.sent
         )
-        on_one_device = nodes.mesh_of((v, state)) is None
-        codec = (
-            direct.without_payload(compressor)
-            if on_one_device
-            else on_shards(compressor, v)
-        )
+        on_one_device, whole = nodes.mesh_of((v, state)) is None, _prepared(compressor)
+        codec = direct.without_payload(whole) if on_one_device else on_shards(whole, v)
         message = on_links(codec.compress)(keys, direct.divided(difference, ours))
         answer = yield from from_other_end(message, state.step)
         update = on_links(partial(updated, codec.decompress))
         sent = update(delivered, message, state.sent, ours)
         received = update(delivered, answer, state.received, theirs)
         change = jax.tree.map(partial(pull, weights), received, sent, v)
-        traffic = _traffic(mix, compressor, v)
+        traffic = _traffic(mix, whole, v)
         return change, _LinkCopies(sent, received, state.step + 1), traffic
 
     return _joined.marked(Channel(init, exchange, "compressed"))

@@ -106,3 +106,19 @@ def test_a_tracker_keeps_the_mean_of_gradients_in_bfloat16():
         return (tracker - direction).std()
 
     assert max(bias(jnp.float32), bias(jnp.bfloat16)) < 1e-4
+
+
+def test_compressed_gossip_trains_a_leaf_with_small_gradients():
+    rng = np.random.default_rng(0)
+    targets = {"a": rng.normal(size=(4, 100)), "b": rng.normal(size=(4, 20))}
+    ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
+    gossip = dbo.channels.choco(ring, dbo.compressors.blockwise(4), gamma=0.6)
+    adam = optax.adam(optax.cosine_decay_schedule(0.02, 600))
+    tx = dbo.communicate(dbo.strategies.gradient_tracking(gossip, adam), **HERE)
+
+    def gradients(key, params):
+        a, b = optax.tree.sub(params, targets).values()
+        return {"a": 1000 * (a + 0.3 * jax.random.normal(key, a.shape)), "b": b}
+
+    params, _ = train(tx, gradients, optax.tree.zeros_like(targets), 600)
+    np.testing.assert_allclose(params["b"].mean(0), targets["b"].mean(0), atol=0.01)

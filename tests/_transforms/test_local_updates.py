@@ -285,7 +285,7 @@ def test_workers_count_by_their_samples():
         )
 
         def run(start, moved):
-            state = tx.init(start)
+            _, state = tx.update(0 * start, tx.init(start), start, sync=False)
             ends = [
                 tx.update(0 * start, state, moved, sync=True, mask=some)[1]
                 for some in (None, mask)
@@ -776,3 +776,12 @@ def test_weights_may_be_loaded_after_init(channel, place):
         return train(early, curvature, optima, loaded)[0]
 
     np.testing.assert_allclose(end(0 * loaded), end(loaded), rtol=1e-12)
+
+    @jax.jit
+    def anchors(loaded):
+        state, syncs = tx.init(0 * loaded), (False, True)
+        return [tx.update(0 * loaded, state, loaded, sync=s)[1].anchor for s in syncs]
+
+    equal = dbo.replicate(loaded[0], N)
+    for anchor in anchors(dbo.place(equal, MESH) if "mesh" in place else equal):
+        np.testing.assert_allclose(np.broadcast_to(anchor, equal.shape), equal)

@@ -144,7 +144,8 @@ def own_models():
     result = dbo.minimize(*given, targets, personal=True, check_rounds=0)
     [(site, y)] = dbo.unload(result.y).items()
     assert (site, round(y.item(), 2)) == (RANK, (2, 4)[RANK])
-    assert result.y[RANK] == y and np.isnan(result.y[1 - RANK])
+    assert result.y[RANK] == y
+    assert np.isnan(result.y[1 - RANK])
     for rows in (result.y, dbo.place(result.y, MESH)):
         gaps = dbo.unload(jax.jit(jnp.subtract)(rows, targets))
         assert round(gaps[RANK].item(), 2) == (1, -1)[RANK]

@@ -17,6 +17,7 @@ from dbojax._helpers._traits import declare
 from dbojax._strategies import parts
 from dbojax._systems.cd_adam import in_chunks as _in_chunks
 from dbojax._systems.cd_adam.frozen import without_frozen
+from dbojax._transforms.absences import counted, unless_empty, unless_void
 from dbojax._transforms.communicate import (
     Place,
     channel_sides,
@@ -25,7 +26,7 @@ from dbojax._transforms.communicate import (
     next_key,
 )
 from dbojax._transforms.guards import guarded, tolerant
-from dbojax._transforms.places import counted, entrywise, find_mesh, is_apart
+from dbojax._transforms.places import entrywise, find_mesh, is_apart
 from dbojax._transforms.sides import Sides, with_sides
 from dbojax.base import State, Strategy, Traffic, Tree
 from dbojax.channels._codec import ServerState
@@ -89,19 +90,24 @@ def transform(
         if not memory and not _trees.size(updates):
             return updates if is_apart(name) else _trees.first(updates), state
         opened = door.opened(updates, memory, params, mask, as_trees=True)
-        with opened as (g, finite, mask, memory):
-            key, memory = next_key(memory, key)
+        with opened as (g, finite, mask, memory, void):
+            key, after = next_key(memory, key)
             # Of a large model, join only the server's arrays, not the workers' n.
             form = _joined.join(g, 1, large=True)
-            channel = _joined.like(ServerState(0, form, form), memory.channel)
+            before = _joined.like(ServerState(0, form, form), memory.channel)
             present, mask = counted(finite, mask)
             turnout = Turnout(present, (mask.least - 0.5) / nodes.count(finite))
-            s, channel, inner = finish(
-                step(links, optimizer, key, g, params, channel, inner, turnout, extra)
+            s, channel, moments = finish(
+                step(links, optimizer, key, g, params, before, inner, turnout, extra)
             )
+            served = unless_void(
+                void,
+                _ServedState(after._replace(channel=channel), moments),
+                _ServedState(memory._replace(channel=before), inner),
+            )
+            s = unless_empty(mask, s, optax.tree.zeros_like(s))
             s, lost = moved(optax.tree.cast_like(s, form), lost, **extra)
-            memory = memory._replace(channel=channel)
-            return _joined.split((s, (_ServedState(memory, inner), lost)))
+            return _joined.split((s, (served, lost)))
 
     def sides() -> Sides:
         after = (entrywise(guard._replace(update=moved), place),)

@@ -32,6 +32,20 @@ def delayed(steps):
     )
 
 
+def test_freezing_that_would_add_a_worker_axis_is_refused():
+    inner = dbo.optim.cd_adam_plus(SGD, nodes=N, axis_name=None)
+
+    def shape(tx):
+        updates, _ = jax.eval_shape(tx.update, TARGETS, tx.init(START), START)
+        return updates["body"].shape
+
+    with pytest.raises(ValueError, match=r"dbo\.optim\.frozen"):
+        shape(optax.selective_transform(inner, freeze_mask=MASK))
+    mean = optax.stateless_with_tree_map(lambda rows, _: rows.mean(0))
+    for other in (dbo.optim.frozen(), mean):
+        assert shape(optax.partition({False: inner, True: other}, MASK)) == (20,)
+
+
 def test_only_frozen_leaves_are_found():
     constant = optax.stateless(lambda updates, _: optax.tree.ones_like(updates))
     tied = optax.stateless(lambda u, _: u | {"body": u["head"][:20]})
