@@ -67,7 +67,7 @@ def _fast_steps(update, guarded, void, rows, gradients, state, params):
         def careful(carry):  # one worker after the other, which takes little memory
             def one(i, carry):
                 args = jax.tree.map(lambda a: a[i], (rows, *carry[:2], params))
-                new = inner_step(update, *args, void)
+                new = inner_step(update, *args, void=void)
                 return jax.tree.map(lambda a, row: a.at[i].set(row), carry, new)
 
             return jax.lax.fori_loop(0, len(carry[2]), one, carry)
@@ -119,7 +119,7 @@ def _is_moderate(gradient):
     return _trees.norm(gradient) < limit**0.5
 
 
-def inner_step(update, own, gradient, state, params, void=False):
+def inner_step(update, own, gradient, state, params, *, void: jax.Array | bool = False):
     """Update one worker, unless its gradient or its new state is not finite.
 
     The square of a large gradient may overflow. With an infinite second moment, Adam

@@ -477,8 +477,8 @@ def at_this_process(tree: Tree) -> Tree:
 
 
 def _held_rows(leaf: Any) -> dict[int, np.ndarray]:
-    if isinstance(leaf, _OwnRows) and leaf.held:
-        return {node: np.array(leaf[node]) for node in leaf.held}
+    if isinstance(leaf, _OwnRows):
+        return {node: np.array(leaf[node]) for node in leaf.held or range(len(leaf))}
     if getattr(leaf, "is_fully_addressable", True):
         return dict(enumerate(np.array(leaf)))
     rows, entries = {}, 0
