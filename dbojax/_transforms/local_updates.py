@@ -330,7 +330,11 @@ def _anchored(
         new = _trees.first(rows) if is_silent else _anchor(rule, rows)
         return optax.tree.cast_like(new, anchor)
 
-    return state._replace(anchor=if_unlikely(state.step == 0, taken, state.anchor))
+    if not may_send:
+        return state._replace(anchor=if_unlikely(state.step == 0, taken, state.anchor))
+    # `wire` cannot count the messages of a loop.
+    anchor = jax.lax.cond(state.step == 0, taken, lambda same: same, state.anchor)
+    return state._replace(anchor=anchor)
 
 
 def _anchor(rule: _exchanges.Rule, params: Tree) -> Tree:

@@ -158,12 +158,13 @@ def test_they_equal_one_device_and_send_only_payloads(graph, kind):
         check(loop, found)
     with jax.set_mesh(mesh):
         found = with_shard_map(graph, w, targets, mesh)
-    check(plain, found)
-    check(plain, with_shard_map(graph, w, targets, mesh))
+    flag = 2 * (N - 1) * 4  # an all-reduce tells whether the step is void
+    check(plain, found, flag)
+    check(plain, with_shard_map(graph, w, targets, mesh), flag)
     if kind == "Explicit":  # `pmap` has no mesh, so once is enough
-        # An all-reduce of one flag. `wire` also counts the branch that restarts gossip.
+        # Another flag finds copies. `wire` also counts the branch that restarts gossip.
         restart = 2 * 2 * N * START.nbytes if graph else 0
-        check(plain, with_pmap(graph), 2 * (N - 1) * 4 + restart)
+        check(plain, with_pmap(graph), 2 * flag + restart)
 
 
 @pytest.mark.slow
