@@ -70,7 +70,6 @@ results: $(ENVIRONMENT)
 	for part in newton published conditions; do $(RUN) benchmarks.equilibria --save --$$part || exit 1; done
 	$(RUN) benchmarks.own_loop --save
 	$(RUN) benchmarks.networks --save
-	$(RUN) benchmarks.networks.small --save
 	$(RUN) benchmarks.problems.generated --save
 	$(RUN) benchmarks.black_box --save
 	$(RUN) benchmarks.performance.pretrained --save

@@ -3,6 +3,12 @@
     python -m benchmarks.against cf13f6cc              # a commit, and the working tree
     python -m benchmarks.against a8ae24e0 cf13f6cc     # two commits
     python -m benchmarks.against HEAD --system rafbo_plus
+    python -m benchmarks.against 902eaf66 --yardstick
+
+The yardstick scores EF-SOBA+ and C²DFB+ on the test rows of `uses.py`. A row is listed,
+and the exit status is 1, if it is worse than plain optax with x frozen, or than the
+earlier commit, by more than the standard deviation of that rival's seeds. If our x is frozen
+too, 1.5 % more than optax's loss is also allowed.
 
 Each program of `programs.py` trains with five seeds, which draw its start, minibatches
 and messages. Its score is the last loss on rows that no method sees, or the remaining
@@ -34,12 +40,13 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.against import survey
+from benchmarks.against import survey, yardstick
 from benchmarks.against.programs import PROGRAMS
 from benchmarks.against.results import Program, results_of
-from benchmarks.against.verdict import counts, harm
+from benchmarks.against.verdict import counts, harm, is_behind
 from benchmarks.common.report import ROOT, table
 from benchmarks.common.versions import unpacked
+from dbojax.bench.statistics import spread
 
 SEEDS, OTHER_SEEDS = range(5), range(5, 10)
 Result = dict[str, Any] | None
@@ -70,6 +77,35 @@ def compared(program: Program, old: Result, new: Result) -> Iterator[dict[str, s
             reason = harm(old["rows"][name], new["rows"][name])
         losses = {"before": cell(old, name), "after": cell(new, name)}
         yield {"program": name, "listed because": reason, **losses}
+
+
+def yardstick_rows(
+    programs: Sequence[yardstick.Program], folders: dict[str, Path], out: Path
+) -> Iterator[dict[str, str]]:
+    """Yield the scores of each program; the last of the ``folders`` is judged."""
+    *_, newest = folders
+    controls = list(dict.fromkeys(p.control for p in programs))
+    plain = dict(
+        zip(controls, measured(folders[newest], controls, SEEDS, out), strict=True)
+    )
+    columns = {"optax": [plain[p.control] for p in programs]}
+    for version, folder in folders.items():
+        print(f"The yardstick: {version}", file=sys.stderr)
+        columns[version] = measured(folder, programs, SEEDS, out)
+    for p, *results in zip(programs, *columns.values(), strict=True):
+        scores = {
+            name: next(iter(result["rows"].values()))["last"]
+            if result
+            else [np.nan] * 2
+            for name, result in zip(columns, results, strict=True)
+        }
+        behind = [
+            name
+            for name, rival in scores.items()
+            if is_behind(rival, scores[newest], 0.015 * (p.frozen and name == "optax"))
+        ]
+        cells = {name: spread(own) for name, own in scores.items()}
+        yield {"program": p.name, "worse than": ", ".join(behind)} | cells
 
 
 def surveyed(
@@ -109,6 +145,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default=1,
         help="sets of 216 problems in the survey; by default 1, and 0 leaves it out",
     )
+    add("--yardstick", action="store_true", help="run only the yardstick")
     add("--all", action="store_true", help="also print the programs that are no worse")
     add(
         "--out",
@@ -117,9 +154,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="the directory that keeps the results; by default results/against",
     )
     options = parser.parse_args(arguments)
-    programs = [p for p in PROGRAMS if options.system in (None, p.system)]
+    uses, programs, drawn = (
+        [p for p in own if options.system in (None, p.system)]
+        for own in (yardstick.PROGRAMS, PROGRAMS, survey.PROGRAMS)
+    )
+    programs, drawn = ([], []) if options.yardstick else (programs, drawn)
     seeds = OTHER_SEEDS if options.other_seeds else SEEDS
-    drawn = [p for p in survey.PROGRAMS if options.system in (None, p.system)]
     drawn, sets = drawn if options.sets else [], range(options.sets)
     again = [p._replace(keys=1) for p in drawn]
     if options.sets < 0:
@@ -129,6 +169,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with tempfile.TemporaryDirectory() as name:
         old = unpacked(options.before, Path(name, "before"))
         new = unpacked(options.after, Path(name, "after"))
+        folders = {"before": old, "after": new}
+        scored = list(yardstick_rows(uses, folders, options.out)) if uses else []
         print(options.before, file=sys.stderr)
         before = measured(old, programs, SEEDS, options.out)
         print(options.after or "The working tree", file=sys.stderr)
@@ -154,15 +196,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for row in compared(program, None, None)
     ]
     listed = [row for row in rows if row["listed because"]]
+    if scored:
+        print("The yardstick: test loss, or wrong classes in percent.\n")
+        print(*table(scored, left=2), "", sep="\n")
     if shown := rows if options.all else listed:
-        print("Last validation loss: mean [best, worst] of the seeds.\n")
+        print("Last test loss: mean [best, worst] of the seeds.\n")
         print(*table(shown, left=2), "", sep="\n")
     print(f"{len(listed)} of {len(rows)} rows got worse, in {len(programs)} programs.")
     if skipped := before.count(None):
         print(f"{skipped} programs raise on {options.before}, and were not compared.")
     if counted := list(surveyed(drawn, left)):
         print("", *table(counted, left=2), sep="\n")
-    return int(bool(listed))
+    return int(bool(listed) or any(row["worse than"] for row in scored))
 
 
 if __name__ == "__main__":

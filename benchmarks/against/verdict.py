@@ -28,6 +28,16 @@ def harm(before: Row, after: Row) -> str:
     return "some seeds are far worse" if new.mean() > old.max() + np.ptp(old) else ""
 
 
+def is_behind(rival: Sequence[float], own: Sequence[float], share: float = 0) -> bool:
+    """Return whether a mean score of the yardstick is worse than a rival's.
+
+    A difference within the rival's standard deviation, or a ``share`` of its mean, does
+    not count. One that is not finite does, unless the rival's is not either.
+    """
+    margin = max(np.std(rival, ddof=1), share * np.mean(rival))
+    return bool(np.isfinite(margin) and not np.mean(own) <= np.mean(rival) + margin)
+
+
 def counts(before: Sequence[float], after: Sequence[float]) -> dict[str, int]:
     """Count the survey's poor results, given the share of each gap that is left.
 

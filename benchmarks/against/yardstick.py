@@ -87,14 +87,14 @@ def _optimizer(p: Program, use: uses.Use) -> optax.GradientTransformation:
 
 def _plain(p: Program, use: uses.Use, sites: int) -> dbo.Algorithm:
     """Return training on the mean of g, without compression."""
-    tx, copies = _optimizer(p, use), jax.tree.map
+    tx = _optimizer(p, use)
     if p.local_steps:
         tx = dbo.optim.local_updates(
             tx, optax.sgd(1.0), dbo.channels.server(), p.local_steps, nodes=sites
         )
 
     def init(x: Any, y: Any) -> tuple:
-        own = y if p.local_steps else copies(lambda a: a[0], y)
+        own = y if p.local_steps else jax.tree.map(lambda a: a[0], y)
         return x, own, tx.init(own)
 
     def step(key: jax.Array, state: tuple, batch: dbo.Batch) -> tuple:
@@ -145,9 +145,8 @@ def trainer(p: Program, use: uses.Use) -> Callable[[uses.Draw, Any], Any]:
 
         def sampler(key: jax.Array, t: jax.Array) -> dbo.Batch:
             keys = jax.random.split(jax.random.fold_in(key, t))
-            return dbo.Batch(
-                *map(tasks.minibatch, keys, (upper, lower), [use.batch] * 2)
-            )
+            levels = zip(keys, (upper, lower), strict=True)
+            return dbo.Batch(*(tasks.minibatch(*own, use.batch) for own in levels))
 
         batches = (
             dbo.data.samplers.fresh_rounds(sampler, rounds) if rounds > 1 else sampler

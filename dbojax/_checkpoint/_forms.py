@@ -97,13 +97,11 @@ class Forms:
         retired, added = retired + velocities, added + velocities
         added += newton_states.added(self.states)
         added += max(tuples.lacking(self.states), key=len)
-        # A server's last broadcast, if CD-Adam+ had not yet scaled its leaves.
-        stale = [p for p in self._scaled_broadcasts if f"{p}exponents/" not in paths]
-        retired, added = retired + stale, added + stale
         # flax writes these constants, which are no leaves.
         retired += [p for p, a in self.nodes.items() if isinstance(a, Traffic | Calls)]
         roots = personal_states.converted(self.states, paths)
         dropped = [root + field for root in roots for field in personal_states.DROPPED]
+        dropped += self._stale_broadcasts(paths)
         changes = (gone, retired), (new, added), ({*saved, *wanted}, dropped)
         return {
             name
@@ -112,10 +110,14 @@ class Forms:
             if path_of(name).startswith(tuple(prefixes))
         }
 
-    @property
-    def _scaled_broadcasts(self) -> list[str]:
-        scaled = self.states("exponents", "inner")
-        return [path for path in scaled if path.startswith("state/broadcast/")]
+    def _stale_broadcasts(self, saved: Collection[str]) -> list[str]:
+        """Return a server's last messages that were not yet scaled, or not rotated."""
+        return [
+            path
+            for gained, other in (("exponents", "inner"), ("seed", "words"))
+            for path in self.states(gained, other)
+            if path.startswith("state/broadcast/") and f"{path}{gained}/" not in saved
+        ]
 
     def is_widened(self, name: str, saved: str) -> bool:
         """Return whether a leaf of this saved dtype is now a tracker in float32."""

@@ -98,8 +98,9 @@ def run(
     A step with the saved operations must have the saved constants, as they were at the
     start or after the last callbacks. A step with other operations, e.g. after an edit
     or on other devices, repeats up to 64 first steps of the run, and must move the
-    variables as they did. This misses changes that begin later, or that are as small
-    as the effects of rounding. It refuses a step whose results depend on the number of
+    variables as they did. This misses changes that begin later, or that are as small as
+    the effects of rounding; with a compressed model in half precision, it can miss any
+    other learning rate. It refuses a step whose results depend on the number of
     devices. A solver outside JAX is always repeated, but only warns, since it may be
     random.
 

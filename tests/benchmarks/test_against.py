@@ -8,7 +8,7 @@ import pytest
 from benchmarks.against import __main__ as command
 from benchmarks.against.programs import PROGRAMS
 from benchmarks.against.training import Program
-from benchmarks.against.verdict import harm
+from benchmarks.against.verdict import harm, is_behind
 from benchmarks.common import versions
 from benchmarks.common.report import ROOT
 
@@ -34,6 +34,20 @@ def row(last):
 )
 def test_the_verdict(before, after, reason):
     assert harm(row(before), row(after)) == reason
+
+
+@pytest.mark.parametrize(
+    ("rival", "own", "share", "expected"),
+    [
+        (USUAL, USUAL + 0.015, 0, False),
+        (USUAL, USUAL + 0.017, 0, True),
+        (USUAL, USUAL + 0.03, 0.1, False),
+        (USUAL, [0.1] * 4 + [np.nan], 0, True),
+        ([np.nan] * 2, USUAL, 0, False),
+    ],
+)
+def test_the_verdict_of_the_yardstick(rival, own, share, expected):
+    assert is_behind(rival, own, share) == expected
 
 
 def test_other_seeds_alone_rarely_list_a_program():

@@ -45,6 +45,7 @@ def test_the_command_counts_each_version_and_lists_an_error(monkeypatch, capsys)
         return list(map(result, programs))
 
     monkeypatch.setattr(command, "PROGRAMS", command.PROGRAMS[:1])
+    monkeypatch.setattr(command.yardstick, "PROGRAMS", ())
     monkeypatch.setattr(command, "unpacked", lambda commit, folder: folder)
     monkeypatch.setattr(command, "measured", measured)
     assert command.main(["old", "--system", "c2dfb_plus", "--sets", "2"]) == 1

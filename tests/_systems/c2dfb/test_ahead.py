@@ -1,0 +1,40 @@
+"""On a graph, a user's optimizer moves a network as far as on pooled batches."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import dbojax as dbo
+from dbojax._systems.c2dfb import ahead
+
+N = 8
+CHANNEL = dbo.channels.exact(
+    dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(N))), 0.6
+)
+
+
+def end(strategy, directions):
+    def step(carry, d):
+        return strategy.update(jax.random.key(0), carry[0], d, carry[1])[:2], None
+
+    v = jnp.zeros(directions.shape[1:])
+    return jax.lax.scan(step, (v, strategy.init(v)), directions)[0][0]
+
+
+def test_a_linear_optimizer_takes_the_steps_of_plain_tracking(key):
+    directions, sgd = jax.random.normal(key, (20, N, 3)), optax.sgd(0.1, 0.9)
+    ours = end(ahead.tracking(CHANNEL, sgd, CHANNEL, N), directions)
+    plain = end(dbo.strategies.gradient_tracking(CHANNEL, sgd), directions)
+    np.testing.assert_allclose(ours, plain, rtol=1e-6)
+
+
+def test_adam_follows_a_noisy_slope_as_fast_as_on_the_mean(key):
+    directions, adam = 0.1 + jax.random.normal(key, (300, N, 200)), optax.adam(0.01)
+    pooled = dbo.strategies.allreduce(dbo.channels.server(), adam)
+    plain = dbo.strategies.gradient_tracking(CHANNEL, adam)
+    ours = ahead.tracking(CHANNEL, adam, CHANNEL, N)
+    wanted, plain, ours = (end(own, directions).mean() for own in (pooled, plain, ours))
+    assert plain / wanted < 0.5
+    assert ours / wanted == pytest.approx(1, abs=0.25)
