@@ -7,8 +7,8 @@
 
 The yardstick scores EF-SOBA+ and C²DFB+ on the test rows of `uses.py`. A row is listed,
 and the exit status is 1, if it is worse than plain optax with x frozen, or than the
-earlier commit, by more than the standard deviation of that rival's seeds. If our x is frozen
-too, 1.5 % more than optax's loss is also allowed.
+earlier commit, by more than the standard deviation of that rival's seeds. If our x is
+frozen too, 1.5 % more than optax's loss is also allowed.
 
 Each program of `programs.py` trains with five seeds, which draw its start, minibatches
 and messages. Its score is the last loss on rows that no method sees, or the remaining
