@@ -7,6 +7,7 @@ nodes' mean. Adam divides by that noise, and would take steps √n times too sho
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from dbojax import _joined
@@ -46,7 +47,7 @@ def _ahead(optimizer: Any, lag: float) -> optax.GradientTransformationExtraArgs:
     def update(updates: Tree, state: State, params: Any = None, **extra: Tree) -> Any:
         previous = extra["previous"]
         taken = optimizer.update(previous, state, params)
-        has_begun = optax.tree.max(jax.tree.map(abs, previous)) > 0
+        has_begun = jnp.array([a.any() for a in jax.tree.leaves(previous)]).any()
         last, state = optax.tree.where(
             has_begun, taken, (optax.tree.zeros_like(taken[0]), state)
         )
