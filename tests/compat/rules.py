@@ -7,7 +7,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import _joined
+from dbojax._systems.c2dfb import ahead
+from dbojax._systems.soba import plus, server
 from dbojax._systems.step_sizes import automatic, penalized, upper
+from dbojax.compressors import blockwise
+from dbojax.strategies import gradient_tracking
 
 
 def released_constants(**changes):
@@ -25,6 +29,17 @@ def released_rule():
     names = "SERVER", "GRAPH"
     of_y = {name: getattr(automatic, name)._replace(lead=1) for name in names}
     with released_constants(brake=1), mock.patch.multiple(automatic, **of_y):
+        yield
+
+
+@contextlib.contextmanager
+def released_networks():
+    """Give a `lower_step` the trackers and the messages that 902eaf66 had."""
+    with (
+        mock.patch.object(ahead, "tracking", lambda *own: gradient_tracking(*own[:3])),
+        mock.patch.object(plus, "keeping_zeros", return_value=blockwise(rotate=False)),
+        mock.patch.object(server, "DECAY", 1.0),
+    ):
         yield
 
 

@@ -24,7 +24,12 @@ import dbojax as dbo
 from dbojax._systems.c2dfb import local_gossip
 from dbojax.channels import _drift
 from tests.compat import serialized
-from tests.compat.rules import released_constants, released_residual, released_rule
+from tests.compat.rules import (
+    released_constants,
+    released_networks,
+    released_residual,
+    released_rule,
+)
 from tests.compat.serialized import LAST, SHIFTS, arrays, as_nnx, four
 from tests.compat.test_stored_data import assert_agrees
 from tests.compat.test_systems import without_restarts
@@ -85,8 +90,11 @@ def start(name, place):
     options = {"chunks": True} if place == "chunks" else {}
     if "lower_step" in name:  # the release's default
         options["penalty"] = 1.0 if name == "c2dfb_plus+lower_step" else 2.0
-    with released_constants() if "penalty" in options else released_rule():
+    rule = released_constants() if "penalty" in options else released_rule()
+    with rule, released_networks():
         step, state = serialized.start(name, mesh, **options)
+    if name == "c2dfb_plus+lower_step":
+        step = released_networks()(step)
     if name.startswith("c2dfb_plus") and "local_steps" in name:
         step = with_released_gossip(step)
     return jax.jit(step), state, mesh
