@@ -14,7 +14,7 @@ from dbojax.base import Tree
 
 
 def check_other_groups(updates: Tree, params: Tree) -> None:
-    """Refuse an ``optax.partition`` around the caller that leaves other leaves stacked.
+    """Raise if an enclosing ``optax.partition`` gives frozen leaves a worker axis.
 
     optax hides the other groups behind ``MaskedNode``, and never compares their updates
     with the parameters. So only the variables of its call can tell.
