@@ -3,11 +3,11 @@
     python -m benchmarks.against cf13f6cc              # a commit, and the working tree
     python -m benchmarks.against a8ae24e0 cf13f6cc     # two commits
     python -m benchmarks.against HEAD --system rafbo_plus
-    python -m benchmarks.against 902eaf66 --yardstick
+    python -m benchmarks.against 902eaf66 --yardstick --save
 
 The yardstick scores EF-SOBA+ and C²DFB+ on the test rows of `uses.py`. A row is listed,
-and the exit status is 1, if it is worse than plain optax with x frozen, or than the
-earlier commit, by more than the standard deviation of that rival's seeds. If our x is
+and the exit status is 1, if it is worse than plain optax with x frozen, or than any
+of the releases, by more than the standard deviation of that rival's seeds. If our x is
 frozen too, 1.5 % more than optax's loss is also allowed.
 
 Each program of `programs.py` trains with five seeds, which draw its start, minibatches
@@ -44,11 +44,13 @@ from benchmarks.against import survey, yardstick
 from benchmarks.against.programs import PROGRAMS
 from benchmarks.against.results import Program, results_of
 from benchmarks.against.verdict import counts, harm, is_behind
-from benchmarks.common.report import ROOT, table
+from benchmarks.common.report import ROOT, header, insert, table
 from benchmarks.common.versions import unpacked
 from dbojax.bench.statistics import spread
 
 SEEDS, OTHER_SEEDS = range(5), range(5, 10)
+RELEASES = "1e78e63b", "902eaf66"  # 0.14 and 0.15
+PAGE = ROOT / "benchmarks" / "results" / "yardstick.md"
 Result = dict[str, Any] | None
 
 
@@ -146,6 +148,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help="sets of 216 problems in the survey; by default 1, and 0 leaves it out",
     )
     add("--yardstick", action="store_true", help="run only the yardstick")
+    add("--save", action="store_true", help="write the yardstick's page")
     add("--all", action="store_true", help="also print the programs that are no worse")
     add(
         "--out",
@@ -169,7 +172,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with tempfile.TemporaryDirectory() as name:
         old = unpacked(options.before, Path(name, "before"))
         new = unpacked(options.after, Path(name, "after"))
-        folders = {"before": old, "after": new}
+        others = [c for c in RELEASES if c != options.before and uses]
+        folders = {commit: unpacked(commit, Path(name, commit)) for commit in others}
+        folders |= {options.before: old, options.after or "now": new}
         scored = list(yardstick_rows(uses, folders, options.out)) if uses else []
         print(options.before, file=sys.stderr)
         before = measured(old, programs, SEEDS, options.out)
@@ -198,11 +203,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     listed = [row for row in rows if row["listed because"]]
     if scored:
         print("The yardstick: test loss, or wrong classes in percent.\n")
-        print(*table(scored, left=2), "", sep="\n")
+        print(*(lines := [*table(scored, left=2), "", f"{header()}."]), "", sep="\n")
+        if options.save:
+            insert(PAGE, "The yardstick", lines)
     if shown := rows if options.all else listed:
         print("Last test loss: mean [best, worst] of the seeds.\n")
         print(*table(shown, left=2), "", sep="\n")
-    print(f"{len(listed)} of {len(rows)} rows got worse, in {len(programs)} programs.")
+    if programs:
+        print(
+            f"{len(listed)} of {len(rows)} rows got worse, in {len(programs)} programs."
+        )
     if skipped := before.count(None):
         print(f"{skipped} programs raise on {options.before}, and were not compared.")
     if counted := list(surveyed(drawn, left)):

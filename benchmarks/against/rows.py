@@ -2,7 +2,9 @@
 
 import collections
 import functools
+from collections.abc import Callable
 
+import joblib
 import numpy as np
 from numpy.random import Generator
 from sklearn.datasets import load_digits
@@ -10,8 +12,19 @@ from sklearn.decomposition import TruncatedSVD
 from sklearn.feature_extraction.text import TfidfVectorizer
 
 import dbojax as dbo
+from benchmarks.common.report import ROOT
+from benchmarks.ranking.realistic import sets
 from benchmarks.ranking.realistic.sets import Rows
 from dbojax.data import catalog
+
+
+def _stored[T](read: Callable[[], T]) -> Callable[[], T]:
+    """Keep rows on disk. The controls read them first, for versions that cannot."""
+    place = ROOT / "results" / "against" / "rows"
+    return functools.cache(lambda: joblib.Memory(place, verbose=0).cache(read)())
+
+
+topics = _stored(sets.posts)
 
 
 @functools.cache
@@ -36,7 +49,7 @@ def coarse_mnist() -> Rows:
     return (inputs - inputs.mean()) / inputs.std() / 2, labels
 
 
-@functools.cache
+@_stored
 def _posts() -> tuple[list[list[str]], np.ndarray]:
     """Return the words and the group of each test post of 20 Newsgroups."""
     texts, groups = catalog.newsgroups()[1][1]
@@ -44,7 +57,7 @@ def _posts() -> tuple[list[list[str]], np.ndarray]:
     return [str(text).split() for text in texts], np.int32(labels)
 
 
-@functools.cache
+@_stored
 def weak_features() -> Rows:
     """Return 64 features of posts, which share a large mean, like an encoder's."""
     posts, labels = _posts()
@@ -84,8 +97,8 @@ def split(
 ) -> list[Rows]:
     """Return upper, lower and test rows. The upper ones are balanced.
 
-    Among the lower ones, the last class is ``tail`` times rarer than the first, and
-    80 % of each class lie at one of ``skewed_over`` sites.
+    Among the lower ones, the last class is ``tail`` times rarer than the first. At both
+    levels, 80 % of each class lie at one of ``skewed_over`` sites.
     """
     inputs, labels = rows
     order, classes = rng.permutation(len(labels)), labels.max() + 1
@@ -95,8 +108,11 @@ def split(
     test, rest = np.split(rest, [min(2000, len(rest) - lower)])
     odds = tail ** (-labels[rest] / (classes - 1))
     many = rng.permutation(rng.choice(rest, lower, replace=False, p=odds / odds.sum()))
-    own = labels[many]
-    homes = np.where(rng.random(lower) < 0.8, own, rng.permutation(own))
-    sites = many[np.argsort(homes, kind="stable")].reshape(skewed_over, -1)
-    many = rng.permuted(sites, axis=1).ravel()
-    return [(inputs[own], labels[own]) for own in (few, many, test)]
+
+    def dealt(chosen: np.ndarray) -> np.ndarray:
+        own = labels[chosen]
+        homes = np.where(rng.random(len(own)) < 0.8, own, rng.permutation(own))
+        sites = chosen[np.argsort(homes, kind="stable")].reshape(skewed_over, -1)
+        return rng.permuted(sites, axis=1).ravel()
+
+    return [(inputs[own], labels[own]) for own in (dealt(few), dealt(many), test)]

@@ -240,28 +240,23 @@ def normalized(rng: Generator) -> Use:
     return decay(rng, models.normalized)._replace(batch=16, rate=0.1, optimizer=sgd)
 
 
-def _realistic(name: str, rng: Generator) -> Use:
-    task = _task(name)
+def _realistic(task: realistic.Task, rng: Generator) -> Use:
     x, y = task.start(jax.random.key(rng.integers(2**31)))
     data = dbo.Batch(task.parts.upper, task.parts.lower)
     return Use(Draw(x, y, data, task.parts.test), task.problem, task.batch_size)
 
 
-@functools.cache
-def _task(name: str) -> realistic.Task:
-    return realistic.TASKS[name]()
-
-
 def features(rng: Generator) -> Use:
     """x is a hidden layer for posts, under a linear y"""
-    return _realistic("network, posts", rng)
+    sizes = 6000, 6000, 3000, 3000
+    return _realistic(realistic.network(rows.topics(), (32,), sizes), rng)
 
 
 def ridges(rng: Generator) -> Use:
     """a ridge for each of 600 features of a linear y"""
-    return _realistic("ridges, generated", rng)
+    return _realistic(realistic.TASKS["ridges, generated"](), rng)
 
 
 def cleaning(rng: Generator) -> Use:
     """a weight for each of 4000 rows of a linear y, half with random labels"""
-    return _realistic("cleaning, MNIST", rng)
+    return _realistic(realistic.TASKS["cleaning, MNIST"](), rng)

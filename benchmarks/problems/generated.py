@@ -19,7 +19,6 @@ import optax
 
 import dbojax as dbo
 from benchmarks.common.report import ROOT, header, insert, table
-from dbojax._systems.step_sizes.penalized import TIE
 
 PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 DRAWS, DX, DY, EXAMPLES = 32, 8, 16, 160
@@ -44,7 +43,7 @@ RING = {"graph": dbo.topology.ring(4)}
 MAIN = {
     "server": Row(300, {}),
     "4 of 40 small clients": Row(300, {"participants": 4}, nodes=40, batch=2),
-    "server, lower_step": Row(1000, {"tie": TIE}, penalty=2.0),
+    "server, lower_step": Row(1000, {"tie": 0.05}, penalty=2.0),
     "ring": Row(100, RING),
     "ring, lower_step": Row(1000, RING | {"tie": 0.02}, penalty=1.0),
     "local steps": Row(60, {"local_steps": 5}),

@@ -132,7 +132,7 @@ class PenalizedSite(Site):
                 else:
                     self.e[m] = self.e[m] / 2 + d
                     tie = self.tie if m == "y" else 0
-                    v[m] = v[m] + tied(tie, -self.eta * self.e[m], v[m], v["z"], 0.85)
+                    v[m] = v[m] + tied(tie, -self.eta * self.e[m], v[m], v["z"])
         idle = {"y": self.K * self.tie * (v["z"] - v["y"])}
         sums = {
             m: summary(total[m], v[m] - start[m], 1, self.leaves[m], idle.get(m, 0))
