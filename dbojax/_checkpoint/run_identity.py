@@ -19,7 +19,7 @@ import numpy as np
 from dbojax._checkpoint import sketches, trajectories
 from dbojax._checkpoint._forms import Forms
 from dbojax._helpers import _check, _warnings
-from dbojax._tracing import callbacks
+from dbojax._tracing import callbacks, jaxprs
 from dbojax._tracing.cache import Program
 from dbojax._tracing.fingerprint import digest, named, of_program
 from dbojax.base import State, Tree
@@ -41,6 +41,8 @@ _UNKNOWN = (
     "devices. It may be of another method"
 )
 _NUMBER = re.compile(r"(\w+)=(-?\d+(?:\.\d+)?(?:e[+-]\d+)?)[,)\n]")
+# These may round in another way after an edit, unlike the casts of a compressor.
+_ARITHMETIC = "dot_general", "conv_general", "add", "sub", "mul", "div", "reduce_sum"
 _LIBRARIES = "jaxlib", "optax", "flax", "equinox", "numpy", "scipy"
 Identity = dict[str, Any]  # JSON; its keys are part of the checkpoint format
 
@@ -165,8 +167,9 @@ def continued(
     _refuse(where, changes)
 
     is_edited, doubt = any(edits.values()), ""
-    if can_replay and run.replay and (is_edited or is_hidden):
-        repeats = trajectories.repeats(run.replay, saved["trajectory"], rounding(saved))
+    if can_replay and run.replay and run.program and (is_edited or is_hidden):
+        errors = rounding(saved), jaxprs.eps(run.program.jaxpr, _ARITHMETIC)
+        repeats = trajectories.repeats(run.replay, saved["trajectory"], *errors)
         _refuse(where, {_METHOD: is_edited and not repeats})
         doubt = "" if repeats else _OTHER_SOLVER
     elif is_comparable and not _differ(saved, ours, "processor", "devices"):

@@ -6,7 +6,7 @@ Unlike a digest, a sketch hardly changes with rounding, and not with the shardin
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -17,19 +17,22 @@ from dbojax._tracing.fingerprint import named
 from dbojax.base import Tree
 from dbojax.nodes._sites import gather
 
-_BLOCK, _PROJECTIONS = 2**15, 4  # part of the checkpoint format, like `_weights`
+# Part of the checkpoint format, like `_weights`.
+_BLOCK, _PROJECTIONS, _BINS = 2**15, 4, 2**12
 Sketch = list[float]  # random projections, and then the squared norm
 
 
 def of(tree: Tree) -> list[Sketch]:
     """Return the sketch of each leaf. Processes that share a leaf all call this."""
-    leaves = jax.tree.leaves(tree)
-    sketches = list(map(_of_own_part, leaves))
-    if shared := [i for i, leaf in enumerate(leaves) if _is_shared(leaf)]:
-        totals = np.array(gather([sketches[i] for i in shared])).sum(0)
-        for i, total in zip(shared, totals.tolist(), strict=True):
-            sketches[i] = total
-    return sketches
+    return [sketch.tolist() for sketch in _summed(_projected, tree)]
+
+
+def binned(tree: Tree) -> list[np.ndarray]:
+    """Return a count sketch of each leaf, which is too long to store.
+
+    It keeps distances exactly up to 4096 entries, and beyond within about 1 %.
+    """
+    return _summed(_binned, tree)
 
 
 def by_name(tree: Tree) -> dict[str, Sketch]:
@@ -59,8 +62,37 @@ def _is_shared(leaf: Any) -> bool:
 
 
 @np.errstate(all="ignore")
-def _of_own_part(leaf: Any) -> Sketch:
-    total, memory = np.zeros(_PROJECTIONS + 1), np.empty(_BLOCK)
+def _summed(of_own_part: Callable[[Any], np.ndarray], tree: Tree) -> list[np.ndarray]:
+    """Return a result for each leaf, summed over the processes that share it."""
+    leaves = jax.tree.leaves(tree)
+    results = list(map(of_own_part, leaves))
+    if shared := [i for i, leaf in enumerate(leaves) if _is_shared(leaf)]:
+        parts = zip(*gather([results[i].tolist() for i in shared]), strict=True)
+        for i, of_all in zip(shared, parts, strict=True):
+            results[i] = np.sum(of_all, 0)
+    return results
+
+
+def _projected(leaf: Any) -> np.ndarray:
+    total = np.zeros(_PROJECTIONS + 1)
+    for _, block, weights, signs in _blocks(leaf):
+        # Unlike `@`, these wait for no threads, which is slow on a busy host.
+        total[:-1] += signs * np.einsum("ij,j", weights, block)
+        total[-1] += np.einsum("j,j", block, block)
+    return total
+
+
+def _binned(leaf: Any) -> np.ndarray:
+    total = np.zeros(min(_BINS, np.size(leaf)))
+    for first, block, weights, signs in _blocks(leaf):
+        bins = np.arange(first, first + block.size) % max(total.size, 1)
+        total += signs[0] * np.bincount(bins, np.sign(weights[0]) * block, total.size)
+    return total
+
+
+def _blocks(leaf: Any) -> Iterator[tuple[int, np.ndarray, np.ndarray, np.ndarray]]:
+    """Yield the flat index, entries, random weights and signs of our blocks."""
+    memory = np.empty(_BLOCK)
     for first, entries in _spans(leaf):
         for start in range(first - first % _BLOCK, first + entries.size, _BLOCK):
             own = entries[max(start - first, 0) : start + _BLOCK - first]
@@ -69,10 +101,7 @@ def _of_own_part(leaf: Any) -> Sketch:
             block[~np.isfinite(block)] = 0  # a missing cell must not hide the others
             weights = _weights()[:, max(first - start, 0) :][:, : block.size]
             signs = np.sign(_weights()[:, start // _BLOCK % _BLOCK])
-            # Unlike `@`, these wait for no threads, which is slow on a busy host.
-            total[:-1] += signs * np.einsum("ij,j", weights, block)
-            total[-1] += np.einsum("j,j", block, block)
-    return total.tolist()
+            yield max(first, start), block, weights, signs
 
 
 def _spans(leaf: Any) -> Iterator[tuple[int, np.ndarray]]:

@@ -99,6 +99,7 @@ class Recorder:
     def __init__(self, notes: Identity, steps: Steps, is_new: bool):
         self.notes, self.steps, self.is_recording = notes, steps, is_new
         self.program, self.arrays = steps.program, steps.arrays
+        self.start: list[np.ndarray] = []
 
     def stops(self, first: int, end: int) -> list[int]:
         """Return the steps between two others at which `record` needs the state."""
@@ -108,7 +109,9 @@ class Recorder:
         """Add the state after so many steps to the trajectory, if it belongs there."""
         is_last = step == self.steps.history.num_steps < trajectories.STEPS[-1]
         if self.is_recording and (step in (0, *trajectories.STEPS) or is_last):
-            self.notes["trajectory"][str(step)] = trajectories.point(as_tree(state))
+            tree = as_tree(state)
+            self.start = self.start or trajectories.position(tree)
+            self.notes["trajectory"][str(step)] = trajectories.point(tree, self.start)
 
     def note_method(self) -> None:
         """Note the step as it was last traced. A replay could not repeat a change."""

@@ -60,9 +60,13 @@ def contains(program: Jaxpr, name: str) -> bool:
     return any(each.primitive.name.startswith(name) for each in equations(program))
 
 
-def eps(program: Jaxpr) -> float:
-    """Return the largest relative rounding error of any float that is computed."""
-    results = (v for each in equations(program) for v in each.outvars)
+def eps(program: Jaxpr, names: tuple[str, ...] = ("",)) -> float:
+    """Return the largest relative rounding error of any float that is computed.
+
+    Only those primitives count whose names begin with one of ``names``.
+    """
+    counted = (a for a in equations(program) if a.primitive.name.startswith(names))
+    results = (v for each in counted for v in each.outvars)
     types = {getattr(v.aval, "dtype", bool) for v in results}
     floats = [dtype for dtype in types if jnp.issubdtype(dtype, jnp.floating)]
     return max((float(jnp.finfo(dtype).eps) for dtype in floats), default=0.0)

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax._checkpoint import run_identity, sketches
+from dbojax._checkpoint import run_identity, sketches, trajectories
 
 pytestmark = pytest.mark.usefixtures("float32")
 INPUTS = np.random.default_rng(0).normal(size=(4, 6, 8)).astype("float32")
@@ -207,6 +207,55 @@ def test_rounding_that_adam_amplifies_is_no_other_method(key, tmp_path):
         train(lambda a, b, c: (a + c) + b, rate=0.11)
 
 
+def test_a_compressed_model_in_half_precision_keeps_its_rate(key, tmp_path):
+    """Rounding changes the whole direction of its moves, but not their length."""
+
+    def train(rate=0.01, scale=1.0):
+        def loss(params, inputs, labels):
+            w, v, inputs = optax.tree.cast((*params, inputs), "float16")
+            return scale * jnp.mean((jnp.tanh(inputs @ w) @ v - labels) ** 2)
+
+        def step(key, state, batch):
+            gradients = jax.vmap(jax.grad(loss), (None, 0, 0))(state[0], *batch)
+            gradients = (
+                optax.tree.scale(1 / scale, gradients) if scale > 1 else gradients
+            )
+            updates, inner = tx.update(gradients, state[1], state[0])
+            return (optax.apply_updates(state[0], updates), inner), {}
+
+        tx = dbo.optim.cd_adam_plus(optax.adam(rate), nodes=4, axis_name=None)
+        params = jnp.asarray(INPUTS.reshape(8, 24) / 3), jnp.asarray(LABELS.ravel() / 5)
+        start = params, tx.init(params)
+        dbo.run(step, key, start, (INPUTS, LABELS), 16, checkpoint=tmp_path)
+
+    train()
+    with pytest.raises(ValueError, match="another method"):
+        train(rate=0.015, scale=3.0)
+    train(scale=3.0)
+
+
+def replay_of(rate, order):
+    """Steps against the sign of a sum in bfloat16, which depends on its order."""
+    terms = np.random.default_rng(0).normal(size=(3, 4000)).astype(jnp.bfloat16)
+
+    def advance(w, first, end):
+        for _ in range(first, end):
+            a, b, c = terms[order]
+            w = w - rate * np.float32(np.sign(np.asarray(w, jnp.bfloat16) + a + b + c))
+        return jnp.asarray(w, "float32")
+
+    return trajectories.Replay(lambda: jnp.ones(4000, "float32"), advance)
+
+
+def test_a_distance_tells_what_a_direction_cannot():
+    saved = trajectories.replayed(replay_of(0.01, [0, 1, 2]), (0, 1, 2, 4))
+    assert saved["1"][0][-1] == pytest.approx(4000 * 0.01**2, rel=0.01)
+    errors = 1e-5, float(jnp.finfo(jnp.bfloat16).eps)
+    assert trajectories.repeats(replay_of(0.01, [2, 1, 0]), saved, *errors)
+    assert not trajectories.repeats(replay_of(0.01, [2, 1, 0]), saved, 1e-5, 0.0)
+    assert not trajectories.repeats(replay_of(0.015, [2, 1, 0]), saved, *errors)
+
+
 def test_a_rate_in_the_state_counts(key, tmp_path):
     def train(rate):
         def step(key, state, batch):
@@ -277,6 +326,9 @@ def test_a_sketch_is_the_same_for_any_sharding(spec):
     (whole,) = sketches.of(values)
     placed = jax.device_put(values, jax.NamedSharding(mesh, jax.P(*spec)))
     np.testing.assert_allclose(sketches.of(placed), [whole], 1e-9)
+    (bins,) = sketches.binned(placed)
+    np.testing.assert_allclose(bins, sketches.binned(values)[0], atol=1e-9)
+    assert np.square(bins).sum() == pytest.approx(whole[-1], rel=0.1)
     assert whole[-1] == pytest.approx(np.square(values, dtype=float).sum())
 
 
