@@ -19,10 +19,13 @@ from dbojax.base import Participation, State, Tree
 from dbojax.channels._codec import ServerState
 
 PATIENCE = 10  # `failures` of a worker, as many as `guarded` allows in a row
+# Void steps in a row that give no NaN. A loss scaler halves its scale in each, and a
+# float32 has 254 exponents.
+HALVINGS = 256
 _FORGIVEN = 100  # steps for each failure that is forgotten
 _GONE_AFTER = 10  # usual waits, as at a server of real clients
 # One integer is a worker's record: its recent failures, minus this for each exchange
-# that it has missed in a row.
+# that it has missed in a row, or plus this for each void step in a row.
 _MISSED = PATIENCE + 2
 
 
@@ -149,6 +152,47 @@ def is_void(finite: jax.Array, mask: Any, axis: Any) -> jax.Array | bool:
     if not is_apart(axis) or (failed := has_failed(finite, mask)) is False:
         return False
     return jax.lax.psum(jnp.int32(failed), axis) > 0
+
+
+def have_split(
+    clock: jax.Array, finite: jax.Array, mask: Any, axis: Any
+) -> jax.Array | bool:
+    """Return whether a device has undone a step that the others have taken.
+
+    A mask lets them go on without a device that is not finite. If its loss scaler then
+    undoes the step, its replica is another model, and its ``clock`` another integer.
+    A device that is still not finite sends nothing, so its replica does not matter yet.
+    """
+    if mask is None or not is_apart(axis):
+        return False
+    own, lowest = clock.astype(jnp.int32), np.iinfo(np.int32).min
+    ends = jax.lax.pmax(jnp.where(finite.all(), jnp.stack([own, ~own]), lowest), axis)
+    return ends[0] > ~ends[1]
+
+
+def nan_if(is_lost: jax.Array | bool, updates: Tree) -> Tree:
+    """Return the updates, or NaN if the training cannot continue."""
+    if is_lost is False:
+        return updates
+    return jax.tree.map(lambda a: jnp.where(is_lost, jnp.nan, a), updates)
+
+
+def without_void_steps(record: jax.Array) -> jax.Array:
+    """Return the records with only their failures and absences."""
+    return jnp.minimum(record, record % _MISSED)
+
+
+def with_void_steps(
+    void: jax.Array | bool, new: jax.Array, old: jax.Array
+) -> tuple[jax.Array, jax.Array | bool]:
+    """Add the void steps in a row to the new records; return whether they are too many.
+
+    A device that undoes its steps forgets its own `failures`, so the others count.
+    """
+    if void is False:
+        return new, False
+    steps = jnp.where(void & (new >= 0), jnp.maximum(old // _MISSED, 0) + 1, 0)
+    return new + _MISSED * steps, jnp.any(steps > HALVINGS)
 
 
 def unless_void(void: jax.Array | bool, new: Tree, old: Tree) -> Tree:

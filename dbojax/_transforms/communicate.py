@@ -109,6 +109,9 @@ def communicate(
 
     Inside your own ``pmap`` or ``shard_map``, such an update voids the step on all
     devices, so a loss scaler may undo it on one. That takes four bytes in each step.
+    The optimizers of :mod:`dbojax.optim` and strategies give NaN after 256 such steps
+    in a row. A device that a ``mask`` leaves out voids nothing, and must not undo its
+    step. With a server, eight more bytes check that, and the updates are otherwise NaN.
     If a ``mask`` names no worker, the updates are zero.
 
     Biased compressors, e.g. ``top_k`` and ``sign``, need error feedback: use the
@@ -220,9 +223,9 @@ class Door(NamedTuple):
     """What a transform does around its step: checks, the mesh, and joined vectors."""
 
     init: Callable[[Tree], Any]
-    # `with opened(updates, state, params, mask) as (rows, finite, mask, state, void)`
-    # checks and joins the arguments, and sets the mesh. With `as_trees=True`, a large
-    # model and its state stay trees. See `counted` and `is_void` for the others.
+    # `with opened(updates, state, params, mask) as (rows, finite, mask, state, void,
+    # split)` checks and joins the arguments, and sets the mesh. With `as_trees=True`, a
+    # large model and its state stay trees. See `counted`, `is_void` and `have_split`.
     opened: Callable[..., contextlib.AbstractContextManager]
     # Puts `step(rows, state, finite, mask, **extra) -> (updates, state)` into that
     # block. The outermost transform still needs `for_users`.
@@ -300,7 +303,8 @@ def over_workers(
 
     Args:
         start: ``(key, zeros) -> state``, with zeros like the stacked updates. The state
-            is a named tuple with a field ``skipped``, which is set here.
+            is a named tuple with the fields ``skipped``, which is set here, and
+            ``steps``, the number of updates.
         step: ``(rows, state, mask, **extra) -> (updates, state)``. Rows of workers that
             are left out are NaN.
         like: ``placeholder -> state``, for ``optax.tree.map_params``; see
@@ -370,7 +374,7 @@ def _door(
     @contextlib.contextmanager
     def opened(
         updates: Tree, state: State, params: Tree, mask: Any, as_trees: bool = False
-    ) -> Iterator[tuple[Tree, jax.Array, Any, State, Any]]:
+    ) -> Iterator[tuple[Tree, jax.Array, Any, State, Any, Any]]:
         updates, params = jax.tree.map(jnp.asarray, (updates, params))
         apart = is_apart(axis_name)
         _check_updates(updates, params, state, shared, apart)
@@ -392,7 +396,9 @@ def _door(
             else:
                 finite, rows = node_axis.vmap(_is_finite)(trees), trees
             void = absences.is_void(finite, mask, axis_name)
-            yield _with_departed(rows, finite, mask, state, void)
+            clock = state.key[0] if hasattr(state, "key") else state.steps
+            split = absences.have_split(clock, finite, mask, axis_name)
+            yield *_with_departed(rows, finite, mask, state, void), void, split
 
     def transform(step: Callable) -> optax.GradientTransformationExtraArgs:
         def update(updates, state, params=None, *, mask=None, **extra) -> Any:
@@ -400,11 +406,12 @@ def _door(
             if not state and not _trees.size(updates):
                 return _trees.first(updates) if shared and not apart else updates, state
             with opened(updates, state, params, mask) as given:
-                rows, finite, mask, state, void = given
+                rows, finite, mask, state, void, split = given
                 out, new = step(rows, state, finite, mask, **extra)
                 lost = optax.tree.full_like(out, jnp.nan)
                 out, state = absences.unless_void(void, (out, new), (lost, state))
                 out = absences.unless_empty(mask, out, optax.tree.zeros_like(out))
+                out = absences.nan_if(split, out)
                 out = _trees.first(out) if apart and not shared else out
                 return _joined.split((out, state))
 
@@ -427,7 +434,7 @@ def _with_departed(
         skipped = jnp.where(chosen, skipped, jnp.minimum(state.skipped, 0) - 1)
     counting = absences.with_stand_ins(rows, finite, mask, -skipped, mean)
     skipped = absences.only_failures(void, skipped, state.skipped)
-    return *counting, state._replace(skipped=skipped), void
+    return *counting, state._replace(skipped=skipped)
 
 
 def _without_variates(memory: State) -> State:

@@ -14,7 +14,7 @@ from dbojax import _joined
 from dbojax._helpers import _check, _trees
 from dbojax._helpers._memory import is_large, settled
 from dbojax._tracing.constants import with_rate
-from dbojax._transforms.absences import PATIENCE, unless_empty
+from dbojax._transforms.absences import HALVINGS, PATIENCE, unless_empty
 from dbojax.base import State
 
 
@@ -57,8 +57,11 @@ def guarded(*transforms: optax.GradientTransformation) -> optax.GradientTransfor
     """Chain transforms that follow an exchange.
 
     Steps without workers are ignored, and up to ten in a row whose mean update is not
-    finite. If a moment overflows, the updates are NaN from then on: divided by an
-    infinite moment they would be zero, and nobody would see why the training stalls.
+    finite. Inside ``pmap`` or ``shard_map`` the limit is `HALVINGS`, since a loss
+    scaler undoes the count only on its own device.
+
+    If a moment overflows, the updates are NaN from then on: divided by an infinite
+    moment they would be zero, and nobody would see why the training stalls.
     """
     chain = optax.chain(*transforms)
 
@@ -70,14 +73,16 @@ def guarded(*transforms: optax.GradientTransformation) -> optax.GradientTransfor
         return optax.tree.cast_like(out, updates), state
 
     inner = optax.GradientTransformationExtraArgs(chain.init, update)
-    guard = optax.apply_if_finite(inner, PATIENCE)
 
     def if_anyone(updates, state, params=None, **extra) -> Any:
+        is_mapped = jax.sharding.get_abstract_mesh().manual_axes
+        guard = optax.apply_if_finite(inner, HALVINGS if is_mapped else PATIENCE)
         taken = guard.update(updates, state, params, **extra)
         rest = optax.tree.zeros_like(taken[0]), state
         return unless_empty(extra.get("mask"), taken, rest)
 
-    return optax.GradientTransformationExtraArgs(guard.init, if_anyone)
+    init = optax.apply_if_finite(inner, PATIENCE).init
+    return optax.GradientTransformationExtraArgs(init, if_anyone)
 
 
 def tolerant(

@@ -103,7 +103,8 @@ def local_updates(
 
     Inside your own ``pmap`` or ``shard_map``, all workers skip such a step, so a loss
     scaler may undo it on one device. That takes eight bytes in each step, unless you
-    pass ``sync=False``.
+    pass ``sync=False``. Over 256 such steps in a row give NaN. So does an exchange with
+    a server that a device undoes while a ``mask`` leaves it out; that takes eight more.
 
     An ``inner`` Adam or Muon erases a weight in a worker's loss. Weight the workers
     with ``samples``, or learn weights with :func:`dbojax.algorithms.source_weighting`.
@@ -268,9 +269,9 @@ def local_updates(
                 state = state._replace(**_counters(every, state.skipped))
             params, gradients = rows(params), rows(updates)
             check_copies(_NAME, (params, gradients), len(state.skipped))
-            void = False
+            void, split, record = False, False, state.failures
             if is_apart(axis_name) and sync is not False:
-                state, void = _agreed(state, gradients, mask, axis_name)
+                state, void, split = _agreed(rule, state, gradients, mask, axis_name)
             # A program with `sync` sends only what it names.
             state = _anchored(rule, state, params, may_send=sync is None)
             # Inside `shard_map`, the extra arguments are those of one worker.
@@ -287,6 +288,9 @@ def local_updates(
             )
             if not is_apart(axis_name):
                 return changes, state
+            record, stalls = absences.with_void_steps(void, state.failures, record)
+            changes = absences.nan_if(split | stalls, changes)
+            state = state._replace(failures=record)
             # Error feedback forgets copied residuals, but control variates do not.
             forgets = isinstance(channel, ErrorFeedback) and not rule.corrects
             if sync is not False and not forgets and jax.tree.leaves(state.channel):
@@ -301,16 +305,19 @@ def local_updates(
 
 
 def _agreed(
-    state: _LocalState, gradients: Tree, mask: Any, axis: Any
-) -> tuple[_LocalState, jax.Array]:
-    """Return the state with the devices' common step, and whether that `is_void`.
+    rule: _exchanges.Rule, state: _LocalState, gradients: Tree, mask: Any, axis: Any
+) -> tuple[_LocalState, jax.Array, jax.Array | bool]:
+    """Return the state with the devices' common step, `is_void` and `have_split`.
 
     A device that has undone a step would otherwise miss the others' exchanges.
     """
     finite = node_axis.vmap(_trees.finite)(gradients)
     failed = absences.has_failed(finite | absences.is_broken(state.failures), mask)
     step, void = jax.lax.pmax(jnp.stack([state.step, jnp.int32(failed)]), axis)
-    return state._replace(step=step), void > 0
+    has_server = rule.channel.kind == "server"
+    split = has_server and absences.have_split(state.sent.max(), finite, mask, axis)
+    record = absences.without_void_steps(state.failures)
+    return state._replace(step=step, failures=record), void > 0, split
 
 
 def _anchored(

@@ -141,9 +141,13 @@ def moving(
             n, updates = len(state.skipped), optax.tree.cast_like(updates, params)
             v, directions = rows(params, n), rows(updates, n)
             finite = node_axis.vmap(_trees.finite)(directions)
-            skipped = absences.failures(state.skipped, finite, state.step)
+            record = absences.without_void_steps(state.skipped)
+            skipped = absences.failures(record, finite, state.step)
             is_broken = absences.is_broken(skipped)
             void = absences.is_void(finite | is_broken, mask, axis_name)
+            split = has_server and absences.have_split(
+                state.step, finite, mask, axis_name
+            )
             filler = jnp.where(is_broken, 0 if is_patient else jnp.nan, 0)
             fillers = node_axis.scale(filler, node_axis.zeros(directions))
             directions = _trees.where(finite, directions, fillers)
@@ -168,7 +172,9 @@ def moving(
             changes, memory = _joined.split((optax.tree.sub(moved, v), memory))
             step = optax.safe_increment(state.step)
             step = absences.unless_void(void, step, state.step)
-            skipped = absences.only_failures(void, skipped, state.skipped)
+            skipped = absences.only_failures(void, skipped, record)
+            skipped, stalls = absences.with_void_steps(void, skipped, state.skipped)
+            changes = absences.nan_if(split | stalls, changes)
             state = state._replace(step=step, strategy=memory, skipped=skipped)
             return _trees.first(changes) if is_apart(axis_name) else changes, state
 

@@ -148,3 +148,51 @@ def test_control_variates_forget_a_worker_that_has_left():
     never = np.zeros_like(named)
     path = jax.jit(trainer(tx))(0 * TARGETS, TARGETS, named, never, never[:, 0])
     np.testing.assert_allclose(path[-1, 0], TARGETS[:3].mean(0), rtol=1e-4)
+
+
+SCALED = OPTIMIZERS | {
+    "server": lambda: dbo.optim.ef21_sgdm(RATE, dbo.compressors.identity(), 0.5),
+    "cd_adam_plus": lambda: dbo.optim.cd_adam_plus(optax.adam(RATE), None),
+}
+LONG = np.arange(600)[:, None]
+
+
+@pytest.mark.parametrize("name", SCALED)
+def test_a_loss_scaler_may_halve_through_all_of_float32_but_not_forever(name):
+    run, named = on_devices(SCALED[name](), False), np.ones((600, N), bool)
+
+    def with_streaks(*bounds):
+        bad = (np.searchsorted(bounds, LONG, "right") % 2 == 1) & (np.arange(N) == 1)
+        return run(named, bad, bad), ~bad.any(1)
+
+    path, taken = with_streaks(3, 257, 260, 300)
+    np.testing.assert_array_equal(path[:, taken], with_streaks()[0][:, : taken.sum()])
+    assert np.isnan(with_streaks(3)[0][0, 300]).all()
+
+
+@pytest.mark.parametrize("name", [name for name in SCALED if name != "graph"])
+def test_a_masked_device_that_undoes_its_step_gives_nan(name):
+    run = on_devices(SCALED[name]())
+    once, forever = (when & (np.arange(N) == 1) for when in (LONG == 3, LONG >= 3))
+    kept = run(~once, once, once & False)
+    np.testing.assert_allclose(np.ptp(kept[:, -1], axis=0), 0, atol=1e-9)
+    # The guard that follows the exchange of `ef21_sgdm` first takes it for an overflow.
+    assert np.isnan(run(~once, once, once)[:, 300 if name == "server" else 4]).all()
+    assert np.isfinite(run(~forever, forever, forever)).all()
+
+
+def test_variates_remove_the_noise_of_sampling_that_the_plain_mean_keeps():
+    named = np.random.default_rng(0).random((600, N)).argsort(1) < 2
+    never, x = np.zeros_like(named), np.zeros(2)
+    plain, plus = (
+        jax.jit(trainer(tx))(x, TARGETS, named, never, never[:, 0])[-1]
+        for tx in (
+            optax.chain(dbo.communicate(CH.server(), **HERE), SGD),
+            dbo.optim.cd_adam_plus(SGD, None, **HERE),
+        )
+    )
+    for present in named:
+        x = x - RATE * (x - TARGETS[present].mean(0))
+    np.testing.assert_allclose(plain, x)
+    np.testing.assert_allclose(plus, TARGETS.mean(0), atol=1e-6)
+    assert abs(x - TARGETS.mean(0)).max() > 0.1

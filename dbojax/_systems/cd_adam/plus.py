@@ -114,6 +114,9 @@ def cd_adam_plus(
     each. Then small gradients get small errors. Before C', the server scales each leaf
     in the same way, so a leaf with a small learning rate gets little noise.
 
+    Under a ``mask``, the mean of h is over all workers, and that of c over the present
+    ones. This reduces the variance of sampling, so h stays without compression, too.
+
     The optimizer sees x + e, the parameters without the error of the downlink. So
     ``optax.keep_params_nonnegative`` constrains x + e. To constrain x in every step,
     chain it after this transform, too. ``optax.lookahead`` goes around this transform.

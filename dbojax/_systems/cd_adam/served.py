@@ -17,7 +17,7 @@ from dbojax._helpers._traits import declare
 from dbojax._strategies import parts
 from dbojax._systems.cd_adam import in_chunks as _in_chunks
 from dbojax._systems.cd_adam.frozen import without_frozen
-from dbojax._transforms.absences import counted, unless_empty, unless_void
+from dbojax._transforms.absences import counted, nan_if, unless_empty, unless_void
 from dbojax._transforms.communicate import (
     Place,
     channel_sides,
@@ -90,7 +90,7 @@ def transform(
         if not memory and not _trees.size(updates):
             return updates if is_apart(name) else _trees.first(updates), state
         opened = door.opened(updates, memory, params, mask, as_trees=True)
-        with opened as (g, finite, mask, memory, void):
+        with opened as (g, finite, mask, memory, void, split):
             key, after = next_key(memory, key)
             # Of a large model, join only the server's arrays, not the workers' n.
             form = _joined.join(g, 1, large=True)
@@ -107,7 +107,7 @@ def transform(
             )
             s = unless_empty(mask, s, optax.tree.zeros_like(s))
             s, lost = moved(optax.tree.cast_like(s, form), lost, **extra)
-            return _joined.split((s, (served, lost)))
+            return _joined.split((nan_if(split, s), (served, lost)))
 
     def sides() -> Sides:
         after = (entrywise(guard._replace(update=moved), place),)
