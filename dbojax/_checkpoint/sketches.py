@@ -69,7 +69,7 @@ def _summed(of_own_part: Callable[[Any], np.ndarray], tree: Tree) -> list[np.nda
     if shared := [i for i, leaf in enumerate(leaves) if _is_shared(leaf)]:
         parts = zip(*gather([results[i].tolist() for i in shared]), strict=True)
         for i, of_all in zip(shared, parts, strict=True):
-            results[i] = np.sum(of_all, 0)
+            results[i] = np.array(of_all).sum(0)
     return results
 
 
