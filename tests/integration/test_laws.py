@@ -226,7 +226,7 @@ def penalized_x(law, state):
     f, g = (np.linalg.norm(a.mean(0)[:3, :3], 2) for a in sites.forms(law, False))
     # The mean of the sites' smoothness exceeds that of their mean.
     assert 1 / 2 < weight / (5 * f / g) < 2
-    return sites.penalized(law, weight, tie=0.1 / (0.89 * 0.2))
+    return sites.penalized(law, weight, tie=0.15 / (0.84 * 0.2))
 
 
 @pytest.mark.parametrize(
