@@ -99,10 +99,10 @@ def run(
     start or after the last callbacks. A step with other operations, e.g. after an edit
     or on other devices, repeats up to 64 first steps of the run, and must move the
     variables as they did. This misses changes that begin later, or that are as small as
-    the effects of rounding; with a compressed model in half precision, it can miss any
-    other learning rate. It refuses a step whose results depend on the number of
-    devices. A solver outside JAX is always repeated, but only warns, since it may be
-    random.
+    the effects of rounding; with a compressed model in half precision, that can be a
+    learning rate up to 1.5 times as large. It refuses a step whose results depend on
+    the number of devices. A solver outside JAX is always repeated, but only warns,
+    since it may be random.
 
     Nothing is repeated after an upgrade of dbojax or of a library, from a returned
     state, or for a step with an ``io_callback``. Other operations are then refused only

@@ -112,7 +112,9 @@ def communicate(
     The optimizers of :mod:`dbojax.optim` and strategies give NaN after 256 such steps
     in a row. A device that a ``mask`` leaves out voids nothing, and must not undo its
     step. With a server, eight more bytes check that, and the updates are otherwise NaN.
-    If a ``mask`` names no worker, the updates are zero.
+    If a ``mask`` names no worker, the updates are zero. Over a bare channel, the
+    transforms that follow still run: they get those zeros, or NaN in a void step. An
+    optimizer inside :func:`~dbojax.strategies.allreduce` skips both kinds of step.
 
     Biased compressors, e.g. ``top_k`` and ``sign``, need error feedback: use the
     channels ``ef14`` or ``ef21``. Without it, ``init`` gives a ``dbo.BiasWarning``.

@@ -203,3 +203,8 @@ def test_each_of_unequal_sites_learns_its_own_entry(float32):
         left = (np.asarray(state.x) - offsets) ** 2 @ scales
         errors.append(np.median(left) / ((1 - offsets) ** 2 @ scales))
     assert np.mean(errors) < 0.015
+
+
+def test_a_short_run_on_a_star_closes_most_of_its_gap(key):
+    method = A.c2dfb_plus(PROBLEM, 60, graph=T.star(32))
+    assert left(dbo.run(method, key, first(method), TASK.batch, 60)[0]) < 0.25
