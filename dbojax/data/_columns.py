@@ -27,7 +27,8 @@ _PHRASE = r"\D* \p{Ll}{2}.*"
 _PAIR = rf"\d+:{_cells.NUMBER}"
 _VECTOR = rf"\[\[*\s*{_cells.NUMBER}[,\s].*\]|{_PAIR}( {_PAIR})+|\d+:[+-]?\d*\.\d+"
 _ZEROS = re.compile(r"^(-?\d+)[.,]00?$")
-_IDENTIFIER = re.compile(r"(?i:(.*[\W_])?(id|no|nr|index)\.?)|.*[a-z]I[dD]")
+_NITRIC_OXIDE = "NO", "no"  # unless the column counts the rows
+_IDENTIFIER = re.compile(r"(?!(NO|no)$)(?i:(.*[\W_])?(id|no|nr|index)\.?)|.*[a-z]I[dD]")
 
 
 class Encoded(NamedTuple):
@@ -131,6 +132,9 @@ def fit(name: str, cells: Cells, mark: str = "", clients: Any = 0) -> Column:
 
 def _are_identifiers(name: str, values: np.ndarray, clients: Any) -> bool:
     """Return whether a header names an identifier, and its numbers may be one."""
+    if name in _NITRIC_OXIDE:
+        steps = np.diff(np.sort_complex(clients + 1j * values))
+        return np.sum(steps == 1j) > 0.9 * np.sum(steps.real == 0)
     is_position = re.fullmatch(r"Unnamed: 0(\.\d+)?", name)  # pandas' former index
     if not (is_position or _IDENTIFIER.fullmatch(name)) or (values % 1 > 0).any():
         return False

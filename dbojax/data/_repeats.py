@@ -1,4 +1,4 @@
-"""Refuse a file or a client that repeats the rows of others, unless chance explains it.
+"""Refuse repeated rows that leak into the test data, unless chance explains them.
 
 Rows are compared as features and label, so formats, notations, identifiers and the
 names of the files play no role. The time is that of sorting one integer per row.
@@ -6,7 +6,6 @@ names of the files play no role. The time is that of sorting one integer per row
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator, Sequence
 
@@ -37,7 +36,7 @@ def check(
         return
     features = np.concatenate([*map(_hashes, parts)])
     labels = _bits(np.concatenate([part.labels for part in parts]))
-    keys = features + np.uint64(0x9E3779B97F4A7C15) * labels, features, labels
+    keys = features + np.uint64(0x9E3779B97F4A7C15) * labels, features
     duplicates = np.count_nonzero(np.diff(np.sort(keys[0])) == 0)
     names, sizes = zip(*files, strict=True)
     trains = len(parts[0].labels)
@@ -60,71 +59,50 @@ def _compare(
     """Check that no origin, a file or a client, repeats others.
 
     Args:
-        keys: an integer for each sample, for its features, and for its label.
+        keys: an integer for each sample, and one for its features.
         trains: the number of training samples, which come first.
         names: of the origins.
         origins: the number of each sample's origin.
         in_part: also look for partial overlaps, which many small clients may have.
     """
     codes = [pa.array(key).dictionary_encode().indices.to_numpy() for key in keys]
-    rows, features, labels = (
+    rows, features = (
         scipy.sparse.csr_array((np.ones(len(own), int), (origins, own)))
         for own in codes
     )
     sizes = rows.sum(1)
+    # Without test data, any row may be drawn as a test row.
+    tested = np.isin(np.arange(len(names)), origins[trains % len(origins) :])
     tests = (_overlapping(rows) if in_part else ()), _copied(rows, codes[0], trains)
-    for suspects, is_exact in zip(tests, (False, True), strict=True):
-        for own in itertools.islice(suspects, _MOST_SUSPECTS):
-            shared, alike = _shared(rows, own), _shared(features, own)
-            # Only equal counts of the features explain equal counts of the rows. And
-            # other labels show no design if the suspect has as many such conflicts.
-            peers = (
-                (alike == sizes) & (alike == sizes[own])
-                if is_exact
-                else alike - shared > rows[[own]].nnz - features[[own]].nnz
-            )
-            shared *= _agreeing(labels, own, shared, alike, peers)
+    for suspects in tests:
+        for own in sorted(suspects, key=lambda k: not tested[k])[:_MOST_SUSPECTS]:
+            shared = _repeated(rows, features, own) * (tested | tested[own])
             if shared.any():
                 other = int(shared.argmax())
                 small, large = sorted([own, other], key=lambda origin: sizes[origin])
                 raise ValueError(
                     f"{names[large]} repeats {shared.max()} of the {sizes[small]} rows "
-                    f"of {names[small]}, so test rows could be training rows. Keep "
-                    "each row in one place: remove copies, merged tables and all folds "
-                    "but one."
+                    f"of {names[small]}, so test rows could be training rows. Remove "
+                    "copies, merged tables and all folds but one, or give test data "
+                    "that no other file repeats."
                 )
 
 
-def _agreeing(
-    labels: scipy.sparse.csr_array,
-    own: int,
-    shared: np.ndarray,
-    alike: np.ndarray,
-    peers: np.ndarray,
-) -> np.ndarray | bool:
-    """Return the origins whose rows in common with a suspect count as repeats.
+def _repeated(
+    rows: scipy.sparse.csr_array, features: scipy.sparse.csr_array, own: int
+) -> np.ndarray:
+    """Return how many rows of a suspect each origin repeats.
 
-    All do, unless peers have its features with other labels, as with a shared calendar
-    or a designed grid. A copy must then agree in nearly all labels, and significantly
-    more often than the frequencies of the labels and the other origins explain.
-
-    Args:
-        labels: how often each origin has each label.
-        own: the suspect.
-        shared: how many of its rows each origin has.
-        alike: the same for the features alone.
-        peers: which origins may show that the features recur by design.
+    Peers have its features with other labels, as annotators do, or sites that share a
+    calendar. They are no copies, and nor is an origin that may be a peer by chance.
     """
-    sizes, differing = labels.sum(1), alike - shared
-    by_chance = 1 - labels @ labels[[own]].toarray()[0] / (sizes * sizes[own])
-    is_independent = differing > 0.1 * by_chance * alike
-    if 4 * alike[peers & is_independent].sum() <= sizes[own]:
-        return True
-    others = alike.sum() - alike
-    of_others = (differing.sum() - differing) / np.maximum(others, 1)
-    rate = np.minimum(by_chance, np.where(others, of_others, 1))
-    chance = scipy.special.bdtr(differing, alike, rate) * math.comb(len(sizes), 2)
-    return (differing <= 0.1 * rate * alike) & (chance < 1e-2)
+    shared, alike = _shared(rows, own), _shared(features, own)
+    # Other labels show no design if the suspect has as many such conflicts.
+    peers = alike - shared > rows[[own]].nnz - features[[own]].nnz
+    if 4 * alike[peers].sum() <= rows[[own]].sum():
+        return shared
+    agreement = shared[peers].sum() / alike[peers].sum()
+    return shared * ~peers * (agreement**alike * math.comb(len(peers), 2) < 1e-2)
 
 
 def _bits(values: np.ndarray) -> np.ndarray:

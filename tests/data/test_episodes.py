@@ -60,3 +60,13 @@ def test_queries_from_one_pool_are_no_support_examples(key):
         assert len(np.unique(drawn.lower.inputs[..., 1])) == len(np.unique(examples))
         with pytest.raises(ValueError, match=r"`shots` \+ `queries` must be at most 6"):
             episodes.sampler(Batch(train, other), 2, 3, 4)
+
+
+def test_a_large_episode_of_a_traced_pool_is_refused(key):
+    pool = episodes.distribute(numbered(20, 6), n=2).train
+
+    def draw(classes):
+        return episodes.sampler(classes, 2, 3, 4)(key, 0)
+
+    with pytest.raises(ValueError, match=r"`shots` \+ `queries` .* outside of `jit`"):
+        jax.jit(draw)(Batch(pool, pool))

@@ -93,6 +93,32 @@ def test_a_shared_calendar_hides_no_copy(count, label):
             compare([*tables, extra])
 
 
+@pytest.mark.parametrize("errors", [(0.01, 0.01), (0.01, 0.01, 0.3, 0.4)])
+def test_careful_annotators_of_the_same_items_are_no_copies(errors):
+    rng, truth = np.random.default_rng(0), np.arange(569) % 2
+    labels = (truth ^ (rng.random(569) < rate) for rate in errors)
+    tables = [pd.DataFrame({"day": range(569), "y": own}) for own in labels]
+    compare(tables)
+    with pytest.raises(ValueError, match="repeats"):
+        compare([*tables, tables[0]])
+
+
+def test_beside_test_data_only_their_rows_must_not_recur(tmp_path):
+    tables = {f"{name}.csv": WHOLE[:200] for name in "abcdefghijklmnopqrst"}
+    read = partial(data.read, tmp_path, label="y", clients="directory")
+    written(tmp_path, tables | {"test.csv": WHOLE[200:]})
+    assert len(read().train.labels) == 4000
+    written(tmp_path, {"test.csv": WHOLE[150:250]})
+    with pytest.raises(ValueError, match=r"50 of the 100 rows of test\.csv"):
+        read()
+
+
+def test_a_directory_as_test_data_is_refused(tmp_path):
+    written(tmp_path, {"a/north.csv": WHOLE[:50], "b/north.csv": WHOLE[50:]})
+    with pytest.raises(ValueError, match="`test` must be one file"):
+        data.read(tmp_path / "a", test=tmp_path / "b", label="y", clients="directory")
+
+
 def test_folds_are_refused_although_equal_features_have_other_labels():
     rng = np.random.default_rng(0)
     whole = pd.DataFrame({"day": rng.integers(2000, size=3000)})
@@ -167,9 +193,10 @@ def test_each_row_ends_in_one_place_or_the_call_raises(tmp_path, seed):
         count += len(tables[name])
     if leaks := seed % 3 == 0:
         sources = rng.permutation([*tables])[: rng.integers(1, 4)]
-        tables[form.format("e", rng.choice(sorted({*parts} - {"val"})))] = pd.concat(
-            map(tables.get, sources)
-        )
+        part = rng.choice(sorted({*parts} - {"val"}))
+        if separate or {"test", "holdout"} & {*parts}:  # only their rows can leak
+            sources = [*tables][-1:] if separate else [*tables]
+        tables[form.format("e", part)] = pd.concat(map(tables.get, sources))
     test = tmp_path / "new.csv" if separate else None
     read = partial(data.read, written(tmp_path, tables), label="y", test=test)
     if leaks:
@@ -276,6 +303,8 @@ def test_python_and_the_command_split_alike(task, fractions, sizes):
         ("price index", [0, 1, 2, 2, 4, 5, 6, 6], True),
         ("ward_id", [0, 1, 2, 2] * 2, True),
         ("Unnamed: 0", range(8), False),
+        ("NO", [31, 4, 112, 57, 9, 10, 86, 23], True),
+        ("NO", [3, 1, 2, 4] * 2, False),
         ("Unnamed: 0.1", [0, 1] * 4, False),
     ],
 )
