@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,12 @@ TUNED: tuple[dict[str, Any], ...] = (
         },
     ),
 )
+
+
+def defaults(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that the `experiment.toml` of an earlier release left out."""
+    is_earlier = re.match(r"0\.(\d|1[0-5])\.", str(record.get("dbojax")))
+    return {"center": "none", "hold_out": 0} if is_earlier else {}
 
 
 def is_unlisted(path: Path) -> bool:

@@ -46,7 +46,7 @@ def name_of(given: Any, kind: str = "component") -> str:
         return name_of(given.func, kind) + written(given.keywords)
     if isinstance(given, Named | data.Dataset):
         return given.name
-    if inspect.isfunction(given):
+    if inspect.isfunction(given) or inspect.isclass(given):
         return f"own {kind}" if given.__name__ == "<lambda>" else given.__name__
     return type(given).__name__ if kind == "model" else f"own {kind}"
 

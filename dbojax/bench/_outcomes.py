@@ -55,6 +55,11 @@ def in_title(name: str, value: Any) -> str:
     return f"{name.replace('_', ' ')} {value}"
 
 
+def in_rows(sizes: Sequence[int]) -> str:
+    """Write the sizes of the three parts of the data."""
+    return "{:,} training, {:,} validation and {:,} test rows".format(*sizes)
+
+
 class Trial(NamedTuple):
     """One run of the tuning."""
 
@@ -198,6 +203,7 @@ class Comparison:
     _fitted: Fitted | None = dataclasses.field(default=None, repr=False, compare=False)
     _link: Link | None = dataclasses.field(default=None, repr=False)
     _baseline: Reference | None = dataclasses.field(default=None, repr=False)
+    _sizes: tuple[int, ...] = dataclasses.field(default=(), repr=False)  # of `in_rows`
 
     def outcome(self, name: str) -> Outcome:
         """Return a method's outcome; the control's name is ``frozen <method>``."""

@@ -29,6 +29,7 @@ def selected(**options: Any) -> list[Experiment]:
     has_classes = datasets.read(given).source.train.num_classes > 0
     if datasets.natural_clients(given):
         options = {"nodes": NODES} | options  # the default, which the clients replace
+    options = {"center": None, "hold_out": None} | options  # the tasks' defaults
     experiments = []
     for pair, default in zip(presets.PAIRS, presets.SYSTEMS, strict=True):
         if default.task == "linear_distillation" and not has_classes:

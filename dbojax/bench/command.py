@@ -14,6 +14,7 @@ import jax
 
 from dbojax import data
 from dbojax._helpers import _check, _progress
+from dbojax._helpers._text import for_terminal
 from dbojax.bench import _names, _systems, presets, report, running
 from dbojax.bench.engine.compilation_cache import cache_compilations
 from dbojax.bench.experiment import Experiment, options
@@ -33,6 +34,14 @@ DESCRIPTION = (
 # These flags keep the default benchmark; any other describes a single experiment.
 _BUDGET = {"steps", "evaluations", "seeds", "tune", "controls", "jobs", "search"}
 _BUDGET |= {"seed_offset", "budget", "shard_nodes"}
+_SYSTEMS = """\
+the five systems (as published; our "+" form; usual baselines):
+  C²DFB    c2dfb; c2dfb_plus; c2dfb+none, ma_dsbo, mdbo
+  SOBA     c_soba, cm_soba, ef_soba; ef_soba_plus; soba
+  RABO     rabo, rafbo; rafbo_plus_both; rabo_full, rafbo_full
+  (FG)²U   fg2u; fg2u_plus_both; unrolled, truncated, hessian_free
+  CD-Adam  cd_adam; cd_adam_plus; amsgrad, ef_amsgrad, one_bit_adam
+"""
 _LISTS = {
     "sweep": "compare at each value of an option or a keyword, e.g. graph=ring,torus",
     "grid": "tune a keyword over these values, e.g. lower_step=0.1,0.3",
@@ -140,7 +149,7 @@ def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
 def main(flags: argparse.Namespace) -> int:
     """Run the command, and return its exit status."""
     if flags.list:
-        print(_listed())
+        print(for_terminal(_listed()))
         return 0
     cache_compilations()
     gc.set_threshold(100_000)  # tracing makes many objects; this saves a tenth of it
@@ -213,7 +222,7 @@ def _listed() -> str:
         "your own": ["file.py:name in place of any name; for data, a path"],
     }
     indent = {"initial_indent": "  ", "subsequent_indent": "  "}
-    return "\n".join(
+    return _SYSTEMS + "\n".join(
         f"{title}:\n{textwrap.fill(', '.join(names), 88, **indent)}"  # type: ignore
         for title, names in groups.items()
     )

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dbojax._helpers import _check
+from dbojax.bench import _earlier
 from dbojax.bench.experiment import Experiment
 
 # What `record` holds. Any other key there is a line that was meant for the experiment.
@@ -25,7 +26,9 @@ def read(path: str | os.PathLike) -> list[Experiment]:
     """
     common = _parsed(path)
     known = [field.name for field in dataclasses.fields(Experiment)]
-    for key in common.pop("record", {}):  # versions and devices of an earlier run
+    record = common.pop("record", {})  # versions and devices of an earlier run
+    common = _earlier.defaults(record) | common
+    for key in record:
         _check.that(
             key in _RECORDED or not difflib.get_close_matches(key, known, cutoff=0.8),
             f"{path} has the key {key!r} below [record], where it has no effect. Move "
@@ -58,14 +61,22 @@ def swept_in(path: str | os.PathLike) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def dumps(experiments: Sequence[Experiment], record: Mapping[str, Any]) -> str:
+def dumps(
+    experiments: Sequence[Experiment],
+    record: Mapping[str, Any],
+    comments: Sequence[Sequence[str]] = (),
+) -> str:
     """Return the TOML text that `read` reads, with a record of the environment.
 
     Mappings become dotted keys. A table would swallow a line that is added at the end.
+    ``comments`` has lines for each experiment.
     """
     heading = "\n[[experiment]]\n" if len(experiments) > 1 else "\n"
-    parts = [heading + "".join(_lines(each.as_dict())) for each in experiments]
-    return "".join([*_lines({"record": record}), *parts])
+    lines = [*_lines({"record": record})]
+    for each, own in zip(experiments, comments or [()] * len(experiments), strict=True):
+        lines += heading, *dict.fromkeys(f"# {line}\n" for line in own)
+        lines += _lines(each.as_dict())
+    return "".join(lines)
 
 
 def _lines(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:

@@ -9,10 +9,11 @@ from typing import NamedTuple
 
 from dbojax.bench import _earlier
 from dbojax.bench.experiment import Experiment
+from dbojax.bench.registry.tasks import TASKS
 
 # For the rows of the default benchmark, `dbojax bench --tune auto` finds these
-# `step_sizes`.
-_tuned = functools.partial(Experiment, tune="auto")
+# `step_sizes`. They hold only for this protocol, so it does not follow the defaults.
+_tuned = functools.partial(Experiment, tune="auto", center="none", hold_out=0)
 _TUNED_SYSTEMS = (
     _tuned(
         title="C²DFB",
@@ -137,5 +138,7 @@ def stored(experiment: Experiment, names: Sequence[str]) -> Experiment | None:
 def _problem(experiment: Experiment) -> dict[str, object]:
     free = "title", "methods", "steps", "evaluations", "seeds", "tune", "step_sizes"
     free += "controls", "goal", "jobs", "shard_nodes", "seed_offset", "budget"
-    fields = {"graph": "ring", "model": "mlp"} | experiment.as_dict()
+    fields = {"graph": "ring", "model": "mlp", "center": "none", "hold_out": 0}
+    family = TASKS.get(experiment.as_dict()["task"])
+    fields |= {"split": family and family.fractions[:2]} | experiment.as_dict()
     return {name: value for name, value in fields.items() if name not in free}

@@ -294,5 +294,7 @@ def _titled(
             outcomes = [outcome for each in group for outcome in each.outcomes]
             goal = statistics.default_goal(outcomes, group[0].score)
             changes["goal"] = goal if experiment.goal is None else experiment.goal
-            changes["sweep"] = dataclasses.replace(experiment)
+            changes["sweep"] = sweeps.recorded(
+                experiment, [c.experiment for c in group]
+            )
         yield from (dataclasses.replace(each, **changes) for each in group)

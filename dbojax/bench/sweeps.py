@@ -36,6 +36,25 @@ def expanded(experiment: Experiment) -> Iterator[tuple[dict[str, Any], Experimen
         )
 
 
+def recorded(experiment: Experiment, points: Sequence[Experiment]) -> Experiment:
+    """Return a sweep with the resolved defaults that all its points share."""
+    swept = {name.replace("-", "_") for name in experiment.sweep}
+    fields = shared([each.as_dict() for each in points]).keys() - swept
+    unset = fields - (experiment.as_dict().keys() - {"task"}) - {"keywords"}
+    keywords = shared([each.as_dict().get("keywords", {}) for each in points])
+    return dataclasses.replace(
+        experiment,
+        **{name: getattr(points[0], name) for name in unset},
+        keywords={**experiment.keywords}
+        | {k: points[0].keywords[k] for k in keywords if k not in swept},
+    )
+
+
+def shared(fields: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the items that all mappings have."""
+    return {k: v for k, v in fields[0].items() if all(f.get(k) == v for f in fields)}
+
+
 def _named(kind: str, values: Any, is_option: bool) -> list[tuple[Any, Any]]:
     """Return each value as it is shown, and as the experiment takes it."""
     names = values if isinstance(values, Mapping) else itertools.repeat(None)
@@ -46,7 +65,7 @@ def _named(kind: str, values: Any, is_option: bool) -> list[tuple[Any, Any]]:
         if isinstance(value, int | float | str | None):
             plain = _names.name_of(value) if isinstance(value, str) else value
             pairs.append((plain if name is None else name, value))
-        elif kind == "capacities":
+        elif kind in ("capacities", "split"):
             pairs.append((name or ", ".join(map(str, value)), value))
         else:
             name = f"{kind} {number}" if name is None else name

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -163,6 +163,9 @@ def _check_complete(inputs: tables.Part, rows: np.ndarray) -> None:
         )
 
 
+Rows = tuple[list[np.ndarray], list[np.ndarray], np.ndarray]  # see `split_rows`
+
+
 def split_rows(
     dataset: Dataset,
     n: int,
@@ -170,7 +173,7 @@ def split_rows(
     fractions: Sequence[float],
     seed: int,
     clients: np.ndarray | None,
-) -> tuple[list[np.ndarray], list[np.ndarray], np.ndarray]:
+) -> Rows:
     """Return the training and the validation rows of each node, and the test rows."""
     rng = np.random.default_rng(seed)
     if clients is not None:
@@ -188,11 +191,6 @@ def split_rows(
     )
     strata = _strata(dataset, n)
     train, validation, rest = split(strata, fractions, rng)
-    if (fewest := min(len(train), len(validation))) < n:
-        raise ValueError(
-            f"`n` must be at most {fewest}, since each node needs a training and a "
-            f"validation sample; got {n}."
-        )
     train, validation = two_levels(partition, strata, (train, validation), n, rng)
     return train, validation, rest
 
@@ -257,14 +255,31 @@ def distribute(
         >>> shards.train.inputs.shape, shards.test.mask.shape
         ((5, 144, 64), (359,))
     """
+    fractions = fractions if test is None else without_test(fractions)
+
+    def rows(checked: Dataset) -> Rows:
+        return split_rows(checked, n, partition, fractions, seed, clients)
+
+    return shards_of(
+        dataset, rows, test, by_size, scaled, centered, clients is not None
+    )
+
+
+def shards_of(
+    dataset: Dataset,
+    rows_of: Callable[[Dataset], Rows],
+    test: Dataset | None,
+    by_size: bool,
+    scaled: bool,
+    centered: bool,
+    with_ids: bool,
+) -> Shards:
+    """Do what `distribute` does, with a function that splits the checked data."""
     _check.that(scaled or not centered, "`centered` needs `scaled=True`.")
     checked = _checked(dataset)
     inputs = tables.Part(checked.inputs, "inputs", tables.titles(dataset.inputs))
     dataset = checked
-    fractions = fractions if test is None else without_test(fractions)
-    train, validation, rest = split_rows(
-        dataset, n, partition, fractions, seed, clients
-    )
+    train, validation, rest = rows_of(dataset)
     _check_complete(inputs, np.concatenate(train + validation))
     if test is None:
         _check_complete(inputs, rest)
@@ -290,7 +305,7 @@ def distribute(
 
     held_out = stack(scale(test.inputs), test.labels, [np.arange(len(test.labels))])
     held_out = jax.tree.map(lambda leaf: leaf[0], held_out)
-    if clients is not None:
+    if with_ids:
         ids = np.resize(rest, held_out.mask.shape)
         held_out = held_out._replace(ids=jax.numpy.asarray(ids, "int32"))
     parts = distributed(train), distributed(validation), held_out

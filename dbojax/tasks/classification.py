@@ -19,7 +19,8 @@ from dbojax.data.datasets import Shards
 from dbojax.data.samplers import minibatches
 from dbojax.nodes._padded import Samples, masked_mean
 from dbojax.tasks._batches import in_batches
-from dbojax.tasks.representation import is_mlp, mlp, start, without_padding
+from dbojax.tasks._dropout import with_dropout
+from dbojax.tasks.representation import has_dropout, is_mlp, mlp, start, without_padding
 from dbojax.tasks.task import Task, at_mean
 
 __all__ = [
@@ -88,12 +89,12 @@ def _standardized(shards: Shards) -> tuple[Shards, float]:
 
 def _linear(shards: Shards, intercept: bool) -> tuple[Tree, Callable, Callable]:
     """Return a linear model's start, its outputs, and its regularized weights."""
-    _, head, network = _network(shards, None, 0)
+    _, head, network, _ = _network(shards, None, 0)
     if intercept or not shards.num_classes:
         return head, network, lambda y: y["kernel"]
     return (
         head["kernel"],
-        lambda x, y, inputs, mask=None: _flat(inputs) @ y,
+        lambda x, y, inputs, mask=None, key=None: _flat(inputs) @ y,
         lambda y: y,
     )
 
@@ -113,8 +114,8 @@ def _task(
 ) -> Task:
     losses, classes = _losses_of(shards), shards.num_classes
 
-    def upper(x, y, batch):
-        each = losses(logits(x, y, batch.inputs, batch.mask), batch)
+    def upper(x, y, batch, key=None):
+        each = losses(logits(x, y, batch.inputs, batch.mask, key), batch)
         return masked_mean(each, batch.mask)
 
     batch = Batch(upper=shards.validation, lower=shards.train)
@@ -263,7 +264,7 @@ def auc(low: jax.Array, high: jax.Array) -> jax.Array:
 def hyper_cleaning(
     shards: Shards | None = None,
     corruption: float = 0.5,
-    ridge: float = 0.2,
+    ridge: float = 0.002,
     seed: int = 0,
     *,
     intercept: bool = False,
@@ -286,7 +287,8 @@ def hyper_cleaning(
             digits.
         corruption: probability that a training label is replaced by a random one, which
             may be the true one. Validation and test labels are never replaced.
-        ridge: :math:`c_r`, positive; there is no factor of one half.
+        ridge: :math:`c_r`, positive; there is no factor of one half. The default suits
+            inputs in [0, 1]. benchopt's benchmark has 0.2, for standardized pixels.
         seed: of the replaced labels, in NumPy's default generator.
         intercept: as in :func:`coefficient_tuning`.
 
@@ -350,10 +352,13 @@ def hyper_representation(
         shards: the data, or a ``Dataset`` for ten nodes; by default scikit-learn's
             digits.
         backbone: a network from (m, d) to (m, features), as a
-            :class:`~dbojax.tasks.representation.Backbone` or a flax (linen) module
-            without state; by default :func:`~dbojax.tasks.representation.mlp`.
-            Images are flattened for ``mlp`` and ``dense``. Any other backbone receives
-            them in their original shape.
+            :class:`~dbojax.tasks.representation.Backbone`, a linen module, or the class
+            of an nnx module or another function of ``rngs``; by default
+            :func:`~dbojax.tasks.representation.mlp`. Images are flattened for ``mlp``
+            and ``dense``. Any other backbone receives them in their original shape.
+            With dropout, the task's ``sampler`` draws pairs ``(samples, key)``, as
+            :func:`~dbojax.data.samplers.with_keys` does. Dropout is off in the scores,
+            and for samples without a key, such as the task's ``batch``.
         ridge: :math:`\mu`, the strong convexity of the lower level.
         seed: of the initial parameters.
         intercept: do not regularize the bias of a classifier's head.
@@ -372,16 +377,18 @@ def hyper_representation(
         Franceschi, Frasconi, Salzo, Grazzi and Pontil (2018), arXiv:1806.04910.
     """
     shards, variance = _standardized(_distributed(shards, ridge, regression=True))
-    x0, y0, logits = _network(shards, mlp() if backbone is None else backbone, seed)
+    backbone = mlp() if backbone is None else backbone
+    x0, y0, logits, is_random = _network(shards, backbone, seed)
     losses, classes = _losses_of(shards), shards.num_classes
 
-    def lower(x, y, batch):
+    def lower(x, y, batch, key=None):
         weights = jax.tree.leaves(_penalized(y, classes, intercept))
         penalty = 0.5 * ridge * sum(jnp.sum(leaf**2) for leaf in weights)
-        each = losses(logits(x, y, batch.inputs, batch.mask), batch)
+        each = losses(logits(x, y, batch.inputs, batch.mask, key), batch)
         return masked_mean(each, batch.mask) + penalty
 
-    return _task(logits, lower, x0, y0, shards, variance=variance)
+    task = _task(logits, lower, x0, y0, shards, variance=variance)
+    return with_dropout(task) if is_random else task
 
 
 def supervised(
@@ -422,23 +429,24 @@ def supervised(
     """
     shards, variance = _standardized(_distributed(shards, ridge, regression=True))
     shards = _centered(shards) if centered else shards
-    params, head, network = _network(shards, backbone, seed)
+    params, head, network, is_random = _network(shards, backbone, seed)
     if random_head:
         rng, bound = np.random.default_rng(seed), len(head["kernel"]) ** -0.5
         head = {k: v + rng.uniform(-bound, bound, v.shape) for k, v in head.items()}
     losses, classes = _losses_of(shards), shards.num_classes
 
-    def logits(x, y, inputs, mask=None):
-        return network(y["backbone"], y["head"], inputs, mask)
+    def logits(x, y, inputs, mask=None, key=None):
+        return network(y["backbone"], y["head"], inputs, mask, key)
 
-    def lower(x, y, batch):
+    def lower(x, y, batch, key=None):
         weights = y["backbone"], _penalized(y["head"], classes, intercept)
         penalty = 0.5 * ridge * optax.tree.norm(weights, squared=True)
-        each = losses(logits(x, y, batch.inputs, batch.mask), batch)
+        each = losses(logits(x, y, batch.inputs, batch.mask, key), batch)
         return masked_mean(each, batch.mask) + penalty
 
     y0 = {"backbone": params, "head": head}
-    return _task(logits, lower, (), y0, shards, variance=variance)
+    task = _task(logits, lower, (), y0, shards, variance=variance)
+    return with_dropout(task) if is_random else task
 
 
 def _centered(shards: Shards) -> Shards:
@@ -455,8 +463,13 @@ def _centered(shards: Shards) -> Shards:
     return shards._replace(train=train, validation=validation, test=test)
 
 
-def _network(shards: Shards, backbone: Any, seed: int) -> tuple[Tree, Tree, Callable]:
-    """Return a backbone's parameters, a head of zeros, and the function of both."""
+def _network(
+    shards: Shards, backbone: Any, seed: int
+) -> tuple[Tree, Tree, Callable, bool]:
+    """Return a backbone's parameters, a head of zeros, and the function of both.
+
+    The last result is whether that function depends on its ``key``.
+    """
     shape, c = shards.train.inputs.shape[2:], shards.num_classes or 1
     if is_flat := backbone is None or is_mlp(backbone):
         shape = (math.prod(shape),)
@@ -472,13 +485,14 @@ def _network(shards: Shards, backbone: Any, seed: int) -> tuple[Tree, Tree, Call
         )
         width = found[-1]
 
-    def logits(params, head, inputs, mask=None):
+    def logits(params, head, inputs, mask=None, key=None):
         features = _flat(inputs) if is_flat else inputs
         if apply is not None:
-            features = without_padding(apply, params, _dense(features), mask)
+            features = without_padding(apply, params, _dense(features), mask, key)
         return features @ head["kernel"] + head["bias"][None]
 
-    return params, {"kernel": jnp.zeros((width, c)), "bias": jnp.zeros(c)}, logits
+    head = {"kernel": jnp.zeros((width, c)), "bias": jnp.zeros(c)}
+    return params, head, logits, has_dropout(apply)
 
 
 def _pooled(part: Samples) -> tuple[np.ndarray, np.ndarray]:

@@ -10,6 +10,7 @@ import optax
 
 from dbojax._helpers import _check
 from dbojax.data import Samples, Shards
+from dbojax.tasks._dropout import with_dropout
 from dbojax.tasks.classification import _distributed, _network, _task, cross_entropy
 from dbojax.tasks.task import Task
 
@@ -51,18 +52,19 @@ def condensation(
     """
     shards = _distributed(shards, ridge)
     _check.count(per_class, "per_class", "examples")
-    params, head, network = _network(shards, backbone, seed)
+    params, head, network, is_random = _network(shards, backbone, seed)
     labels = np.tile(np.arange(shards.num_classes), per_class)
     shape = len(labels), *shards.train.inputs.shape[2:]
 
-    def logits(x, y, inputs, mask=None):
-        return network(y["backbone"], y["head"], inputs, mask)
+    def logits(x, y, inputs, mask=None, key=None):
+        return network(y["backbone"], y["head"], inputs, mask, key)
 
-    def lower(x, y, batch):
+    def lower(x, y, batch, key=None):
         del batch
         synthetic = Samples(x, jnp.asarray(labels), jnp.ones(len(labels), bool))
-        fit = cross_entropy(logits(x, y, x), synthetic)
+        fit = cross_entropy(logits(x, y, x, key=key), synthetic)
         return fit + ridge / 2 * optax.tree.vdot(y, y)
 
     x0 = jnp.asarray(np.random.default_rng(seed).random(shape))
-    return _task(logits, lower, x0, {"backbone": params, "head": head}, shards)
+    task = _task(logits, lower, x0, {"backbone": params, "head": head}, shards)
+    return with_dropout(task) if is_random else task

@@ -14,6 +14,7 @@ from dbojax._helpers import _check
 from dbojax.base import Batch, Problem
 from dbojax.data import Samples, Shards, masked_mean, samplers
 from dbojax.tasks._batches import in_batches
+from dbojax.tasks._dropout import with_dropout
 from dbojax.tasks.classification import _distributed, _network, accuracy, cross_entropy
 from dbojax.tasks.task import Task, at_mean
 
@@ -62,25 +63,26 @@ def loss_tuning(
     _check.that(imbalance >= 1, f"`imbalance` must be at least 1, got {imbalance}.")
     kept = float(imbalance) ** -np.linspace(0, 1, shards.num_classes)
     weights, rng = jnp.asarray(kept.mean() / kept), np.random.default_rng(seed)
-    params, head, network = _network(shards, backbone, seed)
+    params, head, network, is_random = _network(shards, backbone, seed)
 
     def thinned(samples: Samples) -> Samples:
         keep = rng.random(samples.mask.shape) < kept[np.asarray(samples.labels)]
         return samples._replace(mask=jnp.where(keep, samples.mask, False))
 
-    def logits(y, inputs, mask=None):
-        return network(y["backbone"], y["head"], inputs, mask)
+    def logits(y, inputs, mask=None, key=None):
+        return network(y["backbone"], y["head"], inputs, mask, key)
 
-    def upper(x, y, batch):
+    def upper(x, y, batch, key=None):
         del x
         losses = optax.softmax_cross_entropy_with_integer_labels(
-            logits(y, batch.inputs, batch.mask), batch.labels
+            logits(y, batch.inputs, batch.mask, key), batch.labels
         )
         return masked_mean(weights[batch.labels] * losses, batch.mask)
 
-    def lower(x, y, batch):
+    def lower(x, y, batch, key=None):
         scale, offset = 2 * jax.nn.sigmoid(x["scale"]), x["offset"]
-        adjusted = scale[None] * logits(y, batch.inputs, batch.mask) + offset[None]
+        outputs = logits(y, batch.inputs, batch.mask, key)
+        adjusted = scale[None] * outputs + offset[None]
         return cross_entropy(adjusted, batch) + ridge / 2 * optax.tree.vdot(y, y)
 
     def score(x, y, batch, test):
@@ -93,7 +95,7 @@ def loss_tuning(
         }
 
     batch = Batch(thinned(shards.validation), thinned(shards.train))
-    return Task(
+    task = Task(
         Problem(upper, lower),
         {"offset": jnp.zeros(len(kept)), "scale": jnp.zeros(len(kept))},
         {"backbone": params, "head": head},
@@ -104,3 +106,4 @@ def loss_tuning(
         score=score,
         test=shards.test,
     )
+    return with_dropout(task) if is_random else task

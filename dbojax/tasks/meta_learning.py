@@ -12,8 +12,9 @@ from dbojax._helpers import _check
 from dbojax.base import Batch, Problem, Tree
 from dbojax.data import Samples, episodes, masked_mean
 from dbojax.tasks._batches import BATCH, in_batches
+from dbojax.tasks._dropout import with_dropout
 from dbojax.tasks.classification import accuracy, cross_entropy
-from dbojax.tasks.representation import affine, mlp, start, without_padding
+from dbojax.tasks.representation import affine, has_dropout, mlp, start, without_padding
 from dbojax.tasks.task import Task, at_mean
 
 _LENGTH = 4.0  # of the normalized features
@@ -85,24 +86,27 @@ def few_shot(
     x0, network = start(mlp() if backbone is None else backbone, tuple(shape), seed)
 
     def features(
-        x: Tree, inputs: jax.Array, mask: jax.Array | None = None
+        x: Tree,
+        inputs: jax.Array,
+        mask: jax.Array | None = None,
+        key: jax.Array | None = None,
     ) -> jax.Array:
         mask = None if mask is None else mask.repeat(inputs.shape[1])
-        raw = without_padding(network, x, inputs.reshape(-1, *shape), mask)
+        raw = without_padding(network, x, inputs.reshape(-1, *shape), mask, key)
         standard = jax.nn.standardize(raw, variance=raw.var(-1, keepdims=True))
         unit = standard / raw.shape[-1] ** 0.5
         return _LENGTH * unit.reshape(*inputs.shape[:2], -1)
 
-    def upper(x, y, batch):  # row k of a batch has the examples of its class k
-        logits = affine(_columns(y, batch), features(x, batch.inputs, batch.mask))
+    def upper(x, y, batch, key=None):  # row k of a batch has the examples of class k
+        logits = affine(_columns(y, batch), features(x, batch.inputs, batch.mask, key))
         logits = jnp.where(batch.mask[None, None] > 0, logits, -1e9)
         own = jnp.diagonal(jax.nn.log_softmax(logits), axis1=0, axis2=2)
         return masked_mean(-own.mean(0), batch.mask)
 
-    def lower(x, y, batch):
+    def lower(x, y, batch, key=None):
         head = _columns(y, batch)
         squares = jnp.sum(head["kernel"] ** 2, 0) + head["bias"] ** 2
-        return upper(x, y, batch) + ridge / 2 * jnp.sum(squares * (batch.mask > 0))
+        return upper(x, y, batch, key) + ridge / 2 * jnp.sum(squares * (batch.mask > 0))
 
     def score(x, y, batch, test):
         del y, batch
@@ -123,7 +127,7 @@ def few_shot(
     width = jax.eval_shape(features, x0, classes.test).shape[-1]
     columns = int(train.labels.max()) + 1
     test = jax.random.key(seed), held_out
-    return Task(
+    task = Task(
         Problem(upper, lower),
         x0,
         {"kernel": jnp.zeros((width, columns)), "bias": jnp.zeros(columns)},
@@ -136,6 +140,7 @@ def few_shot(
         score=score,
         test=test,
     )
+    return with_dropout(task) if has_dropout(network) else task
 
 
 def _columns(head: Tree, episode: Samples) -> Tree:

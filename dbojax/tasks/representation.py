@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+import inspect
 import itertools
 import math
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -13,7 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from dbojax import models
+from dbojax._helpers import _check, _warnings
 from dbojax._helpers._check import require
+from dbojax._tracing import jaxprs
 from dbojax.base import Tree
 from dbojax.models import Model, from_flax
 
@@ -111,12 +116,15 @@ def as_backbone(module: Any, d: int | tuple[int, ...]) -> Backbone:
     """Turn a flax module, linen or nnx, into a backbone with derived sub-model labels.
 
     Args:
-        module: maps a batch of examples to (m, features). Dropout is off, and batch
-            statistics are treated as in :func:`dbojax.models.from_flax`.
-        d: number of input features, or the shape of one example.
+        module: maps a batch of examples to (m, features); or a function
+            ``rngs -> nnx module``. Dropout and batch statistics are treated as in
+            :func:`dbojax.models.from_flax`, and ``features`` takes its ``key``.
+        d: number of input features, or the shape of one example. The module gets flat
+            rows in that shape.
 
     Returns:
-        A backbone. For an nnx module, ``init`` returns the parameters that it holds.
+        A backbone. For an nnx module that is already built, ``init`` returns the
+        parameters that it holds.
 
     Examples:
         >>> as_backbone(dbo.models.CNN((4,)), (8, 8, 1)).y
@@ -140,9 +148,18 @@ def start(backbone: Any, d: int | tuple[int, ...], seed: int) -> tuple[Tree, Cal
         The parameters, and ``features(parameters, inputs)``.
     """
     if isinstance(backbone, Backbone):
-        return backbone.init(jax.random.key(seed)), backbone.features
-    model = _model(backbone, d, jax.random.key(seed))
-    return _floats(model.params), _features(backbone, model, d)
+        params, features = backbone.init(jax.random.key(seed)), backbone.features
+    else:
+        model = _model(backbone, d, jax.random.key(seed))
+        params, features = _floats(model.params), _features(backbone, model, d)
+    # New parameters in place of its own would destroy a pretrained network.
+    if seed and isinstance(features, _Features) and features.is_built:
+        _warnings.warn(
+            "An nnx module holds its parameters, so every `seed` starts from them. "
+            "Pass its class or a function with the argument `rngs`, e.g. `lambda rngs: "
+            "Net(rngs)`. For pretrained parameters, write `lambda rngs: net`."
+        )
+    return params, features
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -152,6 +169,14 @@ class _Features:
     model: Model
     d: int | tuple[int, ...]
     takes_mask: bool
+    is_built: bool  # an nnx module, whose parameters no key changes
+
+    @functools.cached_property
+    def is_random(self) -> bool:
+        """True if the module draws random numbers, as dropout does."""
+        given = self.model.params, _example(self.d)
+        program = jax.make_jaxpr(self.model.apply)(*given, key=jax.random.key(0))
+        return jaxprs.contains(program.jaxpr, "random_bits")
 
     def __call__(
         self, params: Tree, inputs: jax.Array, *more: Tree, key: jax.Array | None = None
@@ -160,16 +185,26 @@ class _Features:
 
 
 def _features(module: Any, model: Model, d: int | tuple[int, ...]) -> _Features:
-    return _Features(model, d, type(module) is models.ResNet and module.batch_norm)
+    takes_mask = type(module) is models.ResNet and module.batch_norm
+    return _Features(model, d, takes_mask, _is_nnx(module))
 
 
 def without_padding(
-    features: Callable, params: Tree, inputs: jax.Array, mask: jax.Array | None
+    features: Callable,
+    params: Tree,
+    inputs: jax.Array,
+    mask: jax.Array | None,
+    key: jax.Array | None = None,
 ) -> jax.Array:
     """Compute features, and keep padding out of the batch statistics of our ResNet."""
-    if isinstance(features, _Features) and features.takes_mask:
-        return features(params, inputs, mask)
-    return features(params, inputs)
+    if not isinstance(features, _Features):
+        return features(params, inputs)
+    return features(params, inputs, *[mask] * features.takes_mask, key=key)
+
+
+def has_dropout(features: Callable | None) -> bool:
+    """Return whether the features of a backbone depend on a key."""
+    return isinstance(features, _Features) and features.is_random
 
 
 def is_mlp(backbone: Any) -> bool:
@@ -183,17 +218,35 @@ def is_mlp(backbone: Any) -> bool:
 
 
 def _as_rows(inputs: jax.Array, d: int | tuple[int, ...]) -> jax.Array:
-    """Flatten images of d entries, for a network that was built for d features."""
-    if np.ndim(d) or np.ndim(inputs) <= 2:
-        return inputs
-    is_image = math.prod(inputs.shape[1:]) == d != inputs.shape[-1]
+    """Flatten images for a network of d features, or give flat rows the shape d."""
+    shape = np.atleast_1d(d).tolist()
+    if np.ndim(d):
+        is_flat = inputs.shape[1:] == (math.prod(shape),)
+        return inputs.reshape(len(inputs), *shape) if is_flat else inputs
+    is_image = inputs.ndim > 2 and math.prod(inputs.shape[1:]) == d != inputs.shape[-1]
     return inputs.reshape(len(inputs), -1) if is_image else inputs
 
 
+def _example(d: int | tuple[int, ...]) -> jax.Array:
+    return jnp.zeros((1, *np.atleast_1d(d)))
+
+
+def _is_nnx(module: Any) -> bool:
+    nnx = sys.modules.get("flax.nnx")  # its import is slow, and linen needs none
+    return nnx is not None and isinstance(module, nnx.Module)
+
+
 def _model(module: Any, d: int | tuple[int, ...], key: jax.Array) -> Model:
-    example = jnp.zeros((1, *np.atleast_1d(d)))
-    is_linen = isinstance(module, require("flax.linen", "A backbone").Module)
-    return from_flax(module, example, key=key if is_linen else None)
+    if isinstance(module, require("flax.linen", "A backbone").Module):
+        return from_flax(module, _example(d), key=key)
+    if callable(module) and not _is_nnx(module):
+        _check.that(
+            "rngs" in inspect.signature(module).parameters,
+            "`backbone` must be a flax module, or a function with the argument `rngs` "
+            f"that builds an nnx module; got {module!r}.",
+        )
+        module = module(rngs=require("flax.nnx", "A backbone").Rngs(key))
+    return from_flax(module, _example(d))
 
 
 def _floats(params: Tree) -> Tree:

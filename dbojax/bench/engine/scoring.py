@@ -18,7 +18,7 @@ from dbojax.base import Tree
 from dbojax.bench._outcomes import SCORES, usual_score
 from dbojax.bench.engine.programs import Traced
 from dbojax.bench.engine.stacking import Stack, on_one_device
-from dbojax.tasks import Task
+from dbojax.tasks import Task, _dropout
 from dbojax.tasks.task import upper_losses
 
 EXACT = "hypergradient_norm"  # the score of a task with a known solution
@@ -49,9 +49,8 @@ class Scorer:
         self.task, self.tested = task, tested
         validation = task.batch
         if sampled:
-            validation = cache.jit(task.sampler(sampled))(
-                jax.random.key(0), np.int32(0)
-            )
+            sampler = _dropout.without_keys(task)(sampled)
+            validation = cache.jit(sampler)(jax.random.key(0), np.int32(0))
         data = on_one_device((validation, task.test))
         score: Any = task.score
         self._of_one = cache.jit(lambda x, y: score(x, y, *data))

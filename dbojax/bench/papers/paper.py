@@ -85,6 +85,7 @@ class Paper(NamedTuple):
 
     A part that is an experiment stores its ``step_sizes`` next to the ``tune``,
     ``search`` and ``grid`` that found them; they are searched again only on request.
+    It has no ``center`` and no ``hold_out`` unless it names them.
     ``report`` gets the result of each part by name: a ``Comparison``, a list of them
     for a sweep, or a measurement's JSON value. It yields each :class:`Claim` and
     :class:`Table` of the page.

@@ -118,7 +118,7 @@ def compile_part(
     ``tell`` gets the memory and the operations of one run of each method.
     """
     if isinstance(part, Experiment):
-        for job in running.jobs_of(part):
+        for job in running.jobs_of(_as_run(part, tune=False)):
             trainers = job.trainers
             with comparing.precision(job.experiment):
                 for entry in trainers.entries:
@@ -142,6 +142,10 @@ def cost_of(parts: Mapping[str, Experiment], tune: bool) -> Iterator[str]:
 
 def _as_run(part: Experiment, tune: bool) -> Experiment:
     """Keep either the stored step sizes, or the search whose result they are."""
+    # A paper's protocol has only the centering and the early stopping that it names.
+    part = dataclasses.replace(
+        part, center=part.center or "none", hold_out=part.hold_out or 0
+    )
     if not (part.tune and part.step_sizes):
         return part
     changes = {"step_sizes": {}} if tune else {"search": (), "grid": {}}

@@ -96,7 +96,8 @@ def look_up(kind: str, known: Mapping[str, Any], given: Any) -> Found:
 def make(kind: str, known: Mapping[str, Callable], given: Any, *first: Any) -> Any:
     """Call the function that a text names, with ``first`` and the text's arguments.
 
-    An object is returned as it is.
+    An object is returned as it is. A model's function that takes ``rngs`` is returned
+    with its other arguments, so that each seed can call it.
     """
     name, function, numbers, keywords, _ = look_up(kind, known, given)
     if not isinstance(given, str):
@@ -106,12 +107,15 @@ def make(kind: str, known: Mapping[str, Callable], given: Any, *first: Any) -> A
         check_keywords(
             f"The {kind} {name}", keywords, keywords_of(function, len(first))
         )
+    signature = inspect.signature(function)
+    later = {"rngs": None} if kind == "model" and "rngs" in signature.parameters else {}
     try:
-        inspect.signature(function).bind(*first, *numbers, **keywords)
+        signature.bind(*first, *numbers, **keywords | later)
     except TypeError as error:
         form = usage(name, function, len(first))
         raise ValueError(f"The {kind} {given!r}: {error}. Write {form}.") from None
-    return function(*first, *numbers, **keywords)
+    bound = functools.partial(function, *first, *numbers, **keywords)
+    return bound if later else bound()
 
 
 def mixer(graph: Any, n: int) -> Mix:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -41,6 +40,8 @@ class Family(NamedTuple):
     # The step size of the scored solver; the methods that unroll it search no other.
     solver_step: float | None = None
     only_model: str | None = None  # which an experiment may name, if `build` takes none
+    hold_out: float = 0  # by default; positive if x overfits the validation rows
+    centers: bool = True  # dense images, by default; not if x holds images in [0, 1]
 
 
 def _linear(x: Tree, y: Tree) -> tuple[Tree, Tree]:
@@ -54,6 +55,7 @@ TASKS = {
         adam_step=0.1,
         entries="strengths",
         network=_linear,
+        hold_out=0.2,
     ),
     # Scaling each word by its largest value would undo the weights of tf-idf.
     "word_coefficients": Family(
@@ -64,6 +66,7 @@ TASKS = {
         scaled=False,
         entries="strengths",
         network=_linear,
+        hold_out=0.2,
     ),
     "representation": Family(
         tasks.hyper_representation,
@@ -72,14 +75,14 @@ TASKS = {
         network=lambda x, y: (x, y),
         baseline=baselines.ALL_ROWS,
     ),
-    # With the default ridge, inputs in [0, 1] would hardly move the classifier.
     "cleaning": Family(
-        functools.partial(tasks.hyper_cleaning, ridge=0.002),
+        tasks.hyper_cleaning,
         1000.0,
         adam_step=0.1,
         entries="weights",
         network=_linear,
         baseline=baselines.VALIDATION_ROWS,
+        hold_out=0.2,
     ),
     "condensation": Family(
         tasks.condensation,
@@ -87,8 +90,11 @@ TASKS = {
         0.1,
         model_in_y=True,
         methods=("fg2u", "unrolled"),
+        centers=False,
     ),
-    "few_shot": Family(tasks.few_shot, 0.3, by_class=True),
+    "few_shot": Family(
+        tasks.few_shot, 0.3, by_class=True, fractions=(0.7, 0.1, 0.2), centers=False
+    ),
     "loss_tuning": Family(tasks.loss_tuning, adam_step=0.1, model_in_y=True, clip=3.0),
     "classification": Family(
         tasks.supervised,
@@ -124,6 +130,7 @@ TASKS = {
         controls="none",
         baseline=baselines.EXAMPLES,
         standardizes=True,
+        centers=False,
     ),
     "linear_distillation": Family(
         unrolled._linear_distillation,
@@ -135,6 +142,7 @@ TASKS = {
         standardizes=True,
         solver_step=unrolled._STABLE_RATE,
         only_model="linear",
+        centers=False,
     ),
     "token_weights": Family(
         unrolled.token_weights,
@@ -159,7 +167,7 @@ def _image_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
     return (*shape, 1)[:3]
 
 
-# (shape of one example, *widths) -> a flax module from flat rows to features
+# (shape of one example, *widths) -> a flax module from examples to features
 MODELS: dict[str, Callable[..., Any]] = {
     "linear": lambda shape: None,
     "mlp": lambda shape, *width: models.MLP(width or (64, 32)),

@@ -10,7 +10,7 @@ from dbojax import algorithms, federated
 from dbojax._helpers import _check, _text
 from dbojax._solver import _truth
 from dbojax.bench import _predictor, experiment_files
-from dbojax.bench._outcomes import LAST, Comparison, Tables
+from dbojax.bench._outcomes import LAST, Comparison, Tables, in_rows
 from dbojax.bench.directory import Directory
 from dbojax.bench.registry.methods import METHODS
 from dbojax.bench.report import (
@@ -62,6 +62,9 @@ def names(swept: bool, tuned: bool) -> list[str]:
 def write(results: Tables, out: Directory) -> None:
     """Write tables, figures, the HTML report and the experiments that repeat them."""
     experiments = [group[0].sweep or group[0].experiment for group in results.groups()]
+    sizes = [
+        [in_rows(c._sizes) for c in group if c._sizes] for group in results.groups()
+    ]
     drawn = savings.figure(results)
     systems = figures.files(drawn, savings.NAME) if drawn else {}
     png = systems.get(f"{savings.NAME}.png", b"")
@@ -73,7 +76,9 @@ def write(results: Tables, out: Directory) -> None:
         "summary.md": as_markdown(results),
         "summary.tex": as_latex(results),
         "report.html": page.render(results, footer(results.environment), png),
-        "experiment.toml": experiment_files.dumps(experiments, results.environment),
+        "experiment.toml": experiment_files.dumps(
+            experiments, results.environment, sizes
+        ),
     }
     if entries := list(learned.rows(results.comparisons)):
         contents[learned.FILE] = _csv(entries, [])
