@@ -149,7 +149,7 @@ def experiments_of(flags: argparse.Namespace) -> list[Experiment]:
 def main(flags: argparse.Namespace) -> int:
     """Run the command, and return its exit status."""
     if flags.list:
-        print(for_terminal(_listed()))
+        print(*map(for_terminal, _listed().splitlines()), sep="\n")
         return 0
     cache_compilations()
     gc.set_threshold(100_000)  # tracing makes many objects; this saves a tenth of it

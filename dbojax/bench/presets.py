@@ -73,6 +73,8 @@ _TUNED_SYSTEMS = (
         ),
         nodes=4,
         steps=100,
+        center=None,  # this task's defaults are the protocol
+        hold_out=None,
         step_sizes={
             "fg2u": (0.1, 3.16),
             "unrolled": (0.1, 3.16),

@@ -240,8 +240,9 @@ def _model(module: Any, d: int | tuple[int, ...], key: jax.Array) -> Model:
     if isinstance(module, require("flax.linen", "A backbone").Module):
         return from_flax(module, _example(d), key=key)
     if callable(module) and not _is_nnx(module):
+        names = inspect.signature(module).parameters
         _check.that(
-            "rngs" in inspect.signature(module).parameters,
+            "rngs" in names or "kwargs" in names,  # an nnx class shows only the latter
             "`backbone` must be a flax module, or a function with the argument `rngs` "
             f"that builds an nnx module; got {module!r}.",
         )

@@ -223,3 +223,12 @@ def test_a_row_takes_a_compressor_from_a_file(tmp_path):
 def test_the_docstring_of_a_setting_names_its_fields():
     names = [field.name for field in dataclasses.fields(bench.Setting)]
     assert all(f"{n}: " in bench.Setting.__doc__ for n in names if n[0] != "_")
+
+
+def test_the_list_begins_with_the_five_systems_and_their_baselines(capsys):
+    assert cli.main(["bench", "--list"]) == 0
+    lines = capsys.readouterr().out.splitlines()[1:6]
+    for line, pair in zip(lines, presets.PAIRS, strict=True):
+        methods = line.replace(",", " ").replace(";", " ").split()[1:]
+        assert {pair.plus, pair.dense} < set(methods)
+        assert {name.removesuffix("+none") for name in methods} <= bench.METHODS.keys()

@@ -103,16 +103,20 @@ def make(kind: str, known: Mapping[str, Callable], given: Any, *first: Any) -> A
     if not isinstance(given, str):
         return function
     _check.that(callable(function), f"The {kind} {given!r} must be a function.")
+    # The metaclass of an nnx module hides the arguments of its class.
+    shown = (
+        functools.partial(function.__init__, None)
+        if inspect.isclass(function)
+        else function
+    )
     if keywords:
-        check_keywords(
-            f"The {kind} {name}", keywords, keywords_of(function, len(first))
-        )
-    signature = inspect.signature(function)
+        check_keywords(f"The {kind} {name}", keywords, keywords_of(shown, len(first)))
+    signature = inspect.signature(shown)
     later = {"rngs": None} if kind == "model" and "rngs" in signature.parameters else {}
     try:
         signature.bind(*first, *numbers, **keywords | later)
     except TypeError as error:
-        form = usage(name, function, len(first))
+        form = usage(name, shown, len(first))
         raise ValueError(f"The {kind} {given!r}: {error}. Write {form}.") from None
     bound = functools.partial(function, *first, *numbers, **keywords)
     return bound if later else bound()

@@ -12,7 +12,7 @@ import numpy as np
 
 from dbojax._helpers import _check
 from dbojax.data import Dataset, Partition, partitions
-from dbojax.data.datasets import Rows, _strata
+from dbojax.data.datasets import Rows, _strata, split_rows
 
 _TEST_SEED = 0
 
@@ -22,12 +22,12 @@ def levels(
 ) -> list[np.ndarray]:
     """Return the training, the validation and the remaining rows, stratified."""
     rows, fixed = np.arange(len(labels)), np.random.default_rng(_TEST_SEED)
-    share = sizes[0] / sum(sizes)
     if sizes[0] < 1:
-        rest = partitions.split(labels, _fractions(sizes), fixed)[2]
-        used = np.setdiff1d(rows, rest)
-        parts = partitions.split(labels[used], (share, 1 - share), rng)
-        return [*(used[part] for part in parts), rest]
+        own, first = (
+            partitions.split(labels, _fractions(sizes), r) for r in (rng, fixed)
+        )
+        swapped = _swapped(own[2], first[2], labels)
+        return [swapped[own[0]], swapped[own[1]], first[2]]
     _check.that(
         sum(sizes) <= len(rows),
         f"`split` needs {sum(sizes):.0f} examples, and the data have {len(rows)}.",
@@ -35,7 +35,7 @@ def levels(
     used = rows
     if sum(sizes) < len(rows):
         used = rows[partitions._by_class(labels, sum(sizes) / len(rows), fixed)]
-    trains = partitions._by_class(labels[used], share, rng)
+    trains = partitions._by_class(labels[used], sizes[0] / sum(sizes), rng)
     return [used[trains], used[~trains], np.setdiff1d(rows, used)]
 
 
@@ -55,15 +55,27 @@ def of_clients(
     """Do what `of_nodes` does, for natural clients."""
     message = "Each natural client splits its own rows, so `split` must be fractions."
     _check.that(sizes[0] < 1, message)
-    strata, share = _strata(dataset, 10), sizes[0] / sum(sizes)
-    fixed, rng = map(np.random.default_rng, (_TEST_SEED, seed))
-    rest = partitions.split_clients(strata, clients, _fractions(sizes), fixed)[2]
-    used = np.setdiff1d(np.arange(len(strata)), rest)
-    own = partitions.split_clients(
-        strata[used], clients[used], (share, 1 - share, 0), rng
+    given = dataset, 1, partitions.split_evenly, _fractions(sizes)
+    own, first = (split_rows(*given, each, clients) for each in (seed, _TEST_SEED))
+    codes = np.unique(clients, return_inverse=True)[1]
+    swapped = _swapped(own[2], first[2], _strata(dataset, 10), codes)
+    train, validation = ([swapped[rows] for rows in level] for level in own[:2])
+    return train, validation, first[2]
+
+
+def _swapped(own: np.ndarray, test: np.ndarray, *keys: np.ndarray) -> np.ndarray:
+    """Map each test row to one of a seed's ``own`` test rows, and others to themselves.
+
+    The rows are paired in the order of the keys, the last one first. So the sizes of
+    the classes and the clients stay as they are.
+    """
+    leaving, entering = (
+        rows[np.lexsort([key[rows] for key in keys])]
+        for rows in (np.setdiff1d(test, own), np.setdiff1d(own, test))
     )
-    train, validation = ([used[rows] for rows in level] for level in own[:2])
-    return train, validation, rest
+    swapped = np.arange(len(keys[0]))
+    swapped[leaving] = entering
+    return swapped
 
 
 def _fractions(sizes: Sequence[float]) -> tuple[float, ...]:
