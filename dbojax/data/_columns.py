@@ -134,7 +134,7 @@ def _are_identifiers(name: str, values: np.ndarray, clients: Any) -> bool:
     """Return whether a header names an identifier, and its numbers may be one."""
     if name in _NITRIC_OXIDE:
         steps = np.diff(np.sort_complex(clients + 1j * values))
-        return np.sum(steps == 1j) > 0.9 * np.sum(steps.real == 0)
+        return bool(np.sum(steps == 1j) > 0.9 * np.sum(steps.real == 0))
     is_position = re.fullmatch(r"Unnamed: 0(\.\d+)?", name)  # pandas' former index
     if not (is_position or _IDENTIFIER.fullmatch(name)) or (values % 1 > 0).any():
         return False

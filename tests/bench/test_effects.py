@@ -132,7 +132,8 @@ def test_a_released_file_that_tunes_the_lower_step_of_a_plus_form_runs(tmp_path)
     [outcome] = bench.run(*bench.read(file), out=tmp_path).comparisons[0].outcomes
     assert outcome.notes == ("needs no step sizes", "`lower_step` had no effect")
     assert outcome.mean("validation_loss") < outcome.untrained[0]["validation_loss"]
-    assert bench.read(tmp_path / "experiment.toml") == bench.read(file)
+    [given], [saved] = map(bench.read, (file, tmp_path / "experiment.toml"))
+    assert given.as_dict().items() <= saved.as_dict().items()  # with the defaults
 
 
 def test_only_our_plus_forms_lose_their_lower_step():
