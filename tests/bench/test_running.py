@@ -19,6 +19,7 @@ from dbojax.bench import Experiment, command, experiment_files, statistics
 from dbojax.bench._outcomes import in_cpu_time
 from dbojax.bench.engine import scoring, training
 from dbojax.bench.registry import tasks
+from dbojax.bench.registry.problems import Problems
 from dbojax.bench.registry.trainers import Trainers
 from dbojax.bench.report import tables
 from tests.bench import toys
@@ -302,7 +303,7 @@ def test_a_row_on_eight_devices_is_a_plain_run_on_one():
     sizes = {"d_soba+sign": (5.0, 0.2), "frozen d_soba+sign": (0.0, 1e300)}
     experiment = Experiment(
         methods=["d_soba+sign"], nodes=8, partition="iid", batch_size=16, steps=12,
-        evaluations=2, seeds=2, step_sizes=sizes, shard_nodes="always",
+        evaluations=2, seeds=2, step_sizes=sizes, shard_nodes="always", hold_out=0,
     )  # fmt: skip
     results = bench.run(experiment)
     assert results.environment["devices"].startswith("8 of 8")
@@ -310,8 +311,7 @@ def test_a_row_on_eight_devices_is_a_plain_run_on_one():
     assert not control.finished
     assert control.curves[0]["step"] == [6]
 
-    digits = dbo.data.digits()
-    task = dbo.tasks.coefficient_tuning(dbo.data.distribute(digits, 8, seed=1))
+    task = dbo.tasks.coefficient_tuning(Problems(experiment, False)._shards(1))
     ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(8)))
     channel = dbo.channels.choco(ring, dbo.compressors.sign(), gamma=0.3)
     plain = dbo.algorithms.d_soba(
@@ -332,7 +332,7 @@ def test_clients_hold_rows_of_a_linear_model_on_sparse_data(tmp_path):
     experiment = Experiment(
         data=str(tmp_path / "rows.txt"), methods=["rafbo"], nodes=11, partition="iid",
         capacities=[1.0] + [0.5] * 10, batch_size=4, steps=10, evaluations=1, seeds=1,
-        step_sizes={"rafbo": (0.1, 0.3), "frozen rafbo": (0.0, 0.3)},
+        step_sizes={"rafbo": (0.1, 0.3), "frozen rafbo": (0.0, 0.3)}, hold_out=0,
     )  # fmt: skip
     method, _ = bench.run(experiment).comparisons[0].outcomes
     assert method.final("test_accuracy") == 1
