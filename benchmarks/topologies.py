@@ -75,7 +75,7 @@ def task_of(name: str, n: int) -> Task:
     if name == "network":
         task = dbo.tasks.hyper_representation(shards, backbone=dbo.models.MLP((16,)))
     else:
-        task = dbo.tasks.hyper_cleaning(shards)
+        task = dbo.tasks.hyper_cleaning(shards, ridge=0.2)
     return Task(
         task.problem,
         (task.x0, task.y0),

@@ -9,7 +9,7 @@ import numpy as np
 from dbojax import _joined
 from dbojax._systems.c2dfb import ahead
 from dbojax._systems.soba import plus, server
-from dbojax._systems.step_sizes import automatic, penalized, upper
+from dbojax._systems.step_sizes import automatic, options, penalized, upper
 from dbojax.compressors import blockwise
 from dbojax.strategies import gradient_tracking
 
@@ -38,6 +38,9 @@ def released_networks():
     with (
         mock.patch.object(ahead, "tracking", lambda *own: gradient_tracking(*own[:3])),
         mock.patch.object(plus, "keeping_zeros", return_value=blockwise(rotate=False)),
+        mock.patch.object(
+            options, "keeping_zeros", return_value=blockwise(rotate=False)
+        ),
         mock.patch.object(server, "DECAY", 1.0),
     ):
         yield

@@ -38,3 +38,24 @@ def test_adam_follows_a_noisy_slope_as_fast_as_on_the_mean(key):
     wanted, plain, ours = (end(own, directions).mean() for own in (pooled, plain, ours))
     assert plain / wanted < 0.5
     assert ours / wanted == pytest.approx(1, abs=0.25)
+
+
+def test_a_bias_beside_sparse_leaves_reaches_consensus(key):
+    """Unrotated messages sent it as a multiple of its size, so it diverged."""
+    problem = dbo.Problem(*[lambda x, y, batch: optax.tree.sum(y) * 0.0] * 2)
+    method = dbo.algorithms.c2dfb_plus(
+        problem, 60, graph=dbo.topology.ring(N), lower_step=0.1, penalty=1.0
+    )
+    state = method.init(jnp.zeros(N), [jnp.zeros((N, 1)), *jnp.zeros((8, N, 15))])
+    bias = jax.random.normal(key, (N, 1))
+
+    def step(state, key):
+        z = [
+            state.z[0],
+            *(a.at[:, 0].add(jax.random.normal(key, N)) for a in state.z[1:]),
+        ]
+        return method.step(key, state._replace(z=z), jnp.zeros(N))[0], None
+
+    start = state._replace(z=[bias, *state.z[1:]])
+    state, _ = jax.lax.scan(step, start, jax.random.split(key, 60))
+    assert state.z[0].std() < 0.1 * bias.std()
