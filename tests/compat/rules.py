@@ -8,7 +8,7 @@ import numpy as np
 
 from dbojax import _joined
 from dbojax._systems.c2dfb import ahead
-from dbojax._systems.soba import plus, server
+from dbojax._systems.soba import server
 from dbojax._systems.step_sizes import automatic, options, penalized, upper
 from dbojax.compressors import blockwise
 from dbojax.strategies import gradient_tracking
@@ -34,10 +34,9 @@ def released_rule():
 
 @contextlib.contextmanager
 def released_networks():
-    """Give a `lower_step` the trackers and the messages that 902eaf66 had."""
+    """Give `lower_step` and local steps the trackers and messages of 902eaf66."""
     with (
         mock.patch.object(ahead, "tracking", lambda *own: gradient_tracking(*own[:3])),
-        mock.patch.object(plus, "keeping_zeros", return_value=blockwise(rotate=False)),
         mock.patch.object(
             options, "keeping_zeros", return_value=blockwise(rotate=False)
         ),

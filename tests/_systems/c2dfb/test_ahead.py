@@ -40,22 +40,24 @@ def test_adam_follows_a_noisy_slope_as_fast_as_on_the_mean(key):
     assert ours / wanted == pytest.approx(1, abs=0.25)
 
 
-def test_a_bias_beside_sparse_leaves_reaches_consensus(key):
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [("z", {"lower_step": 0.1, "penalty": 1.0}), ("x", {"local_steps": 2})],
+)
+def test_a_bias_beside_sparse_leaves_reaches_consensus(name, options, key):
     """Unrotated messages sent it as a multiple of its size, so it diverged."""
-    problem = dbo.Problem(*[lambda x, y, batch: optax.tree.sum(y) * 0.0] * 2)
+    problem = dbo.Problem(*[lambda x, y, _: 0.0 * optax.tree.sum((x, y))] * 2)
     method = dbo.algorithms.c2dfb_plus(
-        problem, 60, graph=dbo.topology.ring(N), lower_step=0.1, penalty=1.0
+        problem, 60, graph=dbo.topology.ring(N), **options
     )
-    state = method.init(jnp.zeros(N), [jnp.zeros((N, 1)), *jnp.zeros((8, N, 15))])
-    bias = jax.random.normal(key, (N, 1))
+    zeros, bias = list(jnp.zeros((8, N, 15))), jax.random.normal(key, (N, 1))
+    state = method.init(*[[0 * bias, *zeros]] * 2)._replace(**{name: [bias, *zeros]})
 
     def step(state, key):
-        z = [
-            state.z[0],
-            *(a.at[:, 0].add(jax.random.normal(key, N)) for a in state.z[1:]),
-        ]
-        return method.step(key, state._replace(z=z), jnp.zeros(N))[0], None
+        bias, *others = getattr(state, name)
+        others = [a.at[:, 0].add(jax.random.normal(key, N)) for a in others]
+        state = state._replace(**{name: [bias, *others]})
+        return method.step(key, state, jnp.zeros(N))[0], None
 
-    start = state._replace(z=[bias, *state.z[1:]])
-    state, _ = jax.lax.scan(step, start, jax.random.split(key, 60))
-    assert state.z[0].std() < 0.1 * bias.std()
+    state, _ = jax.lax.scan(step, state, jax.random.split(key, 60))
+    assert getattr(state, name)[0].std() < 0.1 * bias.std()
