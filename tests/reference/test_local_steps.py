@@ -79,7 +79,7 @@ def test_with_a_lower_step(form, weight, key):
     }
     loop, twin = (
         local_steps.with_server,
-        {"weight": weight, "tie": 0 if weight else 0.05, "eta": 1e-4},
+        {"weight": weight, "tie": 0 if weight else 0.15, "eta": 1e-4},
     )
     if form == "ef_soba_plus":
         twin["steps"] = 70  # without a `lower_step`, x would wait for longer in these
