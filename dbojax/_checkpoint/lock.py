@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import platform
 import secrets
 from collections.abc import Iterator
 from typing import IO
@@ -29,20 +28,19 @@ def claimed(directory: epath.Path) -> Iterator[bool]:
             (directory / NAME).touch()
         yield first
         return
-    token = f"{platform.node()} {secrets.token_hex(8)}"
-    with open(directory / NAME, "a+", encoding="utf-8") as file:
+    token = secrets.token_hex(8)
+    with open(directory / NAME, "a", encoding="utf-8") as file:
         if first:
             busy = f"Another run is writing to {directory}. Use another directory."
             _check.that(_lock(file), busy)
             _sign(file, token)
+        # On a network file system, a lock may hold on one host only. So the token tells
+        # the others whether they share the first one's directory.
         token_of_first = gather(token)[0]
-        writes = first or (_read(file) != token_of_first and _lock(file))
-        if writes and not first:
-            _sign(file, token)
         try:
-            yield writes
+            yield first or (_read(file) != token_of_first and _lock(file))
         finally:
-            if writes:
+            if first:
                 file.truncate(0)
 
 
@@ -62,14 +60,6 @@ def _read(file: IO[str]) -> str:
 
 
 def _sign(file: IO[str], token: str) -> None:
-    """Write the host, since on network file systems a lock may hold on one only."""
-    file.seek(0)  # on Windows, only the holder of the lock can read
-    host = file.read().rpartition(" ")[0]
-    if host not in ("", platform.node()):
-        _warnings.warn(
-            f"A run on the host {host} wrote to {os.path.dirname(file.name)} and did "
-            "not end. Check that it is not running anymore."
-        )
     file.truncate(0)
     file.write(token)
     file.flush()

@@ -49,8 +49,8 @@ def run(
     The distillation and quadratic tasks, ``token_weights`` and ``pde`` get no control
     by default, because their scores depend on x alone.
 
-    **Workers.** Their number respects ``jobs`` and the limits of all enclosing cgroups,
-    such as those of a SLURM job. Each needs ten file descriptors, for which the soft
+    **Workers.** Their number respects ``jobs``, and the cores and the memory of a
+    container or a SLURM job. Each needs ten file descriptors, for which the soft
     limit is raised. Workers get your JAX settings, code and pytree classes, also those
     of a notebook, and return prints, warnings and errors. Results do not depend on them
     beyond rounding. A task's function is called only in your process. Runs stay there,

@@ -265,8 +265,7 @@ def test_a_folder_is_written_under_windows_and_on_network_disks(
     dbo.run(halving, key, jnp.ones(2), None, 10, **given)
     assert not (tmp_path / lock.NAME).read_text()
     (tmp_path / lock.NAME).write_text("another-host 1f")  # where a run was killed
-    with pytest.warns(UserWarning, match="on the host another-host .* did not end"):
-        dbo.run(halving, key, jnp.ones(2), None, 20, **given)
+    assert len(dbo.run(halving, key, jnp.ones(2), None, 20, **given)[1]) == 20
 
 
 SCRIPT = """

@@ -41,29 +41,22 @@ def write(top, files):
             "own": "0::/job/step",
             "job/memory.max": 3 * GIB,
             "job/memory.stat": f"anon {GIB}",
-            "job/cpu.max": "250000 100000",
             "job/step/memory.max": "max",
             "job/step/memory.stat": "anon 0",
-            "job/step/cpu.max": "max 100000",
         },
         {
             "own": "4:memory:/job/step\n3:cpu,cpuacct:/a:b\n0::/",
             "memory/job/memory.limit_in_bytes": 2 * GIB,
             "memory/job/memory.stat": "total_rss 0",
-            "cpu/cpu.cfs_quota_us": -1,
-            "cpu/cpu.cfs_period_us": 100,
-            "cpu/a:b/cpu.cfs_quota_us": 300,
-            "cpu/a:b/cpu.cfs_period_us": 100,
         },
-        {"memory.high": 2 * GIB, "memory.stat": "anon 0", "cpu.max": "3 1"},
+        {"memory.high": 2 * GIB, "memory.stat": "anon 0"},
     ],
 )
-def test_the_limits_of_all_enclosing_cgroups_hold(tmp_path, monkeypatch, files):
+def test_the_memory_limits_of_all_enclosing_cgroups_hold(tmp_path, monkeypatch, files):
     write(tmp_path, files)
     monkeypatch.setattr(layout, "_OWN_CGROUPS", tmp_path / "own")
-    monkeypatch.setattr(loky, "cpu_count", lambda: 64)
     monkeypatch.setattr(psutil, "virtual_memory", lambda: mock.Mock(available=64 * GIB))
-    assert (layout.workers_in_memory(tmp_path), layout.cores(tmp_path)) == (2, 3)
+    assert layout.workers_in_memory(tmp_path) == 2
 
 
 @pytest.mark.parametrize(("hard", "count"), [(20, 0), (256, 21), (4096, 128)])

@@ -27,7 +27,12 @@ def cache_compilations() -> None:
 
 
 def tend(directory: Path, most_bytes: int = _MOST_BYTES) -> None:
-    """Delete damaged entries, which JAX never replaces, and the least recently used."""
+    """Delete damaged entries, and the least recently used ones.
+
+    JAX never replaces an entry that a killed process has cut, and warns in each later
+    run. Its own limit of size reads the whole directory for each new entry, under a
+    lock that all workers share.
+    """
     mark = directory / _CHECKED
     since, size = mark.stat().st_mtime if mark.exists() else 0, 0
     began = time.time()

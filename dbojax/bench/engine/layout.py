@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import sys
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
@@ -28,7 +27,6 @@ _MEMORY = (
     ("", "memory.high", "anon"),
     ("memory", "memory.limit_in_bytes", "total_rss"),
 )
-_QUOTAS = ("", "cpu.max"), ("cpu", "cpu.cfs_quota_us", "cpu.cfs_period_us")
 _NO_LIMIT = OSError, ValueError, KeyError
 
 
@@ -64,22 +62,19 @@ def layout_of(
     return Layout(1, jobs or _WIDEST, mesh if is_used else None)
 
 
-def cores(cgroup: Path = _CGROUPS) -> int:
-    """Return the number of cores that affinity and quotas leave to this process."""
+def cores() -> int:
+    """Return the number of cores that affinity and a container's quota leave."""
     import loky
 
-    count = loky.cpu_count()
-    for controller, *files in _QUOTAS:
-        for group in _groups(cgroup, controller):
-            with contextlib.suppress(*_NO_LIMIT):
-                text = " ".join((group / name).read_text() for name in files)
-                quota, period = map(int, text.split())
-                count = min(count, math.ceil(quota / period)) if quota > 0 else count
-    return count
+    return loky.cpu_count()
 
 
 def workers_in_memory(cgroup: Path = _CGROUPS) -> int:
-    """Return the number of further workers that the free memory holds."""
+    """Return the number of further workers that the free memory holds.
+
+    psutil reports the whole host, but a container or a SLURM job is killed at the limit
+    of its cgroup.
+    """
     import psutil
 
     free = psutil.virtual_memory().available
