@@ -1,4 +1,4 @@
-"""The files with the equations of the "+" forms hold no barriers and no traits."""
+"""The files with the equations of the methods hold no barriers and no traits."""
 
 import ast
 from pathlib import Path
@@ -11,6 +11,7 @@ PACKAGE = Path(dbojax.__file__).parent
 EQUATIONS = [
     "channels/_codec.py",
     *(f"_systems/{name}.py" for name in ("cd_adam/plus", "c2dfb/step")),
+    "_systems/rabo/published.py",
     *(f"_systems/soba/{name}.py" for name in ("update", "optimistic", "local")),
     *(
         f"_systems/step_sizes/{name}.py"

@@ -1,7 +1,8 @@
 """RABO, RAFBO and RAFBO+: clients that train sub-models.
 
-- `published` chooses the oracles, and passes them to `rounds.federated`.
-- `stages` is the update of one round, and `local_steps` a client's descent in it. All
-  three methods share them.
+- `published.take_round` is the round of all three methods. Its steps are in `stages`,
+  and a client's descent in `local_steps`.
+- `door` checks the arguments of `rabo` and `rafbo`, and `rounds.federated` builds an
+  algorithm around the round.
 - `plus.rafbo_plus` is RAFBO with our defaults. All methods use `rescaling`.
 """
