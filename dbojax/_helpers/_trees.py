@@ -181,7 +181,7 @@ def _all(masks: Iterable[jax.Array], sources: list) -> jax.Array:
         result = jax.lax.platform_dependent([*masks], cuda=by_shape, default=by_leaf)
     else:
         result = by_leaf(masks)
-    return opaque([result, ~result])[0]  # a CPU would compile it into each of its uses
+    return opaque(result)  # a CPU would compile it into each of its uses
 
 
 def nan_unless_finite(tree: Tree) -> Tree:
@@ -416,32 +416,22 @@ def select(condition: jax.Array, tree: Tree, otherwise: Tree) -> Tree:
     return jax.tree.map(lambda a, b: jnp.where(condition, a, b), tree, otherwise)
 
 
-def opaque(numbers: list) -> list[jax.Array]:
-    """Return two or more scalars of one dtype, and hide their origin from XLA on CPUs.
+def opaque(tree: Tree) -> Tree:
+    """Return arrays whose origin is hidden from XLA on CPUs.
 
-    It copies constants and cheap computations into each kernel that uses them, even
-    across a barrier, but not across a loop.
+    It would copy constants and cheap computations into each kernel that uses them.
     """
-
-    def reversed_twice(numbers: list) -> list:
-        return jax.lax.fori_loop(0, 2, lambda _, numbers: numbers[::-1], numbers)
-
-    return jax.lax.platform_dependent(numbers, cpu=reversed_twice, default=list)
+    barrier = jax.lax.optimization_barrier
+    return jax.lax.platform_dependent(tree, cpu=barrier, default=lambda tree: tree)
 
 
-def apart(f: Callable[[Tree], Tree], v: Tree, key: jax.Array | None = None) -> Tree:
-    """Return ``f(v)``, which a CPU does not fuse with its neighbors; any key serves.
+def apart(f: Callable[[Tree], Tree], v: Tree) -> Tree:
+    """Return ``f(v)``, which a CPU does not fuse with its neighbors.
 
     A fusion of rows with leaves of other shapes is not vectorized, and takes ten times
-    as long as a copy. The compiler keeps a branch apart, even if it is always taken.
+    as long as a copy.
     """
-
-    def branch(v):
-        words = opaque([0, 1]) if key is None else jax.random.key_data(key)
-        always = (words[0] | 1) > 0
-        return jax.lax.cond(always, f, lambda v: jax.tree.map(jnp.zeros_like, f(v)), v)
-
-    return jax.lax.platform_dependent(v, cpu=branch, default=f)
+    return opaque(f(opaque(v)))
 
 
 def stack_present(rows: Mapping[int, Tree], numbers: Iterable[int], like: Tree) -> Tree:

@@ -40,7 +40,7 @@ def has_hubs(table: Any) -> bool:
 def stored(weights: Any) -> Any:
     """Return computed weights so that a CPU does not recompute them for each entry."""
     is_cheap = isinstance(weights, np.ndarray) or len(weights) <= _FEW_NODES
-    return weights if is_cheap else _trees.apart(lambda w: w, weights)
+    return weights if is_cheap else _trees.opaque(weights)
 
 
 @jax.jit  # a step mixes many arrays of one shape, and `run` traces it in each call
