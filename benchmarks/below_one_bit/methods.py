@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import joblib
 import numpy as np
 import optax
 
 import dbojax as dbo
 from benchmarks.below_one_bit import tasks
+from benchmarks.common.kept import kept_in
 from benchmarks.common.rates import climbed
 from dbojax import compressors
 
@@ -107,7 +107,7 @@ def _program(task: str, name: str) -> Callable:
     return train
 
 
-@joblib.Memory("results/below_one_bit", verbose=0).cache
+@kept_in("results/below_one_bit")
 def run(task: str, name: str, seed: int, rate: float | None, b1: float | None) -> dict:
     """Return the scores at the end of a run, and its megabytes."""
     given = jax.random.key(seed), *tasks.drawn(task, seed), rate, b1

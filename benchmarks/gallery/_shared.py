@@ -4,13 +4,12 @@ import argparse
 import os
 from pathlib import Path
 
-import joblib
-
 from benchmarks.common import report
+from benchmarks.common.kept import kept_in
 from benchmarks.gallery import PAGE, TITLE
 
 SEEDS = 0, 1, 2
-stored = joblib.Memory(report.ROOT / "results" / "gallery", verbose=0).cache
+stored = kept_in(report.ROOT / "results" / "gallery")
 
 
 def arguments(description: str, files: list[str]) -> argparse.Namespace:

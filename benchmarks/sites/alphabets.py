@@ -9,11 +9,11 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import joblib
 import numpy as np
 import optax
 
 import dbojax as dbo
+from benchmarks.common.kept import kept_in
 from benchmarks.common.rates import climbed
 from benchmarks.common.report import spread, table
 from examples import alphabets as example
@@ -104,7 +104,7 @@ def scores(embeddings: list[np.ndarray]) -> dict[str, float]:
     return {name: np.mean(own) for name, own in found.items() if own}
 
 
-@joblib.Memory("results/alphabets", verbose=0).cache
+@kept_in("results/alphabets")
 def run(name: str, seed: int, *rates: float) -> tuple[dict[str, float], float]:
     """Return the scores and the megabytes."""
     alphabets, x = example.start(read(), seed)

@@ -1,8 +1,9 @@
 """Move the arrays that inner programs hold to the outermost one.
 
-A jitted function holds the arrays that it closes over, such as frozen weights, and XLA
-would compile them into the executable. So each equation around such a function is
-traced again, with these arrays as further inputs.
+A jitted function holds the arrays that it closes over, such as frozen weights. JAX
+lifts them only when it lowers, so `cache` would take a program with other weights for
+a new one, and compile it again. So each equation around such a function is traced
+again, with these arrays as further inputs.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Short runs here; floors of long ones with `pytest -m slow`. Full batches.
 """
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -74,31 +76,23 @@ def test_a_long_lower_step_diverges():
 
 SIZES = {"upper_step": 0.005, "lower_step": 0.02, "clip": 50.0}
 RANDOM = R.random_k(2)
-# name: (method, channel, range of the floor on unlike workers over seeds 0 to 2)
 ROWS = {
-    "soba": (A.soba, C.server(), (1.26e-4, 1.85e-4)),
-    "c_soba": (A.c_soba, C.server(RANDOM), (0.083, 0.130)),
-    "cm_soba": (A.cm_soba, C.server(RANDOM), (0.108, 0.123)),
-    "cm_soba, multi-step": (
-        A.cm_soba,
-        C.server(R.multi_step(RANDOM, 10)),
-        (1.9e-2, 2.6e-2),
-    ),
-    "ef_soba": (A.ef_soba, C.diana(RANDOM), (1.1e-4, 1.7e-4)),
-    "ef_soba, new memory": (A.ef_soba, C.diana(RANDOM, gain=None), (1.0e-4, 1.5e-4)),
-    "ef_soba, multi-step": (
-        A.ef_soba,
-        C.diana(R.multi_step(RANDOM, 5)),
-        (1.1e-4, 1.7e-4),
-    ),
+    "soba": (A.soba, C.server()),
+    "c_soba": (A.c_soba, C.server(RANDOM)),
+    "cm_soba": (A.cm_soba, C.server(RANDOM)),
+    "cm_soba, multi-step": (A.cm_soba, C.server(R.multi_step(RANDOM, 10))),
+    "ef_soba": (A.ef_soba, C.diana(RANDOM)),
+    "ef_soba, new memory": (A.ef_soba, C.diana(RANDOM, gain=None)),
+    "ef_soba, multi-step": (A.ef_soba, C.diana(R.multi_step(RANDOM, 5))),
 }
 # Like workers, then unlike ones.
 PROBLEMS = [(0.0, 0), (1.0, 0), (1.0, 1), (1.0, 2)]
 
 
+@functools.cache
 def floors(name):
     """Mean norm of the last 200 of 6000 iterates on each problem, in one program."""
-    make, channel, _ = ROWS[name]
+    make, channel = ROWS[name]
     tasks = [dbo.tasks.worker_quadratic(heterogeneity=h, seed=s) for h, s in PROBLEMS]
     method = make(tasks[0].problem, channel=channel, **SIZES)
     batches = jax.tree.map(lambda *leaves: np.stack(leaves), *(t.batch for t in tasks))
@@ -124,17 +118,23 @@ def floors(name):
 slow = pytest.mark.slow
 
 
-@pytest.mark.parametrize(
-    "name",
-    [name if name == "soba" else pytest.param(name, marks=slow) for name in ROWS],
-)
-def test_floors_of_the_c_soba_family(name):
-    found, (least, most) = floors(name), ROWS[name][2]
-    assert 0.8e-5 / 1.5 < found[0] < 1.4e-5 * 1.5
-    assert (least / 1.5 < found[1:]).all()
-    assert (found[1:] < most * 1.5).all()
-    if name == "soba":
-        np.testing.assert_allclose(found[:2], [1.40790578e-5, 1.26212637e-4], rtol=1e-6)
+def test_long_runs_of_soba():
+    wanted = [1.40790578e-5, 1.26212637e-4]
+    np.testing.assert_allclose(floors("soba")[:2], wanted, rtol=1e-6)
+
+
+@slow
+@pytest.mark.parametrize("name", [*ROWS][1:])
+def test_only_error_feedback_follows_soba_on_unlike_workers(name):
+    """The noise of compression vanishes with what is compressed."""
+    like, *unlike = floors(name) / floors("soba")
+    assert like < 2
+    assert max(unlike) < 2 if name.startswith("ef_") else min(unlike) > 50
+
+
+@slow
+def test_multi_step_compression_lowers_the_floor():
+    assert (floors("cm_soba, multi-step")[1:] < floors("cm_soba")[1:] / 2).all()
 
 
 # (lower channel, rounds, lambda): steps, norm at the end

@@ -1,4 +1,4 @@
-"""Frozen weights are arguments of an executable, wherever a program uses them."""
+"""Programs that differ only in frozen weights are equal, wherever they use them."""
 
 import functools
 
@@ -84,12 +84,11 @@ def test_other_weights_give_the_same_program_and_their_own_results(around):
         weights = jnp.asarray(np.random.default_rng(seed).normal(0, 0.03, (D, D)))
         return around(jax.jit(lambda x: x @ weights))
 
-    x, texts = np.linspace(1, -1, 2 * D).reshape(2, D), set()
+    x, contents = np.linspace(1, -1, 2 * D).reshape(2, D), set()
     for f in map(with_weights, range(2)):
-        ours = cache.jit(f)
-        texts.add(ours.lower(x).as_text())
-        chex.assert_trees_all_close(ours(x), jax.jit(f)(x), atol=1e-12)
-    assert len(texts) == 1
+        contents.add(cache.trace(f, x)[0].content)  # by which executables are found
+        chex.assert_trees_all_close(cache.jit(f)(x), jax.jit(f)(x), atol=1e-12)
+    assert len(contents) == 1
 
 
 def test_a_function_keeps_its_placement_and_its_derivative_rule():

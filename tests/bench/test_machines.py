@@ -10,6 +10,7 @@ from unittest import mock
 
 import jax
 import loky
+import numpy as np
 import psutil
 import pytest
 
@@ -22,6 +23,7 @@ from dbojax.bench.engine import (
     own_code,
     parcels,
     serving,
+    stacking,
 )
 from dbojax.distributed import _ray_tasks, flower
 
@@ -69,6 +71,13 @@ def test_only_the_hard_limit_of_open_files_bounds_the_workers(monkeypatch, hard,
     monkeypatch.setattr(executors, "_unused", [])
     with executors.processes(128) as lent:
         assert len(lent) == count
+
+
+def test_results_move_to_the_device_that_scores():
+    elsewhere = jax.device_put(np.zeros(2), jax.devices()[1])
+    array, shape = stacking.on_one_device((elsewhere, jax.ShapeDtypeStruct((2,), int)))
+    assert array.devices() == shape.sharding.device_set == {jax.devices()[0]}
+    assert stacking.on_one_device(array) is array
 
 
 def test_libraries_are_installed_wherever_they_lie(tmp_path, monkeypatch):

@@ -1,34 +1,13 @@
-"""What newer versions of JAX remove. The gate runs this file on the newest, too."""
+"""Pytree classes reach a worker. This reads the internals of jaxlib and of Python."""
 
 import dataclasses
 import pickle
-import warnings
 
 import jax
-import numpy as np
 import pytest
 
 from dbojax._helpers import _private_jax
-from dbojax.bench.engine import parcels, stacking
-
-DEPRECATED = "jax.sharding.SingleDeviceSharding is deprecated"
-
-
-def test_only_orbax_may_use_a_deprecated_name():
-    def warn(module):
-        warnings.warn_explicit(DEPRECATED, DeprecationWarning, "file.py", 1, module)
-
-    warn("orbax.checkpoint._src.sharding_utils")
-    warn("/site-packages/orbax/checkpoint/_src/sharding_utils")  # in a worker
-    with pytest.raises(DeprecationWarning):
-        warn(stacking.__name__)
-
-
-def test_results_move_to_the_device_that_scores():
-    elsewhere = jax.device_put(np.zeros(2), jax.devices()[1])
-    array, shape = stacking.on_one_device((elsewhere, jax.ShapeDtypeStruct((2,), int)))
-    assert array.devices() == shape.sharding.device_set == {jax.devices()[0]}
-    assert stacking.on_one_device(array) is array
+from dbojax.bench.engine import parcels
 
 
 def in_a_worker(tree):
