@@ -16,6 +16,7 @@ import itertools
 import operator
 import re
 import tokenize
+from annotationlib import Format, get_annotations
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -123,7 +124,8 @@ def types() -> dict[tuple[str, str], str]:
         (path.parent.name, name): ".".join(path.relative_to(top).with_suffix("").parts)
         for path in (top / ROOT).rglob("*.py")
         for node in ast.parse(path.read_text("utf-8")).body
-        if isinstance(node, ast.Assign) and not isinstance(node.value, ast.Call)
+        if isinstance(node, ast.Assign | ast.TypeAlias)
+        and not isinstance(node.value, ast.Call)
         for name in _targets(node)
         if re.match("[A-Z][a-z]", name)
     }
@@ -143,7 +145,7 @@ def comments(source: str) -> dict[str, str]:
                 found[name] = text
             else:
                 above = f"{above} {text}".strip()
-        elif token.type == tokenize.NAME and not name:
+        elif token.type == tokenize.NAME and not name and token.string != "type":
             name = token.string
             found |= {name: above} if above else {}
             above = ""
@@ -159,7 +161,7 @@ def _types_in(names):
     known, found = types(), {}
     for value in (n.value for n in names if n.kind in ("function", "class")):
         package = value.__module__.split(".")[-2]
-        text = " ".join(map(str, inspect.get_annotations(value).values()))
+        text = " ".join(get_annotations(value, format=Format.STRING).values())
         for word in re.findall(r"\w+", text):
             if (package, word) in known:
                 found[word] = known[package, word]
@@ -172,7 +174,7 @@ def _data(module, name):
     for node in ast.parse(source).body:
         if isinstance(node, ast.ImportFrom) and name in (a.name for a in node.names):
             return _data(node.module, name)
-        if isinstance(node, ast.Assign | ast.AnnAssign) and name in _targets(node):
+        if name in _targets(node):
             value = ast.unparse(node.value)
             shown = len(value) < 80 and "lambda" not in value
             lines = [f".. py:data:: {name}", f"   :value: {value}"][: 1 + shown]
@@ -181,7 +183,15 @@ def _data(module, name):
 
 
 def _targets(node):
-    targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+    match node:
+        case ast.Assign():
+            targets = node.targets
+        case ast.AnnAssign():
+            targets = [node.target]
+        case ast.TypeAlias():
+            targets = [node.name]
+        case _:
+            targets = []
     return [target.id for target in targets if isinstance(target, ast.Name)]
 
 

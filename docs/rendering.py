@@ -6,6 +6,7 @@ import functools
 import html
 import inspect
 import re
+from annotationlib import Format, get_annotations
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -82,6 +83,12 @@ def add_fields(app, what, name, obj, options, lines):
     remarks = public.comments(inspect.cleandoc(inspect.getsource(obj)))
     told = [f"    {field}: {remarks[field]}" for field in fields if field in remarks]
     lines += ["", "Fields:", *told] if told else []
+
+
+def keep_aliases(app, obj, is_method):
+    """Give autodoc the annotations as text, in which aliases still have their names."""
+    for each in filter(inspect.isfunction, {obj, inspect.unwrap(obj)}):
+        each.__annotations__ = get_annotations(each, format=Format.STRING)
 
 
 def name_types(app, what, name, obj, options, signature, returned):
@@ -186,6 +193,7 @@ def setup(app):
     app.connect("source-read", link_pages)
     app.connect("source-read", translate_markdown)
     app.connect("autodoc-process-docstring", add_fields, priority=400)
+    app.connect("autodoc-before-process-signature", keep_aliases)
     app.connect("autodoc-process-signature", name_types)
     app.connect("autodoc-skip-member", skip_fields)
     app.connect("doctree-read", link_literals)

@@ -8,8 +8,8 @@ import optax
 from dbojax._compose.step_rule import AdaptiveSteps
 from dbojax.base import Channel, Oracle
 
-StepSize = float | jax.Array | optax.Schedule
-Step = StepSize | optax.GradientTransformation
+type StepSize = float | jax.Array | optax.Schedule
+type Step = StepSize | optax.GradientTransformation
 
 
 class Lower(TypedDict, total=False):

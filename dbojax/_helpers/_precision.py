@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from typing import Any
 
 import jax
 
@@ -18,8 +19,8 @@ def highest[**P, T](f: Callable[P, T]) -> Callable[P, T]:
     Wrap the derivative, not the function: rules of ``custom_vjp`` are traced later.
     """
 
-    @functools.wraps(f)
-    def precise(*args: P.args, **kwargs: P.kwargs) -> T:
+    @functools.wraps(f)  # a partial leaves these annotations, and `P` has no pickle
+    def precise(*args: Any, **kwargs: Any) -> T:
         with jax.default_matmul_precision("highest"):
             return f(*args, **kwargs)
 
@@ -30,7 +31,7 @@ def highest_unless_set[**P, T](f: Callable[P, T]) -> Callable[P, T]:
     """Like `highest`, but a user's ``jax_default_matmul_precision`` wins."""
 
     @functools.wraps(f)
-    def precise(*args: P.args, **kwargs: P.kwargs) -> T:
+    def precise(*args: Any, **kwargs: Any) -> T:
         chosen = jax.config.jax_default_matmul_precision  # type: ignore[attr-defined]
         return (f if chosen else highest(f))(*args, **kwargs)
 

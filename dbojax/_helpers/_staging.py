@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Generator, Iterable
 from typing import Any, NamedTuple
 
@@ -30,14 +31,16 @@ type Stages[T] = Generator[Parcel, Any, T]
 
 def staged[**P, T](generator: Callable[P, Stages[T]]) -> Callable[P, T]:
     """Turn a generator of parcels into a function that sends them."""
-    notes = generator.__annotations__  # shown by `help` and in the reference
-    if str(notes.get("return")).startswith("Stages["):
-        notes["return"] = notes["return"].removeprefix("Stages[")[:-1]
 
     @functools.wraps(generator)
     def function(*args: P.args, **kwargs: P.kwargs) -> T:
         return finish(generator(*args, **kwargs))
 
+    # `help` and the reference show T. Text, since an annotation may name a later class.
+    notes = get_annotations(generator, format=Format.STRING)
+    if notes.get("return", "").startswith("Stages["):
+        notes["return"] = notes["return"].removeprefix("Stages[")[:-1]
+    function.__annotations__ = generator.__annotations__ = notes
     declare(function, generator=generator)
     return function
 

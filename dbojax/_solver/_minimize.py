@@ -5,10 +5,11 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import jax
 import numpy as np
+import scipy  # loads `optimize` when the annotation of `bounds` is read
 
 from dbojax._helpers import _check, _trees, _warnings
 from dbojax._runner._agreement import ADVICE
@@ -38,9 +39,6 @@ from dbojax.hypergradients._bounds import Bounds, as_pair, box
 from dbojax.hypergradients._roots import SMALL
 from dbojax.nodes import _sites
 from dbojax.nodes.placing import at_this_process
-
-if TYPE_CHECKING:
-    import scipy.optimize
 
 _ROUNDS = 3000
 _EVERY = 50  # steps of a method between callbacks

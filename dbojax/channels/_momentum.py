@@ -21,7 +21,7 @@ from dbojax._tracing.constants import editable
 from dbojax.base import Channel, Compressor, State, Tree
 from dbojax.mixing import Mix
 
-Momentum = float | Literal["auto"]
+type Momentum = float | Literal["auto"]
 
 # With any momentum below 1, gossip is stable for the eigenvalues of γ (I - W) up to
 # 4 / 3. Those of I - W are below 2.

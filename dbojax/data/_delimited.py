@@ -27,6 +27,7 @@ _SPACES = " \t\r\n\xa0\u3000\u200b\ufeff"
 _BLOCK = 2**20  # bytes that are parsed at a time
 
 Row = tuple[int, list[str]]  # first line and cells
+type _Columns = list[pa.ChunkedArray]  # a NamedTuple would import pyarrow to read this
 
 
 class Layout(NamedTuple):
@@ -133,7 +134,7 @@ def parse(
 
 
 class _Split(NamedTuple):
-    columns: list[pa.ChunkedArray]
+    columns: _Columns
     lines: np.ndarray
     odd: list[Row]  # rows of another width
     blank: list[int]  # the lines of those without a value

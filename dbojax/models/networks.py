@@ -5,7 +5,7 @@ parameters and the batch alone. With ``classes=None`` a network returns features
 otherwise a last dense layer, named ``"head"``, returns logits.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # flax would wrap `__annotate__` as a method
 
 import dataclasses
 from collections.abc import Sequence

@@ -4,6 +4,7 @@ import functools
 import gc
 import inspect
 import weakref
+from annotationlib import Format, get_annotations
 
 import cloudpickle
 import jax
@@ -51,7 +52,7 @@ def test_every_public_factory_is_described():
         for room in map(vars(dbo).get, [*ROOMS.split(), "strategies"])
         for name in room.__all__
         if inspect.isfunction(f := getattr(room, name))
-        and getattr(kind := f.__annotations__.get("return"), "__name__", kind) in kinds
+        and get_annotations(f, format=Format.STRING).get("return") in kinds
         and f.__code__ is not wrapper
     ]
     assert missing == ["source_weighting"]  # which is frozen

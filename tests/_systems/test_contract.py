@@ -1,7 +1,7 @@
 """What every method promises: schedules, `init` under `jit`, and `solution`."""
 
 import functools
-import inspect
+import typing
 from types import SimpleNamespace
 
 import jax
@@ -79,7 +79,7 @@ FACTORIES = {
     name: getattr(module, name)
     for module in (A, F)
     for name in module.__all__
-    if inspect.signature(getattr(module, name)).return_annotation == "Algorithm"
+    if typing.get_type_hints(getattr(module, name)).get("return") is dbo.Algorithm
 }
 
 

@@ -64,9 +64,7 @@ def test_the_table_has_every_option(name):
     options = set()
     for each in inspect.signature(function).parameters.values():
         if each.kind is each.VAR_KEYWORD:
-            [keywords] = typing.get_args(
-                eval(each.annotation, inspect.unwrap(function).__globals__)
-            )
+            [keywords] = typing.get_args(typing.get_type_hints(function)[each.name])
             options |= keywords.__annotations__.keys()
         else:
             options.add(each.name)
