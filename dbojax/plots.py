@@ -1,7 +1,5 @@
 """Learning curves from histories: medians, with bands over seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

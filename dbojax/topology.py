@@ -8,8 +8,6 @@ Graphs are dense unless you pass ``sparse=True``. Weights are sparse if their gr
 SciPy sparse matrix; time and memory are then linear in the number of edges.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from numbers import Integral
 from typing import Any

@@ -5,8 +5,6 @@ are those in ``__all__``.
 `tests/integration/test_docs.py` imports this file, so it needs nothing but the package.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import importlib

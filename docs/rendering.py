@@ -1,7 +1,5 @@
 """Sphinx extension for the docstrings of dbojax: links and fields."""
 
-from __future__ import annotations
-
 import functools
 import html
 import inspect

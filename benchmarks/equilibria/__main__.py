@@ -4,8 +4,6 @@ python -m benchmarks.equilibria [--harder | --newton | --published | --condition
     [--steps 4000] [--seeds 0 1 2] [--save]
 """
 
-from __future__ import annotations
-
 import argparse
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Problems whose lower level is the root of a field, and their solutions by SciPy."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ mean to the field, so the pooled problem is the published one. A seed draws the 
 or the firms' first outputs.
 """
 
-from __future__ import annotations
-
 import functools
 
 import jax

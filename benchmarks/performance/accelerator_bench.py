@@ -1,7 +1,5 @@
 """The steps of `dbojax bench`, as programs for `accelerators.py --bench`."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable

@@ -5,8 +5,6 @@ only slices, the slices count, and of one that it updates in place, the update. 
 are ignored, and both sides of a branch are included. Nothing runs.
 """
 
-from __future__ import annotations
-
 import collections
 import math
 import re

@@ -8,8 +8,6 @@ those. Random data stand in for the papers' sets. Programs that differ only in s
 partitions and numbers of steps are lowered once.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

@@ -13,8 +13,6 @@ over a point (1 % of a loss) and two standard errors of the paired difference:
     python -m benchmarks.performance.accelerator_rounding compare --out results/rounding
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

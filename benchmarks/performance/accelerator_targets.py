@@ -1,7 +1,5 @@
 """Compile a program for a target, e.g. ``h100:64``, and read what the compiler says."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -44,8 +44,6 @@ step and its arguments, as shapes on the mesh, and pass it with ``--own FILE``:
         return tx.update, (dbo.place(gradients, mesh, n), state)
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Decentralized methods with local hypergradients: MA-DSBO, MDBO, DSBO and GDSBO."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple, Unpack
 

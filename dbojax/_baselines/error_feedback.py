@@ -1,7 +1,5 @@
 """Gradient descent with compressed messages and error feedback."""
 
-from __future__ import annotations
-
 from typing import Unpack
 
 import optax

@@ -3,8 +3,6 @@
 The published methods train whole models. Here clients may also hold sub-models.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Unpack

@@ -1,7 +1,5 @@
 """1-bit Adam: uncompressed steps first, then one-bit momenta."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import Any, NamedTuple, Unpack

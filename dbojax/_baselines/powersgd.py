@@ -1,7 +1,5 @@
 """PowerSGD and Dion: gradients as products of two thin matrices."""
 
-from __future__ import annotations
-
 import functools
 import math
 from typing import Any, NamedTuple, Unpack

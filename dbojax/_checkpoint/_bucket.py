@@ -4,8 +4,6 @@ etils reaches a bucket through TensorFlow if that is installed, and else through
 Both have errors of their own, e.g. for the statuses 429 and 503.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

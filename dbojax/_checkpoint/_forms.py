@@ -7,8 +7,6 @@ other entries are zeros or copies of the valid ones.
 Only the template says where our states are. A user's own arrays must match exactly.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Collection, Iterator, Mapping

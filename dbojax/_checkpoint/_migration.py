@@ -1,7 +1,5 @@
 """Restore a state that another serializer has read."""
 
-from __future__ import annotations
-
 import jax
 
 from dbojax._checkpoint import loading, trees

@@ -1,7 +1,5 @@
 """Commit the files of one process with Orbax. Its import takes a second."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

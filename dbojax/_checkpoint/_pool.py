@@ -4,8 +4,6 @@ A file holds some vectors as the rows of a NumPy array, and is named by its chec
 is on the disk before a checkpoint names it, never changes, and goes when none names it.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import io

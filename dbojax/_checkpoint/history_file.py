@@ -1,7 +1,5 @@
 """The ``history.csv`` of a run, to which each checkpoint refers by length and hash."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

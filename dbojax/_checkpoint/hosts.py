@@ -1,7 +1,5 @@
 """Exchange bytes between all processes. Restoring needs this; saving does not."""
 
-from __future__ import annotations
-
 import jax
 import numpy as np
 from jax.experimental import multihost_utils

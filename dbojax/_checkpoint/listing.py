@@ -3,8 +3,6 @@
 dbojax moves or deletes only what this module lists.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Restore the best save that the processes can put together. All of them call this."""
 
-from __future__ import annotations
-
 import collections
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Claim a directory for one run, and elect the process that writes its history."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The description of a part: what one process saved at one step."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Resolve the directory that a user names: a path, ``~``, ``file://`` or ``gs://``."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -3,8 +3,6 @@
 All processes compute the same plan from the same manifests. Nothing here does I/O.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The directory of ``dbo.run``: checkpoints of the state, and ``history.csv``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Steps that are written as before are the same if their constants are. Steps that
 written in another way must repeat the first steps of the saved run.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import Counter

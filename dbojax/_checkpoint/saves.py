@@ -1,7 +1,5 @@
 """Save and restore the state of any training loop."""
 
-from __future__ import annotations
-
 import os
 
 import jax

@@ -3,8 +3,6 @@
 Unlike a digest, a sketch hardly changes with rounding, and not with the sharding.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

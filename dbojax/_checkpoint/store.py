@@ -1,7 +1,5 @@
 """Write and read one part: a directory with ``manifest.json`` and ``arrays.npz``."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -5,8 +5,6 @@ errors into a full step. So no fixed tolerance fits all methods. Instead, the st
 repeated from perturbed variables, which shows how far rounding can move the result.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

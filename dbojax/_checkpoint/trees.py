@@ -1,7 +1,5 @@
 """Take a tree apart into named pieces, and put restored leaves together again."""
 
-from __future__ import annotations
-
 import bisect
 import json
 import random

@@ -1,7 +1,5 @@
 """The step of x and the ``compose`` of a method under `AdaptiveSteps`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

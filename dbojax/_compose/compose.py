@@ -1,7 +1,5 @@
 """Algorithms that are composed of an oracle and a strategy for each variable."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

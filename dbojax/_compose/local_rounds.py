@@ -1,7 +1,5 @@
 """A composed phase with local steps, and the control variates of `local_updates`."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The metrics of a step, from one small exchange between processes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The optimizer of x under `AdaptiveSteps`."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The step of a composed method, as real clients run it."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, NoReturn
 
 import jax

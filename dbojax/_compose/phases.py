@@ -1,7 +1,5 @@
 """The rounds of a `Phase`, for methods whose state is a `BilevelState`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The requirements of `compose` on its parts."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An optax optimizer as a method that trains y at a fixed x."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 D-SOBA and SPARKLE are our formulations. We have not checked the published listings.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Unpack

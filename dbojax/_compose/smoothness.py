@@ -1,7 +1,5 @@
 """Directions of y and z in units of the lower level's measured smoothness."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

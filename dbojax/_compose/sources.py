@@ -1,7 +1,5 @@
 """Learn a weight for each node's data while the nodes train one model."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import NamedTuple

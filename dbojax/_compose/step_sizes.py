@@ -1,7 +1,5 @@
 """Step sizes and schedules as optax transforms."""
 
-from __future__ import annotations
-
 import numbers
 from typing import Any, cast
 

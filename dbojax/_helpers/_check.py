@@ -1,7 +1,5 @@
 """Argument checks. A message names the argument, the expected and the actual value."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import inspect

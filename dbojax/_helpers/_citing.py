@@ -1,7 +1,5 @@
 """Print the papers behind functions of dbojax."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

@@ -6,8 +6,6 @@ the operands are transposed, groups take turns, and volumes become planes. JAX's
 applies unchanged outside `own_program`, and to an input that is mostly zeros.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

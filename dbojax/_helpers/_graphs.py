@@ -1,7 +1,5 @@
 """Conversion of graphs in all supported formats to SciPy CSR arrays."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Hashable, Iterable, Sequence
 from numbers import Integral

@@ -1,7 +1,5 @@
 """Names of a module that are imported on first use."""
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from collections.abc import Mapping

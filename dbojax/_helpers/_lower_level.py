@@ -1,7 +1,5 @@
 """The lower level that a method solves, on which `dbo.minimize` judges its result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ By default, a TPU rounds the factors of products and convolutions to 8 significa
 and a recent GPU to 11. Gradients tolerate that; their differences do not.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

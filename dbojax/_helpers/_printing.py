@@ -3,8 +3,6 @@
 The text is for people. It omits the entries of arrays, so it must not serve as a key.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import textwrap

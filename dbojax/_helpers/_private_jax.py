@@ -3,8 +3,6 @@
 Each function imports what it needs. If JAX moves a name, the tests of its caller fail.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """The progress bar of all long computations, and a figure that is redrawn."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import sys

@@ -1,7 +1,5 @@
 """The counts that optax's schedules read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

@@ -6,8 +6,6 @@ plain function, and `together` runs several side by side while a step is traced.
 other function, such as a user's channel, is simply called, and sends by itself.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from annotationlib import Format, get_annotations

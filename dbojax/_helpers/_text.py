@@ -5,8 +5,6 @@ typesets what stands between dollar signs, and spreadsheets evaluate cells that 
 like formulas. Pass every name, label or text of a user through these functions.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import os

@@ -6,8 +6,6 @@
   only a NaN or a new infinity is a sign of divergence.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Warnings that point at the user's call, and checks whose failure ends no run."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import logging

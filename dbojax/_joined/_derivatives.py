@@ -4,8 +4,6 @@ The field of an equilibrium takes the place of the gradient in y. All products a
 those of its transposed Jacobians, which the hypergradient needs.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A TPU stores matrices in tiles, so it copies each leaf on the way to or from a v
 Here it makes these copies one after the other. With ``ravel_pytree`` it holds them all.
 """
 
-from __future__ import annotations
-
 import functools
 
 import jax

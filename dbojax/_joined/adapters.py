@@ -1,7 +1,5 @@
 """The border between functions that take joined variables and those that take trees."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Cut a vector into many pieces, with one compiled kernel for each size of a piece."""
 
-from __future__ import annotations
-
 import functools
 
 import jax

@@ -1,7 +1,5 @@
 """Functions of whole leaves, traced once for each distinct shape of a `Joined`."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A variable as one vector for each of its dtypes, and the way there and back."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

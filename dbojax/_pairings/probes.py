@@ -5,8 +5,6 @@ cannot run on its own, e.g. with fixed shapes or extra arguments, or if it is un
 run; see `_computed`.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A rule takes its parts, the shapes of one node's variable, and the number of nod
 returns the text of a `BiasWarning`, or nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

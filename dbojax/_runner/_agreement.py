@@ -1,7 +1,5 @@
 """Whether the processes of a run agree: before its first step, and after its last."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The steps of a run, traced and compiled as a loop over one chunk."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import time

@@ -1,7 +1,5 @@
 """The arguments of a run, checked and brought into the form in which it computes."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable, Iterator

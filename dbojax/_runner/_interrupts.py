@@ -1,7 +1,5 @@
 """Interrupts that wait for the end of a chunk."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

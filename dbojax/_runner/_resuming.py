@@ -1,7 +1,5 @@
 """A run continues from a history and its state, or from a checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

@@ -1,7 +1,5 @@
 """The nodes whose data may have spoiled a run. Most are examined after its steps."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Batches of a run: one for all steps, from a sampler, or loaded on the host."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Functions that are called between the chunks of a run."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import time

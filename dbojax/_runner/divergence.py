@@ -1,7 +1,5 @@
 """The error of a run with a NaN or an infinity."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The metrics of a run, one row per step."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import textwrap

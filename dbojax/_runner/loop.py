@@ -1,7 +1,5 @@
 """The loop of a run: compiled chunks of steps, with callbacks in between."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Run one method with many configurations in one program."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Keep the iterate of `minimize` that has the least loss on held-out upper samples."""
 
-from __future__ import annotations
-
 import functools
 import math
 import os

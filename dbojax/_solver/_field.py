@@ -4,8 +4,6 @@ Its Hessian is taken as J'J, for the Jacobian J of r, so each step of y is Newto
 r = 0. The solver's z then solves J'J z = ∇f, and J z is the z of the hypergradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

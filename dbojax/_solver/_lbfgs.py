@@ -1,7 +1,5 @@
 """The L-BFGS approximation of an inverse Hessian, for x and as a preconditioner."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

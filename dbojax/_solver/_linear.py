@@ -1,7 +1,5 @@
 """Solve H step = ∇g and H z = ∇f together, with or without the Hessian H of g."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

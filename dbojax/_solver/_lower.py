@@ -3,8 +3,6 @@
 `question` returns what a state needs to know, and `advance` takes the mean answer.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The sentences of a verdict that describe x or the lower level, and their advice."""
 
-from __future__ import annotations
-
 import math
 
 import jax

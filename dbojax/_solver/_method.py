@@ -1,7 +1,5 @@
 """Build the `method` of `minimize`, and find the problem that it solves."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`dbo.minimize`: check the arguments, run a method, and measure the status."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable, Sequence

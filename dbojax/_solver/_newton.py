@@ -15,8 +15,6 @@ accepted ones. Before the method stops, it tries long steps in the entries that 
 moved.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """What one node computes from its own data."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

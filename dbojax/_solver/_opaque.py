@@ -1,7 +1,5 @@
 """Judge a run by what its inner solver achieves, if no g describes that solver."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

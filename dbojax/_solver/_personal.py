@@ -1,7 +1,5 @@
 """A y for each node. Only x, a few numbers and hypergradients travel."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

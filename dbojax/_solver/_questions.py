@@ -1,7 +1,5 @@
 """The questions that a server asks the nodes. Each mean of answers is one round."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Run a method of `dbo.algorithms` from one x and y, and return one x and y."""
 
-from __future__ import annotations
-
 import functools
 import math
 import os

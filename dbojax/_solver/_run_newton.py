@@ -1,7 +1,5 @@
 """Run the server of Newton's method against stacked nodes or real clients."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Search for a smaller F near x, also where the gradient does not show one."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """What `minimize` returns, and what it gets from the run of a method."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import math

@@ -3,8 +3,6 @@
 It solves the lower level at x and at x0, and then searches for a smaller F near x.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Measure F and its gradient at a method's x, by the lower solver of `minimize`."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Diffusion, and the forms whose dual variable removes its bias."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The traits of strategies, and the local step that they share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

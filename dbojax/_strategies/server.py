@@ -1,7 +1,5 @@
 """The strategy that averages the directions before it steps."""
 
-from __future__ import annotations
-
 import functools
 
 import jax

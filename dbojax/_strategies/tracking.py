@@ -1,7 +1,5 @@
 """Strategies that track the mean direction over a graph."""
 
-from __future__ import annotations
-
 import functools
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Strategies that are built around another one."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import NamedTuple

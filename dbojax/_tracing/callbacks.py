@@ -1,7 +1,5 @@
 """The Python functions that an executable calls, as by ``jax.pure_callback``."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import types

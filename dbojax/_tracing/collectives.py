@@ -1,7 +1,5 @@
 """Bytes that cross between devices, counted in the compiled program."""
 
-from __future__ import annotations
-
 import collections
 import math
 import re

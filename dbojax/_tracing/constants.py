@@ -1,7 +1,5 @@
 """The constants of a traced step, without those of the objectives."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from numbers import Real

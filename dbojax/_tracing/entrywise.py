@@ -1,7 +1,5 @@
 """Whether a traced function computes each entry from the same entry of its inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any
 

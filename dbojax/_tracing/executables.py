@@ -4,8 +4,6 @@ On a CPU, a step of a method takes up to a thousand memory mappings. Linux allow
 by default, and XLA crashes when none is left.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable, Hashable

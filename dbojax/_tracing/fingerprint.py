@@ -1,7 +1,5 @@
 """Digests of arrays and of traced functions."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

@@ -6,8 +6,6 @@ a new one, and compile it again. So each equation around such a function is trac
 again, with these arrays as further inputs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

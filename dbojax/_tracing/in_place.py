@@ -5,8 +5,6 @@ plain selections instead, a step of ``local_updates`` on the transformer of the
 benchmarks takes 1.19 times as long, and with ``jax.lax.cond`` 1.13 times.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

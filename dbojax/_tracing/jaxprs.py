@@ -1,7 +1,5 @@
 """Search and compute the equations of a traced function."""
 
-from __future__ import annotations
-
 import functools
 import math
 import weakref

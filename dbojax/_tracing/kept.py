@@ -4,8 +4,6 @@ Flower starts a process for each message, whose time would go mostly into tracin
 Outside `keeping`, these functions keep nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

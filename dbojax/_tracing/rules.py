@@ -4,8 +4,6 @@ The names of the primitives behind ``jax.custom_vjp`` change between versions of
 with its flags. What stays is that JAX rejects forward mode through such a rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

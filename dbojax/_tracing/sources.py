@@ -1,7 +1,5 @@
 """Find the leaves of a tree that reach each leaf of a result."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable, Iterable, Sequence

@@ -3,8 +3,6 @@
 The mean is over the workers that the mask names, and a void step changes nothing.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

@@ -1,7 +1,5 @@
 """Communication between workers as a transform in an optax chain."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -5,8 +5,6 @@ transform therefore runs inside ``jax.sharding.auto_axes``, which must be told t
 sharding of each result.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

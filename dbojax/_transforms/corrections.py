@@ -1,7 +1,5 @@
 """The control variates of `channels._corrections` around an optax transform."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The exchanges of ``local_updates``: when a fragment is sent, and how it is used."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, NamedTuple
 

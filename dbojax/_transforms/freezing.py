@@ -1,7 +1,5 @@
 """Frozen parameters beside a transform with a server, whose gradients have rows."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of learning rates and decays, and transforms that tolerate lost steps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

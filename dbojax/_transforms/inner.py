@@ -1,7 +1,5 @@
 """Steps of the workers between two exchanges, which skip gradients that overflow."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Local training on each worker, with an exchange every few steps."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Megabytes and minutes of a run, compared with data-parallel training."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import jax

@@ -1,7 +1,5 @@
 """Optax transforms that act on each node by itself."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

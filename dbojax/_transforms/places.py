@@ -1,7 +1,5 @@
 """Placement of the workers: on one device, on a mesh, or inside ``shard_map``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 from zlib import crc32

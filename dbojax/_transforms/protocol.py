@@ -1,7 +1,5 @@
 """The round of an optimizer with a server, for real clients."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The two sides of a transform with a server: at a worker, and after the mean."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Support of ``optax.tree`` and flax for the states of optimizers."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable

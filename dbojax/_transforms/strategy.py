@@ -1,7 +1,5 @@
 """A strategy, such as gradient tracking, as an optax transform."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The state of ``local_updates``, and how it follows a new number of workers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """A limit on the cost of each run, in place of a number of steps."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import NamedTuple

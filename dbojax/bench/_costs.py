@@ -1,7 +1,5 @@
 """The runs, time and memory that experiments need, from each row's first steps."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 

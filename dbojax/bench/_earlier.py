@@ -1,7 +1,5 @@
 """What the output directories of earlier releases need."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Mapping

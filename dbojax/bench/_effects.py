@@ -1,7 +1,5 @@
 """Find the options that had no effect, by comparing finished runs."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The estimated seconds of a run on a link with a bandwidth and a latency."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any, NamedTuple

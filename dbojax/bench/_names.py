@@ -1,7 +1,5 @@
 """The names of components, as texts have them and as tables show them."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The measurements of a benchmark: those of a method, a table, and all tables."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

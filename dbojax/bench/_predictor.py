@@ -1,7 +1,5 @@
 """The models that a benchmark has fitted to a table, and their file."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import json

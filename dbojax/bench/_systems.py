@@ -1,7 +1,5 @@
 """The five systems on any data: each "+" form beside its tuned dense baseline."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Any

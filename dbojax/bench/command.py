@@ -1,7 +1,5 @@
 """The command ``dbojax bench``: flags from the fields of `Experiment`."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import gc

@@ -1,7 +1,5 @@
 """An output directory: one writer at a time, and no file of a user is lost."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import importlib.metadata

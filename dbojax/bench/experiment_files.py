@@ -1,7 +1,5 @@
 """Experiments as TOML files."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import os

@@ -1,7 +1,5 @@
 """The default benchmark, and step sizes that tuning found for some experiments."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The results of a benchmark."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

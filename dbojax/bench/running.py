@@ -1,7 +1,5 @@
 """Run experiments: check them all, compare their methods, and write the report."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

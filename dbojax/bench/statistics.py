@@ -6,8 +6,6 @@ model or the best constant prediction, within 2 % of their loss or error rate. W
 rare class, a run that gains in balanced accuracy has not collapsed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -1,7 +1,5 @@
 """Expand a sweep into experiments, and give all experiments different titles."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Control variates of workers with a server; `_drift` has their equations."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import jax

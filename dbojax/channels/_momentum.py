@@ -1,7 +1,5 @@
 """Accelerated gossip: Nesterov's momentum on the changes that a channel returns."""
 
-from __future__ import annotations
-
 import math
 import numbers
 from typing import Any, Literal, NamedTuple

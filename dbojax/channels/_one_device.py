@@ -1,7 +1,5 @@
 """Map over the nodes of a single device, vectorized or sequentially."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

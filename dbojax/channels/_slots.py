@@ -1,7 +1,5 @@
 """The check that a state's copies of its neighbors belong to the links of a step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import jax

@@ -1,7 +1,5 @@
 """Channels between neighbors on a graph."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import dataclasses

@@ -1,7 +1,5 @@
 """The mean of all nodes' messages over a graph, without a server."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from dbojax import _joined, nodes

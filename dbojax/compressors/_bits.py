@@ -1,7 +1,5 @@
 """Bit strings in uint32 words, lowest bit first, and the positions of their ones."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Messages of a model whose leaves are sharded along further axes of the mesh."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import Any

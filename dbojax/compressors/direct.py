@@ -1,7 +1,5 @@
 """Compress and decompress in one operation, for nodes that share a device."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

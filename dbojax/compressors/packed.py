@@ -1,7 +1,5 @@
 """Quantization to between one and four bits per entry, and cosine transforms."""
 
-from __future__ import annotations
-
 import functools
 
 import jax

@@ -1,7 +1,5 @@
 """Quantizers: send every entry in fewer bits."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import jax

@@ -1,7 +1,5 @@
 """Compressors that wrap or combine others."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import jax

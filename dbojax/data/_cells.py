@@ -1,7 +1,5 @@
 """Read a column of cells as text, numbers or dates."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import unicodedata

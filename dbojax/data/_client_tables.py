@@ -1,7 +1,5 @@
 """Read a directory of tables as one training table and one test table."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence

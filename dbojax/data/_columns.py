@@ -1,7 +1,5 @@
 """Decide what each column of a table is, and encode it as features."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import re

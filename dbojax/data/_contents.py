@@ -1,7 +1,5 @@
 """The contents of a user's files, as a reader returns them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ pyarrow parses the rows. Python's parser only looks at the first ones, to find t
 header and the delimiter, and at those whose number of cells is unusual.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import io

@@ -1,7 +1,5 @@
 """Tell the part, the class and the client of a file from its directories."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import tarfile

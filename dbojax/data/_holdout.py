@@ -1,7 +1,5 @@
 """Upper-level samples that no method trains on, for early stopping."""
 
-from __future__ import annotations
-
 import numbers
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decode images of any bit depth, with or without transparency."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Sequence

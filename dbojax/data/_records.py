@@ -3,8 +3,6 @@
 Cells such as ``NA`` or ``007`` stay text, unlike in data frames.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -4,8 +4,6 @@ Rows are compared as features and label, so formats, notations, identifiers and 
 names of the files play no role. The time is that of sorting one integer per row.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

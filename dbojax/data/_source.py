@@ -1,7 +1,5 @@
 """A data set as it was read: numbered classes and clients, and a report."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A *spelling* is a decimal mark, or the order of day and month with their separat
 column *shows* one if its cells allow no other, and is *ambiguous* if they allow both.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

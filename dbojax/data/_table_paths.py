@@ -1,7 +1,5 @@
 """Infer the client and the part of each table in a directory from its path."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

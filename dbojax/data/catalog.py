@@ -1,7 +1,5 @@
 """Data sets by name: where they are published, and how they are read."""
 
-from __future__ import annotations
-
 import functools
 import pickle
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Text corpora in files and directories, and token sequences drawn from them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Labeled data sets, and their shards on the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Find the files of a named data set, or download them into a cache."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Sequence

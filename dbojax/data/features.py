@@ -1,7 +1,5 @@
 """Turn the cells of a table into features and labels."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Sequence

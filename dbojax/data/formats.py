@@ -1,7 +1,5 @@
 """Readers of arrays in files: IDX, LIBSVM and NumPy's archives."""
 
-from __future__ import annotations
-
 import bz2
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """Read images that are sorted by class, from a directory or an archive."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Minibatches, as pure functions of (key, step)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Sparse rows that objectives multiply like a dense matrix."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Read the cells of a table from CSV, TSV or Parquet, as people save it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ Tables are recognized by their attributes, so that no library needs to be import
 sparse matrices.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

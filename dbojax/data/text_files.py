@@ -1,7 +1,5 @@
 """Read training texts from files: plain texts, prompts with answers, conversations."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

@@ -1,7 +1,5 @@
 """Fine-tuning texts with the loss on the answers only: pairs and conversations."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Detection of missing values and out-of-range labels that corrupt a loss."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 

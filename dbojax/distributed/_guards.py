@@ -1,7 +1,5 @@
 """Checks of both sides of a round that their states stay usable."""
 
-from __future__ import annotations
-
 import math
 
 import jax

@@ -4,8 +4,6 @@ Processors and math libraries round constants differently, and releases of JAX a
 write the same update in other operations. Neither is a difference.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import Counter

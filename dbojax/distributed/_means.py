@@ -1,7 +1,5 @@
 """Both sides of `dbo.minimize` on real clients, which keep no state."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Mapping

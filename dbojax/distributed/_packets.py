@@ -1,7 +1,5 @@
 """What crosses the network: a header, and the bytes of arrays."""
 
-from __future__ import annotations
-
 import functools
 import math
 import secrets

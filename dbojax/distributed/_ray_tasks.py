@@ -1,7 +1,5 @@
 """Ray's tasks as a ``concurrent.futures.Executor``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from concurrent.futures import Executor, Future

@@ -1,7 +1,5 @@
 """Checkpoints of rounds, which name each state of a client by a random tag."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import NamedTuple

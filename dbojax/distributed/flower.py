@@ -7,8 +7,6 @@ Flower's processes may share a GPU, so JAX preallocates none of its memory in a 
 that imports dbojax after Flower. ``XLA_PYTHON_CLIENT_PREALLOCATE`` overrides this.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Run one script as several processes, on this host or on a cluster."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

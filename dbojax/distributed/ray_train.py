@@ -3,8 +3,6 @@
 This module needs the extra ``ray``.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import runpy

@@ -1,7 +1,5 @@
 """Box constraints on x."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

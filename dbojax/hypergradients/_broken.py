@@ -3,8 +3,6 @@
 A process examines only its own nodes, and sends nothing.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The step and the end points of a finite difference, on vectors of NumPy or JAX."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Inner solvers that are not written in JAX."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Judge a root of a field by its Jacobian J in y, on the host and in float64."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 

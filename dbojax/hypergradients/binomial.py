@@ -1,7 +1,5 @@
 """Exact reverse mode with a fixed number of checkpoints."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import NamedTuple

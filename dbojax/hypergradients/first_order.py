@@ -1,7 +1,5 @@
 """First-order hypergradient estimators, which need no Hessian-vector products."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

@@ -1,7 +1,5 @@
 """Switching from a cheap estimator to an accurate one during a run."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

@@ -1,7 +1,5 @@
 """Zeroth-order hypergradients: finite differences of the upper objective."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Sub-model labels: group the axes of a model's parameters that are pruned together."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Layers whose widths can be pruned, common to linen and nnx."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 

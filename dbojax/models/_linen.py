@@ -1,7 +1,5 @@
 """Run a linen module at the width of its parameters."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import zlib

@@ -1,7 +1,5 @@
 """Run an nnx module at the width of its parameters."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Mapping

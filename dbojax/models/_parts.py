@@ -1,7 +1,5 @@
 """Select parameters by their paths, and join the parts again."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase

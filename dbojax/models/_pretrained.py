@@ -1,7 +1,5 @@
 """The files of a pretrained language model, checked before its weights are fetched."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The batch statistics to which flax's own updates converge on one batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import jax

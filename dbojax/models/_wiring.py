@@ -6,8 +6,6 @@ set to NaN, and the inputs that turn NaN are those that depend on them. With equ
 units, an input that is uneven tells them apart, as a table of positions does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@
 updates low-rank adapters (LoRA, Hu et al., 2021, arXiv:2106.09685).
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

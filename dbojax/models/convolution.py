@@ -1,7 +1,5 @@
 """A convolution that stays fast on CPU when every node has its own kernel."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A flax model, linen or nnx, as parameters and a pure function."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

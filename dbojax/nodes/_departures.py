@@ -5,8 +5,6 @@ enter our exchanges in the same order, so it tells the coordinator how many it e
 Whoever waits in a later one will never get an answer.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The mean of the nodes' decoded messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

@@ -1,7 +1,5 @@
 """Samples of unequal nodes: a mask marks the padding, and holds each node's weight."""
 
-from __future__ import annotations
-
 import contextlib
 import operator
 from collections.abc import Callable, Iterator

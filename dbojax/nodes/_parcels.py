@@ -1,7 +1,5 @@
 """The routes of `_staging`: to neighbors, to one node each, and to all nodes."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable

@@ -4,8 +4,6 @@ On one device, their rows are gathered, computed, and put back. On a mesh, that 
 move rows between devices, so all nodes compute, and a mask selects the results.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ largest degree requires, and unused slots repeat the node. No sum depends on the
 in which an accelerator's threads finish.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Compare what must be equal in all processes, by digests and a few numbers."""
 
-from __future__ import annotations
-
 import functools
 import json
 import math

@@ -1,7 +1,5 @@
 """Sums up a spanning tree of a graph, and the root's answer down again."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable

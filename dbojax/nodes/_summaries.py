@@ -3,8 +3,6 @@
 Within one process, they leave the computation as it is, except for large replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ on one device, on a mesh with an axis ``"nodes"``, and inside a ``jax.shard_map`
 that axis.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

@@ -1,7 +1,5 @@
 """All-gather along the links of a graph: nodes forward each other's messages."""
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 import numpy as np

@@ -1,7 +1,5 @@
 """Replicate values over nodes, and place stacked values on a mesh of devices."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Send rows between devices, bit for bit, by rounds of ``ppermute``."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """An oracle from an estimator of each node's own hypergradient."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

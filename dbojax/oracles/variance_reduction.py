@@ -1,7 +1,5 @@
 """Oracles with variance reduction: SABA and recursive momentum."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The channel of the recipes for a graph."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from dbojax import channels, compressors, mixing

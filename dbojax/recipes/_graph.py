@@ -1,7 +1,5 @@
 """Bilevel and minimax methods for a graph whose nodes share one y."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Methods that minimize the mean of g over y, and leave x as it is."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import jax

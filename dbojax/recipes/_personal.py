@@ -1,7 +1,5 @@
 """Bilevel methods for a graph whose nodes each have their own y. Only x is sent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

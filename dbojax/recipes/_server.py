@@ -3,8 +3,6 @@
 All but MemFBO were published for one machine. Here a server averages each direction.
 """
 
-from __future__ import annotations
-
 from functools import partial, wraps
 
 import jax

@@ -1,7 +1,5 @@
 """Apply a network to a whole test set, with the memory of one batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

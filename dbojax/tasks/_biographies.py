@@ -1,7 +1,5 @@
 """Generated texts: short biographies, in which few words answer the questions."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

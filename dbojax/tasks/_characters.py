@@ -4,8 +4,6 @@ Texts are rows of characters, integers below ``CHARACTERS``: 0 to 94 are printab
 from the blank on, 95 is the end of a line, and all others become blanks.
 """
 
-from __future__ import annotations
-
 import sysconfig
 from functools import partial
 from pathlib import Path

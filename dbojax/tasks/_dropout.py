@@ -1,7 +1,5 @@
 """Random keys for the objectives of a task whose network has dropout."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

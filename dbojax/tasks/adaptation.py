@@ -1,7 +1,5 @@
 """Online adaptation of a language model, with a learned weight for each token."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Classification and regression: the lower level trains, the upper one validates."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Data condensation: a few synthetic examples that replace the training set."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax.numpy as jnp

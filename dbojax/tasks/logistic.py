@@ -1,7 +1,5 @@
 """Nonconvex logistic regression, the single-level task of CD-Adam and EF21."""
 
-from __future__ import annotations
-
 import functools
 
 import jax

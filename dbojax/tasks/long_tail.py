@@ -1,7 +1,5 @@
 """Loss tuning: logit adjustments for classes with a long-tailed distribution."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Few-shot meta-learning: features that suit new classes with few examples."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Inverse problem: find a coefficient of an equation from 64 observations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

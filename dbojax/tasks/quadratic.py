@@ -1,7 +1,5 @@
 """Heterogeneous quadratics with closed-form solutions."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

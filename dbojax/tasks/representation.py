@@ -1,7 +1,5 @@
 """Backbones for representation learning: networks whose outputs are features."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Source weighting: each node has one source of data, and a target is to be learned."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Spectral solver (ETDRK4) for stiff equations in one space dimension."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

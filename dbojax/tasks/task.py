@@ -1,7 +1,5 @@
 """The type of a task: a problem with data, starting point and evaluation."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Their scores depend on x alone: they run the solver again.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks of compressors, channels and hypergradient estimators."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

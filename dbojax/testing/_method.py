@@ -1,7 +1,5 @@
 """Judge a whole method by where it ends on a problem with a known solution."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

@@ -4,8 +4,6 @@ Nodes differ in every term, their Hessians do not commute, and g is not quadrati
 part that takes a local quantity for a mean, or a derivative at the wrong point, fails.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

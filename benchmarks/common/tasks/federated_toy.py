@@ -1,7 +1,5 @@
 """A small federated problem with an exact hypergradient."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Tasks with gradient noise of known size, to measure convergence rates."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

@@ -5,8 +5,6 @@ Fashion-MNIST, or on scikit-learn's digits. `jax.grad` and `dbo.influence` diffe
 through ``train``; the rest is data and figures.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ language model on some texts. `dbo.influence` scores each text's effect on an an
 the model, and leave-one-out retraining validates the scores.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import math

@@ -1,7 +1,5 @@
 """Batches and sample weights of a training run."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence

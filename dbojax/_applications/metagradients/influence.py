@@ -1,7 +1,5 @@
 """Data attribution: influence scores, and their validation by retraining."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Data mixture optimization with gradients through short training runs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stored states of ``dbo.training``, in host memory or in a directory."""
 
-from __future__ import annotations
-
 import collections
 import functools
 import weakref

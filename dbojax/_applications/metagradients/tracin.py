@@ -1,7 +1,5 @@
 """TracIn: data attribution by inner products of gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

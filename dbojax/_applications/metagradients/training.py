@@ -1,7 +1,5 @@
 """Differentiable training runs, with checkpointed segments that are replayed."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -4,8 +4,6 @@ Their names are digests of the printed jaxpr of the training step of dbojax 0.1.
 module rebuilds that step for its text alone, so nothing here may be renamed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Check the data of a training run before it starts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

@@ -8,8 +8,6 @@ A user's file may have such a name, too. It is listed only if its content is our
 unreadable, and only in the first case may it be moved or deleted.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import json

@@ -1,7 +1,5 @@
 """The notes of runs up to dbojax 0.15, which held digests and sums, not sketches."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """States of Newton's method from version 0.5.0, in which x kept its first units."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

@@ -5,8 +5,6 @@ trackers are dropped. The channel starts afresh, since it had carried x
 itself. Each node had its own x and optimizer state, which become their means.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import jax.numpy as jnp

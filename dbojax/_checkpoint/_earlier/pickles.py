@@ -4,8 +4,6 @@ A pickle names each class by its module. If you move a class that users store, a
 row. The old path then answers for classes, and for nothing else.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import sys

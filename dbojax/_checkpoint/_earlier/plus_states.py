@@ -9,8 +9,6 @@ start as in a new run, so x waits until the rule has measured the problem. RAFBO
 no error-feedback buffers, which start at zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 # Fields -> the paths, such as "1/memory/", of our states in a template that have them.

@@ -1,7 +1,5 @@
 """Classes that only pickles name; `pickles` leads them here."""
 
-from __future__ import annotations
-
 from collections import namedtuple
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Released tuples that have gained fields. Users store them beside their states."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dbojax._checkpoint._earlier.plus_states import States

@@ -1,7 +1,5 @@
 """The numbers on which the nodes of C²DFB+ agree, and the queue that delays them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

@@ -1,7 +1,5 @@
 """C²DFB+ around its equations: the nodes as rows of arrays, barriers, and metrics."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

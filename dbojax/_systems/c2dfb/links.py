@@ -1,7 +1,5 @@
 """The channels of C²DFB+: their consensus steps, units, rotation and momentum."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 Our formulation of Wen, Liu, Abdelmoniem, Zhou and Xu (2024), arXiv:2410.14115.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

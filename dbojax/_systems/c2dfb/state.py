@@ -4,8 +4,6 @@ A state keeps its form. The velocities are stored beside the channels' states, s
 all other leaves have the same names in both forms.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import jax

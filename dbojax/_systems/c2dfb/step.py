@@ -3,8 +3,6 @@
 `links` chooses its channels, and `at_nodes` runs it at all nodes.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

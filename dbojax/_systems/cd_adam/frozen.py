@@ -1,7 +1,5 @@
 """The leaves that an optimizer freezes, which a noisy downlink must not move."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

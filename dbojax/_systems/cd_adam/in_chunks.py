@@ -1,7 +1,5 @@
 """The server's optimizer on a mesh, where each worker runs it for one chunk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """CD-Adam+: an optax optimizer at the server, with compressed gradients and steps."""
 
-from __future__ import annotations
-
 from typing import Any, Literal, Unpack
 
 import jax

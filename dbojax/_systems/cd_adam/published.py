@@ -1,7 +1,5 @@
 """CD-Adam: AMSGrad with compressed messages in both directions."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, Unpack
 
 import jax

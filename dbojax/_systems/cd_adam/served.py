@@ -1,7 +1,5 @@
 """The step of CD-Adam+ as an optax transform, and as the strategy of a variable."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A shared x for nodes that each have their own y."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, Literal

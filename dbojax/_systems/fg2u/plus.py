@@ -1,7 +1,5 @@
 """(FG)²U+: `personal` with the estimator `subspace`, which guesses its directions."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from dbojax import strategies

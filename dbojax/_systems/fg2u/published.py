@@ -4,8 +4,6 @@ Nodes send only scalars, the derivatives along random directions. Receivers reco
 these directions from the random key.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import jax

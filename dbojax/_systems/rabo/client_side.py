@@ -1,7 +1,5 @@
 """A real client that trains a sub-model."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any, NamedTuple
 

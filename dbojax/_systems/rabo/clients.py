@@ -1,7 +1,5 @@
 """The computation at the clients of a round, each with its own sub-model."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Coverage: the number of clients that hold each entry of a variable."""
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 

@@ -1,7 +1,5 @@
 """Check the arguments of RABO and RAFBO, and build their fleet and their oracle."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Unpack

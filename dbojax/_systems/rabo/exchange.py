@@ -1,7 +1,5 @@
 """Messages between clients and server: averages of sub-models, with byte counts."""
 
-from __future__ import annotations
-
 import functools
 
 import jax

@@ -12,8 +12,6 @@ A label has one word per axis. A word names the factors of the axis in the order
 =================  ==================================================================
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

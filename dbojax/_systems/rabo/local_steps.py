@@ -1,7 +1,5 @@
 """Local steps of one client on its sub-model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What the server and the real clients of a method with sub-models both know."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The round of real clients that train sub-models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import jax

@@ -1,7 +1,5 @@
 """Choose the round of a method, for clients on separate hosts."""
 
-from __future__ import annotations
-
 from dbojax._helpers import _trees
 from dbojax._helpers._traits import for_clients
 from dbojax.base import Algorithm, RoundProtocol, Tree

@@ -7,8 +7,6 @@ rule, with None for the scores. A rule that fails without scores runs at the ser
 only, which then sends each client the numbers of its units, at 4 bytes each.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Callable, Container, Mapping

@@ -1,7 +1,5 @@
 """The server of real clients that train sub-models."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

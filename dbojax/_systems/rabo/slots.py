@@ -4,8 +4,6 @@ All devices run the same program, but they may have different numbers of partici
 So each device has the same number of slots for a level, of which some may stay empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ The simulation maps :func:`send` and :func:`answer` over the participants. On se
 hosts, the same functions run with the network between them.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import NamedTuple

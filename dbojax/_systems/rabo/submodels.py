@@ -1,7 +1,5 @@
 """Sub-models: groups of units, the clients that hold them, and their extraction."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple

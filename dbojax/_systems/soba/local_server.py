@@ -1,7 +1,5 @@
 """EF-SOBA+ with local steps: the two sides of an exchange with a server."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

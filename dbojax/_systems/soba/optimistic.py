@@ -6,8 +6,6 @@ and whose norm grows with the number of players. So the nodes send only what is 
 in their Jacobians, and all norms are taken of the means.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from typing import Any

@@ -4,8 +4,6 @@ In each step, x, y and z move together along the means of local directions. The 
 differ in how they average the directions over time, and in how they compress them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Unpack

@@ -1,7 +1,5 @@
 """The rule without step sizes: probes of the Hessian, and Nesterov's method."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Every call of a user passes through it, so the steps behind it check nothing.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from types import UnionType

@@ -4,8 +4,6 @@ H is the Hessian of g in y, and S a diagonal preconditioner that equilibrates it
 rows of S H S have equal norms (Bradley and Murray, 2011, arXiv:1110.2805).
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ The released messages and stored queues have no field for them. Each flag is wri
 one ``packed`` and read by one ``unpacked``, like the bend of `measurements.Numbers`.
 """
 
-from __future__ import annotations
-
 import jax
 import jax.numpy as jnp
 

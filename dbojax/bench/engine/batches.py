@@ -1,7 +1,5 @@
 """The two calls that the engine makes, in a worker or in the calling process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Long runs: slices of steps that show progress, and checkpoints between them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

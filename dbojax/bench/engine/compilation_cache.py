@@ -1,7 +1,5 @@
 """The commands' cache of compiled programs on the disk."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Give calls to workers, wait for them, and repeat those whose worker has failed."""
 
-from __future__ import annotations
-
 import concurrent.futures as futures
 import dataclasses
 import signal

@@ -1,7 +1,5 @@
 """Compile each program of a benchmark once."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from typing import Any

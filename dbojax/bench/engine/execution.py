@@ -1,7 +1,5 @@
 """The loop that takes runs from the rows, has them computed, and stores them."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ Each process has an executor of its own. So a row's runs can return to the proce
 compiled them, and the death of one worker ends no other run.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The task of one seed, and a run on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple
 

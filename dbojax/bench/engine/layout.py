@@ -1,7 +1,5 @@
 """Fit the runs of an experiment to the devices and the limits of this process."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

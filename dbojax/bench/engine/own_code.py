@@ -1,7 +1,5 @@
 """The modules that belong to the user, as opposed to installed libraries."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import functools

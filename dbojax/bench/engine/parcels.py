@@ -1,7 +1,5 @@
 """Pickle calls for workers, which get each large object once and keep it."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import io

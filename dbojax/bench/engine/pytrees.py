@@ -1,7 +1,5 @@
 """Pickle a class together with its entry in JAX's registry of pytrees."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import pickle

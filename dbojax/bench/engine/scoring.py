@@ -1,7 +1,5 @@
 """Score the nodes' own models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The side of a worker: make one call as the caller would have made it."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import io

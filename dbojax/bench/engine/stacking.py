@@ -1,7 +1,5 @@
 """Several runs in one program: a ``vmap`` over their inputs, spread over devices."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

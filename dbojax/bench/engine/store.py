@@ -1,7 +1,5 @@
 """Finished runs on the disk, so that a killed benchmark resumes."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -3,8 +3,6 @@
 A step's cost differs 17-fold between the methods, so each is a part of its own length.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

@@ -3,8 +3,6 @@
 The task is a noisy quadratic whose entries are independent, so sub-models add no bias.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

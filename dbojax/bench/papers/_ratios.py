@@ -1,7 +1,5 @@
 """Claims whose evidence has a ratio, with its range over the seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

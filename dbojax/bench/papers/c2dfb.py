@@ -1,7 +1,5 @@
 """C²DFB: hyper-representation on MNIST, and coefficient tuning on 20 Newsgroups."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """CD-Adam: logistic regression on LIBSVM sets, and a residual network on CIFAR-10."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The command ``dbojax reproduce``."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 import json

@@ -1,7 +1,5 @@
 """C-SOBA and its variants: bytes on MNIST, error floors, and linear speedup."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """C-SOBA and its variants on quadratics, whose hypergradient is known."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The declaration of a paper: the parts to run, and their reports."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """RABO and RAFBO: few-shot learning and loss tuning with clients of several sizes."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Run or compile the parts of a paper."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json

@@ -1,7 +1,5 @@
 """The results of a paper's experiments, as text and as files."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

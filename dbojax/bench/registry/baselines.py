@@ -1,7 +1,5 @@
 """Simple baselines, fitted on the pooled data, that a learned x has to beat."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The score of each natural client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

@@ -1,7 +1,5 @@
 """Components by name: ``top_k:0.3``, ``c2dfb:penalty=100``, ``my_file.py:name``."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import importlib.util

@@ -1,7 +1,5 @@
 """Read the data of an experiment, and select its rows and features."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

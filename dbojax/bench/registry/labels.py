@@ -1,7 +1,5 @@
 """Scores that the labels call for: the constant prediction's, and balanced accuracy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

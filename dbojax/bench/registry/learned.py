@@ -1,7 +1,5 @@
 """What the runs have learned from a table: x by name, and the models."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The reference for a task that tunes a regularization strength for each feature."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax.numpy as jnp

@@ -4,8 +4,6 @@ Otherwise the tuning, which has seeds of its own, would train on the table's tes
 ``sizes`` are those of the training and the validation data, as in `Experiment.split`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

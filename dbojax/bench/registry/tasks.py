@@ -1,7 +1,5 @@
 """Tasks and models by name."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

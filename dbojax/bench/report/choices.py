@@ -1,7 +1,5 @@
 """What the tuning chose, and by which score."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from dbojax._solver import _truth

@@ -1,7 +1,5 @@
 """The table of the natural clients and their scores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One color for each method, in all panels of a figure."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Figures of a benchmark, in the width of a paper's text block."""
 
-from __future__ import annotations
-
 import functools
 import io
 import itertools

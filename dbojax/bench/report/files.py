@@ -1,7 +1,5 @@
 """The files that a benchmark writes, and its output in the terminal."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

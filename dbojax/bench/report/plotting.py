@@ -1,7 +1,5 @@
 """Any column of finished results over any other, in lines that differ without color."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The summary of the systems and its figure: each "+" form beside its baselines."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The rows of results, from memory or from the files of a benchmark."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

@@ -1,7 +1,5 @@
 """``dbojax bench --task sources``: fine-tune a language model on weighted sources."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 import hashlib

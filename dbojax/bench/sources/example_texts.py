@@ -1,7 +1,5 @@
 """Eight sources of text and a target, from Python and the installed packages."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import re
 import sysconfig

@@ -1,7 +1,5 @@
 """The methods of source weighting, and their training."""
 
-from __future__ import annotations
-
 import bisect
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """(FG)²U: token weights, data condensation, and coefficients of PDEs."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from functools import partial

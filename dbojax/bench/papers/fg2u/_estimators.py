@@ -1,7 +1,5 @@
 """Claims on the estimator itself, in data condensation: accuracy, phases, devices."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import time

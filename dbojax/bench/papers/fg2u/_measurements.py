@@ -1,7 +1,5 @@
 """What no training run gives: the memory of estimators, and Gauss-Newton's errors."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Our own claims, about the "+" forms of the five systems."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """CD-Adam+ at the learning rate of the uncompressed optimizer."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """(FG)²U+: condensation and cleaning, and the memory of a long unroll."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """RAFBO+: small clients in loss tuning, where y is the network."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The problems on which the forms without step sizes meet their tuned rivals."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 

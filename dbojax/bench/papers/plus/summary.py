@@ -1,7 +1,5 @@
 """One table and one verdict for many comparisons of the same methods."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from dbojax.bench import statistics

@@ -1,7 +1,5 @@
 """EF-SOBA+ and C²DFB+ without step sizes, against tuned rivals without compression."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

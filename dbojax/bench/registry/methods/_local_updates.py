@@ -1,7 +1,5 @@
 """Adam with local steps, which trains y alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

@@ -1,7 +1,5 @@
 """The builder of the "+" forms that have no step sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal
 

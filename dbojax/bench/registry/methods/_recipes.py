@@ -1,7 +1,5 @@
 """The methods of `dbojax.recipes`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any
