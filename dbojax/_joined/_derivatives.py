@@ -86,7 +86,15 @@ def products(
 
 def gradients(loss: Callable, x: Tree, y: Tree, batch: Tree) -> tuple[Tree, Tree]:
     """Return the gradients in x and in y, which may be joined."""
-    return _joined.like((x, y), jax.grad(loss, (0, 1))(*_joined.split((x, y)), batch))
+    return with_gradients(loss, x, y, batch)[1:]
+
+
+def with_gradients(
+    loss: Callable, x: Tree, y: Tree, batch: Tree
+) -> tuple[jax.Array, Tree, Tree]:
+    """Return the loss, and its :func:`gradients`."""
+    value, found = jax.value_and_grad(loss, (0, 1))(*_joined.split((x, y)), batch)
+    return value, *_joined.like((x, y), found)
 
 
 def gradient_in_y(loss: Callable, x: Tree, y: Tree, batch: Tree) -> Tree:

@@ -68,7 +68,8 @@ def test_a_state_with_velocities_opens_unchanged_and_resumes(
     name, release, tmp_path, resume
 ):
     directory = unpack(release, "stars", tmp_path / "stored") / name
-    step, like, mesh = stars.start(name)
+    step, like, mesh = stars.start(name, momentum=0.5)  # the releases' for short runs
+    assert jax.tree.structure(like) == jax.tree.structure(stars.start(name)[1])
     half, end = pickle.loads((directory / "arrays").read_bytes())
     _, state = dbo.restore(directory / "run", like)
     assert_equal(arrays(state), half)

@@ -138,7 +138,7 @@ def test_the_penalty_and_the_trial_steps_of_x(form, weight, key):
         loop = plus.penalized_graph
     build = getattr(dbo.algorithms, form)
     method = build(PROBLEM._replace(upper=upper), STEPS, penalty=weight, **options)
-    tie = 0.1 if "graph" in options else 0.15
+    tie = 0.08 if "graph" in options else 0.15
     twin |= {"weight": weight, "tie": 0 if weight else tie, "eta": 2e-4}
     pace = assert_same(
         method, loop, key, int("graph" in options), worker=Reading, **twin

@@ -153,12 +153,13 @@ def test_tuning_the_weight_decay_of_a_network_does_not_make_it_worse():
     assert not history.problems()
 
 
-def test_the_default_penalty_takes_the_slope_of_g_at_y():
-    problem = FOLLOW._replace(lower=lambda x, y, t: jnp.exp(x) * y @ y)
+@pytest.mark.parametrize("rest", [0, 1e12, -1e3], ids=["factor", "decay", "negative"])
+def test_the_default_penalty_takes_the_slope_at_y_unless_x_is_a_factor_of_g(rest):
+    problem = FOLLOW._replace(lower=lambda x, y, t: jnp.exp(x) * y @ y + rest)
     oracle = penalized.Penalized(problem, optax.sgd(0.1), None, None).oracle
     y, z = np.array([[1.0, 2.0], [3.0, -1.0]])
     (d_x, _, _), _ = oracle.directions(None, 0.0, y, z, 5.0, np.zeros(2))
-    np.testing.assert_allclose(d_x, 5 * 2 * y @ (y - z))
+    np.testing.assert_allclose(d_x, 5 * 2 * (y if rest else z) @ (y - z))
     assert [calls.gradients for calls in oracle.calls] == [4, 2, 1]
 
 
