@@ -209,6 +209,16 @@ def regression(rng: Generator) -> Use:
     return _use(parts, models.layers(rng, 8, 64, 1), factor=100.0)._replace(logits=None)
 
 
+def sites(rng: Generator) -> Use:
+    """a sigmoid for each of six equally good sites of a regression"""
+    inputs = rng.standard_normal((5296, 8), "f4")
+    exact = np.tanh(inputs @ rng.standard_normal((8, 4)) / 2) @ rng.standard_normal(4)
+    targets = np.float32(exact / exact.std() + 0.3 * rng.standard_normal(5296))
+    parts = [(inputs[i], targets[i]) for i in np.split(np.arange(5296), [96, 1296])]
+    use = _use(parts, models.layers(rng, 8, 32, 1), groups=6, sites=6)
+    return use._replace(batch=16, logits=None)
+
+
 def examples(rng: Generator) -> Use:
     """a weight for each row, of which 60 % are wrong"""
     parts = _noisy(rng, rows.split(rng, rows.coarse_mnist(), 200, 1400), 0.6)

@@ -60,6 +60,7 @@ PROGRAMS = (
     server("equal"),
     server("transformer"),
     server("regression"),
+    server("sites"),
     server("examples", hold_out=True),
     server("weigher", 2000),
     server("imbalance"),
@@ -73,6 +74,7 @@ PROGRAMS = (
     ring("weak"),
     ring("clean"),
     ring("some"),
+    ring("sites"),
     ring("decay"),
     ring("deep", local_steps=5),
 )

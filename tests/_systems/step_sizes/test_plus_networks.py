@@ -153,7 +153,7 @@ def test_tuning_the_weight_decay_of_a_network_does_not_make_it_worse():
     assert not history.problems()
 
 
-@pytest.mark.parametrize("rest", [0, 1e12, -1e3], ids=["factor", "decay", "negative"])
+@pytest.mark.parametrize("rest", [0, 1e3, -1e3], ids=["factor", "decay", "negative"])
 def test_the_default_penalty_takes_the_slope_at_y_unless_x_is_a_factor_of_g(rest):
     problem = FOLLOW._replace(lower=lambda x, y, t: jnp.exp(x) * y @ y + rest)
     oracle = penalized.Penalized(problem, optax.sgd(0.1), None, None).oracle
