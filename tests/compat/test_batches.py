@@ -9,7 +9,6 @@ import pytest
 from tests.compat import batches
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", batches.NAMES)
 def test_a_run_resumes_with_the_same_call(name, tmp_path):
     shutil.unpack_archive(Path(__file__).parent / "v0_14/batches.zip", tmp_path)

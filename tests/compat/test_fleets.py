@@ -16,7 +16,6 @@ from tests.compat import fleets
 protocol_of = functools.cache(fleets.protocol)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", ["v0_9", "v0_10"])
 def test_a_run_continues_unchanged_until_a_client_leaves(release, tmp_path):
     shutil.unpack_archive(Path(__file__).parent / release / "fleets.zip", tmp_path)

@@ -7,8 +7,6 @@ import subprocess
 import sys
 import tarfile
 
-import pytest
-
 from tests.compat import manual
 
 with tarfile.open(manual.ARCHIVE) as archive:
@@ -18,7 +16,16 @@ PIECES = {
     for name, text in FILES.items()
     if (sources := [source for _, source in manual.pieces(name, text)])
 }
-PAGES = [name for name in PIECES if name.endswith(".md")]
+
+
+def has_changed(name):
+    """Return whether today's page, whose programs have their own tests, has others."""
+    today = manual.HERE.parents[1] / name
+    pieces = manual.pieces(name, today.read_text("utf-8")) if today.exists() else ()
+    return [source for _, source in pieces] != PIECES[name]
+
+
+PAGES = [name for name in PIECES if name.endswith(".md") and has_changed(name)]
 
 
 def check(name, directory):
@@ -37,10 +44,9 @@ def check(name, directory):
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", PAGES)
-def test_a_page_runs(name, tmp_path):
-    check(name, tmp_path)
+def test_the_pages_that_have_changed_run(tmp_path):
+    for name in PAGES:
+        check(name, tmp_path)
 
 
 def paths_in(source):

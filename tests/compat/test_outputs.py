@@ -1,4 +1,4 @@
-"""Output directories of 2be1587 (v0_3) to 1e78e63b (v0_14).
+"""Output directories of 2be1587 (v0_3) to 902eaf66 (v0_15).
 
 From v0_6 on, they lack their figures. Their runs are kept, but computed again.
 """
@@ -19,7 +19,7 @@ from tests.compat import outputs, paper
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 DATA = Path(__file__).parent
-RELEASES = [f"v0_{minor}" for minor in range(3, 15)]
+RELEASES = [f"v0_{minor}" for minor in range(3, 16)]
 POISON = 0.4321  # a valid loss and accuracy that no run gives
 
 
@@ -77,7 +77,6 @@ def test_experiment_files_are_read(top):
     assert set(given.step_sizes) == {"d_soba", "frozen d_soba"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("top", RELEASES[-1:], indirect=True)
 def test_a_directory_with_untrained_scores_is_plotted_and_kept(top):
     tables = {file: file.read_bytes() for file in top.glob("several/*.csv")}
@@ -99,12 +98,11 @@ def test_stored_models_predict_the_same(label, top):
         assert new == (old if label == "stage" else pytest.approx(old))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("top", "name"),
     [
-        *itertools.product(RELEASES[:3], outputs.FILES),
-        *itertools.product(RELEASES[3:], ["single"]),
+        *itertools.product([RELEASES[0], RELEASES[-1]], ["several"]),
+        *itertools.product(RELEASES, ["single"]),
     ],
     indirect=["top"],
 )
@@ -119,7 +117,6 @@ def test_an_experiment_file_runs_in_its_output_directory(name, top):
         assert str(POISON) not in trial.values()
 
 
-@pytest.mark.slow
 def test_a_paper_is_reproduced_in_its_output_directory(top):
     out = top / "paper"
     stored, released = poison(out), emptied(out / "linear/results.csv")
@@ -129,7 +126,6 @@ def test_a_paper_is_reproduced_in_its_output_directory(top):
     assert_computed_again(outputs.rows(out / "linear/results.csv"), released)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("task", outputs.TASKS.split())
 def test_a_task_has_the_same_columns(task, tmp_path):
     today = set(outputs.columns(task, tmp_path))

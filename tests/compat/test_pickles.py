@@ -40,6 +40,7 @@ def open_in_a_fresh_process(stored):
     assert done.returncode == 0, done.stderr.decode()
 
 
+@pytest.mark.core
 def test_every_stored_pickle_opens():
     stored = {
         f"{path.parent.name}/{path.name}/{name}": content
@@ -51,12 +52,14 @@ def test_every_stored_pickle_opens():
     open_in_a_fresh_process(stored)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", ["methods Setting", "results Outcome"])
 def test_an_old_path_of_the_benchmark_loads_its_package(name):
     module, kind = name.split()
     open_in_a_fresh_process({name: f"cdbojax.bench.{module}\n{kind}\n.".encode()})
 
 
+@pytest.mark.core
 def test_each_home_of_the_table_has_a_class():
     for homes in (pickles.CORE | pickles.BENCH).values():
         for home in homes.split():
@@ -64,11 +67,13 @@ def test_each_home_of_the_table_has_a_class():
             assert any(isinstance(value, type) for value in names.values()), home
 
 
+@pytest.mark.core
 def test_an_old_path_answers_only_for_classes():
     old = importlib.import_module("dbojax.runner.history")
     assert old.History is importlib.import_module("dbojax").History
     assert not hasattr(old, "columns_of")
 
 
+@pytest.mark.core
 def test_tools_can_look_up_an_old_path():
     assert importlib.util.find_spec("dbojax.solver").name == "dbojax.solver"

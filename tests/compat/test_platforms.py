@@ -9,11 +9,6 @@ import pytest
 from tests.compat import absent, platforms
 
 
-@pytest.fixture
-def released_messages():
-    """Keep today's messages, which are those of this release."""
-
-
 @pytest.mark.parametrize("name", platforms.OPTIMIZERS)
 def test_a_server_continues_as_if_it_had_never_stopped(name, tmp_path):
     protocol = platforms.protocol(name)

@@ -14,7 +14,6 @@ from dbojax.distributed import rounds
 from tests.compat import windows
 from tests.compat.windows import ROUNDS, STORED
 
-pytestmark = pytest.mark.slow
 protocol_of = functools.cache(windows.protocol)
 
 

@@ -22,13 +22,11 @@ STRATEGIES = {"tracking": S.gradient_tracking, "diffusion": S.diffusion_atc}
 CASES = list(itertools.product(STRATEGIES, ["one", "mesh"]))
 
 
-def start(name, place, compressor=None):
+def start(name, place):
     """Return a step, its first state, and the mesh if it has one."""
     mesh = serialized.four() if place == "mesh" else None
     mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
-    channel = dbo.channels.choco(
-        mix, compressor or serialized.BLOCKS(), 0.5, momentum=0.3
-    )
+    channel = dbo.channels.choco(mix, serialized.BLOCKS(), 0.5, momentum=0.3)
     strategy = STRATEGIES[name](channel, optax.sgd(0.02, 0.5))
     tx = dbo.communicate(strategy, **{"mesh": mesh} if mesh else {"axis_name": None})
 
