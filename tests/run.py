@@ -1,8 +1,7 @@
 """Run tests from a bare checkout: `python3 tests/run.py [pytest's options]`.
 
-Without options, it runs the core tests of `tiers.py`. Options select as in pytest:
-`-m gate` runs the tests of the gate, and `-m ""` all. It uses `.venv` if the
-interpreter lacks a dependency.
+Without options, it runs the tests that are marked `core`. Options select as in pytest.
+It uses `.venv` if the interpreter lacks a dependency.
 """
 
 import subprocess
@@ -17,14 +16,19 @@ TOGETHER = ["--dist", "loadfile", "--no-loadscope-reorder"]
 WORKERS = ["-n", "logical", "--maxprocesses", "4"]  # each takes gigabytes of memory
 
 
+def core_files():
+    """Return the files with core tests, since importing all others takes a minute."""
+    files = sorted(ROOT.glob("tests/**/test_*.py"))
+    return [file for file in files if "mark.core" in file.read_text("utf-8")]
+
+
 def main(options):
     sys.path[0] = str(ROOT)
     from benchmarks.bootstrap import ensure
-    from tests import tiers
 
     ensure("test")
     pytest = [sys.executable, "-m", "pytest", "-q", *WORKERS, *TOGETHER]
-    options = options or ["-m", "core", *tiers.files(tiers.CORE)]
+    options = options or ["-m", "core", *core_files()]
     return subprocess.call([*pytest, *options], cwd=ROOT)
 
 

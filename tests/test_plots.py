@@ -113,7 +113,6 @@ def test_what_cannot_be_drawn_is_refused(monkeypatch):
         dbo.plots.curves(history())
 
 
-@pytest.mark.slow
 def test_a_file_is_written_without_a_display(tmp_path):
     code = (
         "import sys, numpy as np, dbojax as dbo\n"

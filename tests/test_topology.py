@@ -24,6 +24,7 @@ UNDIRECTED = {
 }
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("graph", UNDIRECTED)
 def test_weights_are_doubly_stochastic_and_live_on_the_edges(graph):
     adjacency, degrees = UNDIRECTED[graph]

@@ -40,7 +40,7 @@ def test_models_read_from_left_to_right(family, tmp_path):
         assert jnp.linalg.norm(found - wanted) <= 0.1 * jnp.linalg.norm(wanted)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @BROADCASTING
 def test_pretrained_models_have_the_losses_of_their_own_library():
     """Numbers of transformers 5.27 with PyTorch, in float32."""

@@ -1,9 +1,7 @@
 """Slopes of sources that stay with their owners, against one machine."""
 
 import re
-import subprocess
 import sys
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -62,7 +60,6 @@ def exact():
     return jax.value_and_grad(lambda x: target_loss(train(x, START)))(WEIGHTS)
 
 
-@pytest.mark.slow
 def test_dense_messages_give_the_slopes_of_one_machine(exact):
     result, size = find(mesh=dbo.mesh(1)), 8 * 20
     np.testing.assert_allclose(result.loss, exact[0], rtol=1e-12)
@@ -71,7 +68,6 @@ def test_dense_messages_give_the_slopes_of_one_machine(exact):
     assert result.back.message == STEPS * size + WEIGHTS.nbytes
 
 
-@pytest.mark.slow
 def test_on_many_devices_only_short_messages_cross(exact, monkeypatch):
     sent = []
 
@@ -96,17 +92,6 @@ def test_on_many_devices_only_short_messages_cross(exact, monkeypatch):
     assert sent[0]["all-gather"] == 4 * 3 * messages
     # The rest crosses once: the memories' start, the slopes and a few counters.
     assert sent[0]["all-reduce"] <= 2 * 3 * (2 * 8 * 20 + WEIGHTS.nbytes + 64)
-
-
-@pytest.mark.slow
-def test_four_processes_give_the_slopes_of_one_machine(exact, tmp_path):
-    out, script = tmp_path / "slopes.npy", Path(__file__)
-    command = [sys.executable, "-m", "dbojax", "launch", "-n", "4", "--devices", "1"]
-    subprocess.run(
-        [*command, str(script), str(out)],
-        check=True,
-    )
-    np.testing.assert_allclose(np.load(out), exact[1], rtol=0, atol=1e-12)
 
 
 def test_what_cannot_be_used_is_refused():

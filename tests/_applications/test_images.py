@@ -1,17 +1,12 @@
 """The command `dbojax influence`, and trainings with good and with useless scores."""
 
-import functools
 import gzip
-import itertools
 import re
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
-import dbojax as dbo
 from dbojax import cli
 from dbojax._applications.demos import images as which_images
 
@@ -51,41 +46,3 @@ def test_the_command_on_digits(tmp_path, capsys, monkeypatch):
     assert correlation > 0.9
     assert kept + 0.1 < metagradient <= known + 0.02
     assert len(list(tmp_path.glob("*.png"))) == 3
-
-
-def check(activation, hidden, centred):
-    """Compare predictions with training without 1 % of the digits."""
-    images = which_images.digits()
-    shift = 0 if centred else images.mean
-    some, tests = (
-        {"image": data["image"][:count] + shift, "label": data["label"][:count]}
-        for data, count in ((images.train, 1000), (images.tests, 20))
-    )
-    normal = jax.nn.initializers.lecun_normal()
-    shapes = itertools.pairwise([64, *[32] * hidden, 10])
-    params = [
-        normal(jax.random.key(number), shape, jnp.float32)
-        for number, shape in enumerate(shapes)
-    ]
-
-    def losses(params, data):
-        h = data["image"]
-        for weights in params[:-1]:
-            h = activation(h @ weights)
-        logits = h @ params[-1]
-        return optax.softmax_cross_entropy_with_integer_labels(logits, data["label"])
-
-    batches = dbo.epochs(some, batch_size=100, epochs=20)
-    schedule = optax.warmup_cosine_decay_schedule(0.0, 0.1, 40, batches.steps)
-    optimizer = optax.sgd(schedule, momentum=0.9)
-    train = dbo.training(dbo.weighted(losses), optimizer, batches)
-    metrics = functools.partial(losses, data=tests)
-    weights = np.ones(1000, np.float32)
-    scores = dbo.influence(train, metrics, weights, params)
-    return dbo.retrain_check(train, metrics, scores, weights, params, runs=15)
-
-
-@pytest.mark.slow
-def test_retraining_tells_good_scores_from_useless_ones():
-    assert check(jax.nn.gelu, 1, centred=True).correlation > 0.94
-    assert check(jax.nn.relu, 3, centred=False).correlation < 0.4

@@ -46,7 +46,6 @@ def test_useful_sources_get_the_shares_and_real_trainings_agree(tmp_path):
     assert len(result.plot().patches) == 4
 
 
-@pytest.mark.slow
 def test_files_of_a_folder_are_sources_and_the_judges_stay_outside(tmp_path):
     for name, rows in SOURCES.items():
         np.save(tmp_path / f"{name}.npy", rows)
@@ -62,7 +61,6 @@ def test_files_of_a_folder_are_sources_and_the_judges_stay_outside(tmp_path):
     assert judged.loss > plain.loss
 
 
-@pytest.mark.slow
 def test_small_sources_are_not_repeated_for_long():
     small = SOURCES | {"near": SOURCES["near"][:4], "also near": SOURCES["far"]}
     shares = find(small, check=0).shares
@@ -89,7 +87,6 @@ def test_what_cannot_be_mixed_is_refused(words, call):
         call()
 
 
-@pytest.mark.slow
 def test_predictions_that_do_not_hold_are_told():
     """With a high rate the last steps alone decide, and chance rules."""
     sources = {str(i): RNG.normal(0, 1, 50) for i in range(6)}

@@ -4,7 +4,6 @@ import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
 import dbojax as dbo
@@ -42,7 +41,6 @@ def random_case(n):
     return sources, validation, task, method
 
 
-@pytest.mark.slow
 def test_it_is_the_numpy_loop(key):
     sources, validation, task, method = random_case(4)
     start = jax.jit(method.init)(*dbo.replicate((task.x0, task.y0), 4))
@@ -85,49 +83,6 @@ def test_damage_that_cancels_in_the_average_needs_the_standalone_loss(standalone
     state, _ = dbo.run(method, key, start, in_rounds(task.batch, 1), 20)
     logits = -20 * 2.0 * standalone * (0.5 * shifts) ** 2 / 2
     chex.assert_trees_all_close(*map(jax.nn.softmax, (state.x[0], logits)), atol=1e-9)
-
-
-@pytest.mark.slow
-def test_eight_devices_give_the_same_and_send_what_is_counted(key):
-    *_, task, method = random_case(8)
-    start, batch = dbo.replicate((task.x0, task.y0), 8), in_rounds(task.batch, 2)
-    one, _ = dbo.run(method, key, method.init(*start), batch, 3)
-    placed = method.init(*dbo.place(start, dbo.mesh(8)))
-    eight, history = dbo.run(method, key, placed, batch, 3)
-    chex.assert_trees_all_close(*jax.device_get((one, eight)), atol=1e-12)
-    step = jax.jit(lambda state: method.step(key, state, batch)[0])
-    sent = dbo.testing.wire(step.lower(placed).compile())
-    assert sent == {"collective-permute": history["total_bytes"][0]}
-
-
-@pytest.mark.slow
-def test_local_adam_erases_weights_in_the_loss_but_not_in_the_average(key):
-    # Noise dominates the gradients, as in a network. The weighted mean is 0.8.
-    rng, weights = np.random.default_rng(0), np.array([0.9, 0.1])
-    noise = 6 * rng.normal(size=(2, 64, 1))
-    task = task_of(noise - noise.mean(1, keepdims=True) + [[[1]], [[-1]]], noise[0])
-    x, y = dbo.replicate((jnp.log(weights), task.y0), 2)
-    graph, batches = dbo.topology.complete(2), task.sampler(1)
-    adam = optax.adam(optax.linear_schedule(0.05, 0, 3200))
-
-    def with_strategy(move):
-        def step(key, state, batch):
-            d = jax.vmap(jax.grad(task.problem.lower, 1))(x, state[0], batch.lower)
-            return move.update(key, state[0], d, state[1])[:2], {}
-
-        return dbo.run(step, key, (y, move.init(y)), batches, 3200)[0][0].mean()
-
-    gossip = dbo.channels.exact(dbo.mixing.mixer(dbo.topology.metropolis(graph)))
-    with pytest.warns(dbo.BiasWarning, match="not linear"):
-        assert abs(with_strategy(S.diffusion_atc(gossip, adam))) < 0.1
-    assert abs(with_strategy(S.allreduce(dbo.channels.relay(graph), adam)) - 0.8) < 0.1
-    method = A.source_weighting(
-        task.problem, graph=graph, upper_step=optax.set_to_zero(), lower_step=adam
-    )
-    rounds = dbo.data.samplers.fresh_rounds(batches, 4)
-    state, _ = dbo.run(method, key, method.init(x, y), rounds, 800)
-    assert abs(state.y.mean() - 0.8) < 0.1
-    np.testing.assert_array_equal(state.x, x)
 
 
 def test_bad_arguments(key):

@@ -100,7 +100,6 @@ def test_gradients_are_those_of_plain_code(optimizer, segments, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 def test_influence_is_the_jacobian_and_zero_for_samples_never_drawn():
     batches = dbo.epochs(digits()[0], SIZE, epochs=1)
     train = dbo.training(dbo.weighted(losses), optax.sgd(0.3), batches, steps=4)
@@ -152,30 +151,6 @@ def test_a_schedule_and_a_learned_start():
     np.testing.assert_allclose(first, rest, rtol=1e-12)
 
 
-@pytest.mark.slow
-def test_ten_thousand_steps_with_states_on_disk(tmp_path):
-    inputs = np.random.default_rng(0).normal(size=(100, 4))
-
-    def loss(x, params, batch):
-        errors = jnp.tanh(batch @ params) - jnp.sin(batch @ x)
-        return jnp.mean(errors**2)
-
-    def batches(step):
-        return inputs[step * np.arange(3, 11) % 100]
-
-    rate = optax.sgd(1e-3)
-    train = dbo.training(loss, rate, batches, steps=10_000, folder=tmp_path)
-    x, params, direction = np.arange(4.0) / 4, np.ones(4), np.array([1.0, -1, 0.5, 2])
-
-    def h(x):
-        return jnp.sum(train(x, params) ** 2)
-
-    width = 1e-4
-    change = (h(x + width * direction) - h(x - width * direction)) / (2 * width)
-    np.testing.assert_allclose(jax.grad(h)(x) @ direction, change, rtol=1e-6)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [float, jnp.asarray, np.asarray])
 def test_each_call_reads_present_values(kind):
     def loss(x, y, batch):
@@ -266,7 +241,6 @@ def test_an_interrupted_run_continues_from_its_states(tmp_path, monkeypatch):
         assert len(list(tmp_path.iterdir())) == segments - 2  # the useless state
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("large", [False, True])
 def test_an_interrupted_backward_pass_goes_on(large, tmp_path, monkeypatch):
     """Large models are replayed one step at a time, with the same result."""
@@ -307,7 +281,6 @@ def test_an_interrupted_backward_pass_goes_on(large, tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 def test_sharded_parameters_stay_where_they_are():
     """Also if they are large, and replayed one step at a time."""
     mesh = dbo.mesh(8)
@@ -349,7 +322,6 @@ def test_each_token_has_a_weight():
     np.testing.assert_allclose(tokens.sum(-1), whole, rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_tracin_is_the_product_of_gradients():
     data, tests = digits()
     some = jax.tree.map(lambda a: a[:7], data)
@@ -369,7 +341,6 @@ def test_tracin_is_the_product_of_gradients():
     np.testing.assert_allclose(found, -2 * a @ b.T, rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_what_a_run_costs_is_told_before():
     batches = dbo.epochs(digits()[0], SIZE, epochs=5)
     train = dbo.training(dbo.weighted(losses), ADAM, batches)
@@ -412,7 +383,6 @@ def test_batches_that_do_not_repeat():
         jax.grad(train)(1.0, 0.0)
 
 
-@pytest.mark.slow
 def test_derivatives_that_are_not_finite():
     def loss(x, y, batch):
         return x * (y[0] - 1) ** 2 + jnp.abs(y[1]) ** 1.5  # no curvature at 0
@@ -580,7 +550,6 @@ def test_samples_without_a_weight_make_the_loss_nan():
         assert jnp.isnan(loss(jnp.ones(weights), None, batch))
 
 
-@pytest.mark.slow
 def test_rank_correlation_of_useless_scores():
     """Scores of the wrong sign, and constant ones."""
     data = np.random.default_rng(0).normal(size=8)

@@ -8,7 +8,7 @@ import pytest
 
 from dbojax.models import _pretrained, causal_lm
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.release, pytest.mark.torch]
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 tokenizers = pytest.importorskip("tokenizers")

@@ -88,6 +88,7 @@ def descend(tx, x, a, c):
     return jax.lax.scan(step, (x, tx.init(x)), length=STEPS)[1]
 
 
+@pytest.mark.core
 def test_five_steps_are_those_of_the_loops():
     x = jnp.zeros(TOY.d)
     run = jax.jit(lambda x: {k: descend(case[0], x, A, C) for k, case in CASES.items()})
@@ -161,7 +162,6 @@ def test_low_rank_updates_keep_the_mean_and_count_their_bytes():
         np.testing.assert_allclose(left[others], wanted[others], atol=1e-12)
 
 
-@pytest.mark.slow
 def test_low_rank_updates_recover_from_a_gradient_of_zero(key):
     """A warm start of zeros would stay there: nothing would ever arrive."""
     left, right, noise = (

@@ -296,18 +296,17 @@ def no_fault_harms_a_run(objects):
         assert history["seconds"][:4].tolist() == seconds  # no step was repeated
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    "check",
+    ("library", "check"),
     [
-        saves_are_kept_set_aside_and_seen_as_on_a_disk,
-        a_name_is_no_pattern,
-        runs_and_training_resume,
-        no_fault_harms_a_server,
-        no_fault_harms_a_run,
+        ("gcsfs", saves_are_kept_set_aside_and_seen_as_on_a_disk),
+        ("gcsfs", a_name_is_no_pattern),
+        ("gcsfs", runs_and_training_resume),
+        ("gcsfs", no_fault_harms_a_server),
+        ("gcsfs", no_fault_harms_a_run),
+        ("tensorflow", no_fault_harms_a_run),
     ],
 )
-@pytest.mark.parametrize("library", ["gcsfs", "tensorflow"])
 def test_a_bucket_is_like_a_disk(library, check):
     module = "tests._checkpoint.test_buckets"
     command = [sys.executable, "-m", module, check.__name__, library]

@@ -78,7 +78,6 @@ def test_a_history_of_the_user_is_not_overwritten(tmp_path):
     assert contents(tmp_path) == {tmp_path / "history.csv": b"epoch,loss"}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="forks the writers")
 def test_a_killed_writer_always_leaves_a_complete_save(crowded, tmp_path):
     script = Path(__file__).with_name("killed_writer.py")

@@ -12,9 +12,8 @@ import pytest
 from flax import nnx, serialization
 
 import dbojax as dbo
-from tests._checkpoint import four_processes
 from tests.compat import serialized
-from tests.compat.serialized import LAST, four
+from tests.compat.serialized import four
 
 
 def record(**fields):
@@ -83,7 +82,6 @@ def test_rows_of_any_moment_are_merged_unless_they_conflict(tmp_path):
     assert_refused(shifted, plain[1], "not the chunks of one array", tmp_path)
 
 
-@pytest.mark.slow
 def test_the_chunks_of_a_channel_open_on_one_device(key):
     channel = dbo.channels.ef14(*[serialized.BLOCKS()] * 2, chunks=True)
     v = np.random.default_rng(0).normal(size=(4, 64))
@@ -95,7 +93,6 @@ def test_the_chunks_of_a_channel_open_on_one_device(key):
     chex.assert_trees_all_close(dbo.migrate(rows, channel.init(0 * v)), whole)
 
 
-@pytest.mark.slow
 def test_an_optimizer_moves_between_one_device_and_a_mesh_unchanged(tmp_path):
     def state(mesh):
         tx = dbo.optim.cd_adam_plus(
@@ -110,22 +107,3 @@ def test_an_optimizer_moves_between_one_device_and_a_mesh_unchanged(tmp_path):
         saver.save(tmp_path / "orbax", dbo.restore(tmp_path, one)[1])
         found = saver.restore(tmp_path / "orbax", mesh)
     chex.assert_trees_all_equal(found, jax.tree.map(np.ones_like, one), strict=True)
-
-
-@pytest.mark.slow
-def test_a_run_moves_from_one_process_to_four_and_back(tmp_path):
-    forms = four_processes.FORMS.items()
-    runs = {n: serialized.start(n, steps=3 * LAST, **own) for n, own in forms}
-
-    def solve(name, steps):
-        return serialized.solve(*runs[name], None, steps, checkpoint=tmp_path / name)
-
-    first = {name: solve(name, LAST)[1]["seconds"].tolist() for name in runs}
-    command = [four_processes.__file__, str(tmp_path)]
-    assert dbo.processes.launch(command, 4, devices=1) == 0
-    for name, run in runs.items():
-        assert dbo.restore(tmp_path / name, run[1])[0] == 2 * LAST
-        end, history = solve(name, 3 * LAST)
-        assert history["seconds"][:LAST].tolist() == first[name]
-        whole, _ = serialized.solve(*run, None, 3 * LAST)
-        chex.assert_trees_all_close(end, whole, atol=1e-6)

@@ -20,6 +20,7 @@ DATA = jnp.cos(jnp.arange(168.0)).reshape(8, 7, 3)
 METHOD = noisy()
 
 
+@pytest.mark.core
 def test_a_run_goes_on_from_its_folder_with_the_same_bits(key, tmp_path):
     looks = {"every": 5, "evaluate": lambda state: {"pair": state.x[0, :2]}}
     folder, data = tmp_path / "run", sampler(DATA)
@@ -58,7 +59,6 @@ def test_a_run_goes_on_from_its_folder_with_the_same_bits(key, tmp_path):
 
 
 # orbax leaves a coroutine behind when it fails to read.
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 def test_a_damaged_checkpoint_is_told_and_the_older_one_used(key, tmp_path):
     def go(steps, folder=tmp_path / "damaged", **more):
@@ -183,9 +183,7 @@ def test_after_an_upgrade_only_the_same_run_resumes(library, tmp_path, monkeypat
     np.testing.assert_allclose(end, 5 - 4 * 0.9**8)
 
 
-@pytest.mark.parametrize(
-    "name", ["soba", pytest.param("cd_adam_plus", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("name", ["soba", "cd_adam_plus"])
 def test_a_killed_run_resumes_on_other_devices_but_not_on_other_data(
     name, key, tmp_path
 ):
@@ -283,7 +281,6 @@ print(history.compile_seconds)
 """
 
 
-@pytest.mark.slow
 def test_a_method_has_the_same_digest_in_another_python_process(tmp_path):
     """A finished run of another method would be refused."""
     command = [sys.executable, "-W", "error", "-c", SCRIPT, tmp_path]

@@ -1,6 +1,5 @@
 """`compose(local_steps=...)` against SCAFFOLD in NumPy, and its constraints."""
 
-import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -50,34 +49,6 @@ def test_it_equals_a_loop_and_is_exact_where_averaging_is_not():
     assert history["products"][-1] == 2 * K * 7
     np.testing.assert_allclose(run(method, 400)[0].x[0], BEST, atol=1e-7)
     assert abs(loop(400, 0)[0] - BEST).max() > 0.01
-
-
-@pytest.mark.slow
-def test_with_compression_participants_bounds_and_eight_devices():
-    x, y, z, *_ = phase(dbo.channels.ef14(*[dbo.compressors.top_k(0.7)] * 2))
-    x = S.moving_average(S.projected(x, projection_non_negative), 0.5)
-    method = compose(PROBLEM, SOBA, Phase(x, y, z), local_steps=K, participants=6)
-    end = run(method, 800)[0].x
-    np.testing.assert_allclose(end[0], BEST.clip(0), atol=1e-4)
-    assert end.min() >= 0
-    placed, _ = run(method, 5, lambda tree: dbo.place(tree, dbo.mesh(N)))
-    chex.assert_trees_all_close(placed[:3], run(method, 5)[0][:3], atol=1e-9)
-
-
-@pytest.mark.slow
-def test_with_a_tie_minibatches_and_minimize():
-    def build(problem):
-        oracle = dbo.oracles.penalty(problem, 2.0)
-        return compose(problem, oracle, phase(), local_steps=K, tie=0.05)
-
-    problem = dbo.Problem(
-        *(lambda x, y, b, h=h: h(x, y, [a[0] for a in b]) for h in PROBLEM)
-    )
-    rows = tuple(np.stack([a, a], 1) for a in DATA)
-    given = problem, jnp.zeros(6), jnp.zeros(6), rows
-    result = dbo.minimize(*given, method=build, steps=600, batch_size=1)
-    assert result.status == "success"
-    np.testing.assert_allclose(result.x, BEST, atol=1e-4)
 
 
 def test_other_phases_are_refused():

@@ -71,7 +71,6 @@ def test_a_phase_of_fixed_variables_adds_nothing():
         dbo.true_scores(PROBLEM, method, DATA)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("local_steps", [None, 3])
 def test_participants_on_a_mesh_and_after_a_resume(local_steps, tmp_path):
     method = one_level(MEAN, participants=4, local_steps=local_steps)
@@ -85,7 +84,6 @@ def test_participants_on_a_mesh_and_after_a_resume(local_steps, tmp_path):
     chex.assert_trees_all_close(resumed.y, whole.y, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_real_clients_equal_the_simulation(tmp_path):
     method, y = one_level(MEAN), jax.tree.map(lambda a: a[0], Y)
     protocol = dbo.federated.protocol(method, jnp.ones(2), y, clients=N)

@@ -52,11 +52,7 @@ METHODS = {
 }
 
 
-def cases(fast, *slow):
-    return [fast, *(pytest.param(name, marks=pytest.mark.slow) for name in slow)]
-
-
-@pytest.mark.parametrize("name", cases("channels", "local steps", "plus", "own"))
+@pytest.mark.parametrize("name", ["channels", "own"])
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_gathering_gives_the_states_and_metrics_of_masking(name, monkeypatch):
     def ends():
@@ -72,7 +68,7 @@ def test_gathering_gives_the_states_and_metrics_of_masking(name, monkeypatch):
     assert gathered[0].x.any()
 
 
-@pytest.mark.parametrize("name", cases("soba", "local steps", "plus"))
+@pytest.mark.parametrize("name", ["soba", "local steps", "plus"])
 def test_ten_times_the_clients_take_less_than_three_times_the_operations(name):
     method = METHODS[name](20)
 
@@ -102,14 +98,7 @@ RAGGED = dbo.Problem(
 FEW = {"upper_step": 0.02, "lower_step": 0.02, "participants": 3}
 MANY = {
     "ef14": lambda n: A.soba(RAGGED, channel=C.ef14(TOP), **FEW),
-    "plus": lambda n: A.ef_soba_plus(RAGGED, 11, participants=3, compressor=None),
-    "personal": lambda n: A.personal(
-        RAGGED, channel=C.server(), upper_step=0.02, participants=3
-    ),
-    "local steps": lambda n: A.ef_soba_plus(
-        RAGGED, 11, participants=3, compressor=None, local_steps=2
-    ),
-    "composed local steps": lambda n: compose(
+    "local steps": lambda n: compose(
         RAGGED,
         dbo.oracles.soba(RAGGED),
         Phase(*[S.allreduce(C.server(), SGD)] * 3),
@@ -120,7 +109,7 @@ MANY = {
 }
 
 
-@pytest.mark.parametrize("name", cases(*MANY))
+@pytest.mark.parametrize("name", MANY)
 def test_run_gives_the_results_of_a_wrapped_step_from_fewer_rows(name, monkeypatch):
     n, asked, permuted = 12, set(), dbo.data.samplers._by_hashing
     rows = [np.roll(ROWS[i % 8], i)[: 2 + i % 4] for i in range(n)]

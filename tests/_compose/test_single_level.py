@@ -67,7 +67,6 @@ def test_an_optimizer_that_communicates_gets_all_gradients_and_the_key():
     assert metrics["traffic"] == optax.tree.get(memory, "traffic")
 
 
-@pytest.mark.slow
 def test_warm_ups_are_counted_in_each_group_even_without_gradients():
     groups = {n: OPTIM.one_bit_adam(0.1, k, **HERE) for n, k in (("a", 1), ("b", 2))}
     y = {name: np.zeros((N, D)) for name in groups}
@@ -79,7 +78,6 @@ def test_warm_ups_are_counted_in_each_group_even_without_gradients():
     np.testing.assert_array_equal(metrics["extra_bytes"], np.outer([2, 1, 0, 0], more))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [

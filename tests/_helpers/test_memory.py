@@ -136,7 +136,6 @@ def test_a_gpu_finds_a_bad_entry_in_any_leaf(code_of):
     assert jax.jit(jax.vmap(_trees.stays_finite))(before, after).tolist() == wanted
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("chunks", [False, True])
 def test_a_gpu_takes_the_steps_of_a_cpu(chunks, count_as_large, code_of):
     """Three workers are left out in the second step, and all of them in the third."""

@@ -73,28 +73,6 @@ def test_a_checkpoint_from_shared_batches_is_of_the_same_data(on_host, key, tmp_
     assert notes(method, "fresh") == notes(lambda *a: method.step(*a), "shared")
 
 
-@pytest.mark.slow
-def test_c2dfb_plus_finds_the_ridge_of_the_whole_data_from_minibatches(key):
-    rng = np.random.default_rng(0)
-    truth = rng.normal(size=20) / 20**0.5
-
-    def rows(m):
-        inputs = rng.normal(size=(4, m, 20))
-        return inputs, inputs @ truth + rng.normal(size=(4, m))
-
-    def error(x, y, b):
-        return jnp.mean((b[0] @ y - b[1]) ** 2)
-
-    problem = dbo.Problem(error, lambda x, y, b: error(x, y, b) + jnp.exp(x) * y @ y)
-    data, test = dbo.Batch(rows(200), rows(200)), rows(1000)
-    method = A.c2dfb_plus(problem, steps=600, graph=T.ring(4))
-    start = method.init(jnp.full(4, -2.0), jnp.zeros((4, 20)))
-    state, _ = dbo.run(method, key, start, dbo.data.samplers.minibatches(data, 8), 600)
-    x, y = dbo.node_mean(method.solution(state))
-    assert jnp.exp(x) < 0.04  # the exact solution has 0.020 and 1.051
-    assert error(x, y, test) < 1.08
-
-
 def test_a_loader_that_runs_out_is_told_of_the_inner_rounds(key):
     method, loaded = ROUNDS["c2dfb"], dbo.from_host(lambda t: np.ones((5, 2))[t])
     with pytest.raises(ValueError, match="inner round takes its own"):

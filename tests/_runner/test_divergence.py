@@ -27,7 +27,6 @@ def message(method, key, **options):
     return str(caught.value)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize(
     ("variable", "step", "size"),
@@ -64,7 +63,6 @@ def test_a_variable_that_settled_at_a_large_value_is_not_blamed(key, measure):
         dbo.run(step, key, state, None, 999, measure=measure)
 
 
-@pytest.mark.slow
 def test_a_saddle_point_is_named_beside_the_step_sizes(key, float32):
     def lower(x, y, b):  # a minimum in y[0], and a maximum in y[1]
         return (y[0] - x) ** 2 / 2 + y[1] * (y[0] - b) - y[1] ** 2 / 2

@@ -69,7 +69,6 @@ FORMS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("form", "on_mesh"), [("server", True), ("gossip", False)])
 def test_steps_and_reach_are_inputs_that_sites_can_compare(key, form, on_mesh):
     data = dbo.place(ONES, dbo.mesh(2)) if on_mesh else ONES
@@ -87,7 +86,6 @@ def test_steps_and_reach_are_inputs_that_sites_can_compare(key, form, on_mesh):
     assert programs[0] == programs[1]
 
 
-@pytest.mark.slow
 def test_a_shared_loop_follows_its_own_schedule(key, loops):
     def end(steps, length, **options):
         method = FORMS["server"](PROBLEM, steps, compressor=None, **options)

@@ -31,6 +31,7 @@ BATCH = DATA[:, 0]
 METHOD = noisy()
 
 
+@pytest.mark.core
 def test_equals_a_python_loop_whatever_the_chunks(key):
     step_key, batch_key = jax.random.split(key)
     step, draw = jax.jit(METHOD.step), jax.jit(sampler(DATA))
@@ -204,7 +205,6 @@ def test_a_callback_may_change_a_numpy_array_of_any_size(size, reader, key):
     assert end == pytest.approx(10)
 
 
-@pytest.mark.slow
 def test_batches_of_the_host_may_reuse_their_memory(key, tmp_path):
     memory = np.zeros(4096, np.float32)  # JAX would use it without a copy
 
@@ -391,7 +391,6 @@ def test_a_sweep_runs_each_setting(key):
         np.testing.assert_allclose(many.x[i], one.x, rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_seeds_equal_runs_with_keys_of_their_own(key):
     batches = sampler(DATA)
     looks = {"every": 3, "evaluate": lambda state: {"mean": dbo.node_mean(state.x)[0]}}

@@ -337,7 +337,7 @@ def test_only_a_budget_needs_the_mean():
         dbo.bench.run(experiment(keywords={"repeated": True}))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_example_compares_three_methods_that_learn(example):
     given = dataclasses.replace(example.EXPERIMENT, seeds=2, grid={"p": [0.2]}, jobs=1)
     outcomes = dbo.bench.run(given).comparisons[0].outcomes

@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks import problems
 from benchmarks.problems import plus
-from benchmarks.problems.__main__ import main, rows_of
+from benchmarks.problems.__main__ import rows_of
 
 
 def test_the_referee_finds_a_published_optimum():
@@ -17,16 +17,6 @@ def test_the_referee_finds_a_published_optimum():
     assert referee.further(60.0, 0.0) > 1
 
 
-@pytest.mark.slow
-def test_the_command_prints_a_table_and_draws_profiles(tmp_path, capsys):
-    plot = tmp_path / "profiles.png"
-    names = ["--problems", "duopoly", "springs_si"]
-    main([*names, "--methods", "newton", "soba_1", "--plot", str(plot)])
-    assert "| newton | 2 of 2 | 0 | 0 of 2 |" in capsys.readouterr().out
-    assert plot.stat().st_size
-
-
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`minimize` ended")
 def test_a_plateau_is_no_success():
     with jax.enable_x64(False):

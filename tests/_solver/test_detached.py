@@ -126,7 +126,6 @@ def on_clients(problem):
     return rounds.clients(3, exchange)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["shared", "personal", "by a method", "on clients"])
 def test_minimize_does_not_certify_a_detached_target(how):
     problem = dbo.Problem(upper, soft_td)
@@ -159,13 +158,11 @@ def test_a_bonus_for_a_soft_q_learner_is_no_success():
     assert result.status == "lower level"
 
 
-@pytest.mark.slow
 def test_clients_with_a_softmax_succeed():
     problem = dbo.Problem(upper, lambda x, y, r: td_loss(x, y, y, r) + entropy(y) / 50)
     assert dbo.minimize(problem, ZERO, ZERO, on_clients(problem)).status == "success"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("personal", [False, True])
 def test_the_check_runs_on_a_mesh(personal):
     data = dbo.place(REWARDS, dbo.mesh(3))
@@ -180,7 +177,6 @@ def test_the_check_runs_on_a_mesh(personal):
             assert status(lower) == "lower level"
 
 
-@pytest.mark.slow
 def test_run_checks_a_field_on_a_mesh():
     _, method, state = soba(dbo.equilibrium(jax.grad(td, 1)))
     state = method.init(*dbo.place((state.x, state.y), dbo.mesh(3)))
@@ -205,7 +201,6 @@ def test_true_scores_are_nan_where_soba_has_stopped_at_a_wrong_x():
     assert np.isnan(list(scores.values())).all()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", ["one batch", "donated", "sampler", "host", "seeds"])
 def test_run_refuses_a_detached_target_in_a_field(form):
     _, method, state = soba(dbo.equilibrium(jax.grad(td, 1)))

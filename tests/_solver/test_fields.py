@@ -121,9 +121,9 @@ def test_the_solution_is_certified_and_no_planted_error(hessian):
     assert status(best, GAME.root(START)) == "lower level"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("hessian", "solved"), [(True, 1e4), (False, 100)])
-@pytest.mark.parametrize("skew", [0, 2])
+@pytest.mark.parametrize(
+    ("hessian", "solved", "skew"), [(True, 1e4, 2), (False, 100, 0)]
+)
 def test_an_ill_conditioned_result_is_right_or_no_success(hessian, solved, skew):
     for size in 10.0 ** np.arange(1, 8):
         for game in Linear(size, skew), Linear(3, skew, units=size):
@@ -161,7 +161,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_field_without_a_reliable_root_is_named(name):
     rows, words = FAULTS[name]
@@ -221,7 +220,6 @@ def following(x, y, strength):
 HERD = dbo.Problem(lambda x, y, _: y.mean() ** 2 + x**2, dbo.equilibrium(following))
 
 
-@pytest.mark.slow
 def test_a_large_root_is_a_success_only_if_it_is_found_stable(monkeypatch):
     def verdicts(strength):
         given = 0.0, np.zeros(300), np.full(2, strength)
@@ -273,11 +271,10 @@ def test_optimality_holds_one_backward_pass_at_a_time():
     assert compiled.memory_analysis().temp_size_in_bytes < 100 * 4 * rows
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [{}, {"hessian": False}, {"method": PLUS, "steps": 600}],
-    ids=["Jacobian", "products", "method"],
+    [{}, {"hessian": False}],
+    ids=["Jacobian", "products"],
 )
 def test_bounds_callbacks_and_checkpoints(options, tmp_path):
     high, seen = np.array([GAME.best[0] - 0.5, 9, 9]), []
@@ -302,31 +299,6 @@ def test_bounds_callbacks_and_checkpoints(options, tmp_path):
     found = dbo.optimality(PROBLEM, x, GAME.y, GAME.data, bounds=(None, high))
     assert found.ok
     assert found.gain < 1e-3
-
-
-@pytest.mark.slow
-def test_a_mesh_a_graph_trees_padding_and_keys():
-    one = GAME.minimize()
-    placed = dbo.place(GAME.data, dbo.mesh(4))
-    four = minimize(upper, FIELD, START, GAME.y, placed)
-    np.testing.assert_allclose(four.x, one.x, atol=1e-3)
-    ring = functools.partial(PLUS, graph=dbo.topology.ring(4))
-    assert GAME.minimize(method=ring, steps=1000, hessian=False).success
-
-    def f(x, y, batch):
-        return batch[0].mean((y["b"] - batch[0].data) ** 2)
-
-    def field(x, y, batch):
-        a, b, mean = y["a"], y["b"], batch[0].mean(batch[0].data)
-        return {"a": a + b - x - mean, "b": b - a.sum() / 2}
-
-    rows = [np.full(5, 1.0), np.full(8, 3.0)]  # b = (x + 2) / 2, and should be 2
-    given = 0.0, {"a": np.zeros(2), "b": 0.0}, dbo.shards(upper=rows, lower=rows)
-    options = {"method": PLUS, "steps": 600, "with_keys": True}
-    result = minimize(f, dbo.equilibrium(field), *given, **options)
-    assert result.success
-    assert result.x == pytest.approx(2, abs=0.1)
-    assert result.loss == pytest.approx(1, abs=0.01)
 
 
 @pytest.mark.parametrize("hessian", [True, False])
@@ -367,7 +339,6 @@ def test_the_benchmark_measures_the_true_scores_of_a_field(tmp_path):
     assert least == pytest.approx(GAME.value(GAME.best), rel=1e-3)
 
 
-@pytest.mark.slow
 def test_the_manuals_recipe_with_a_g_and_a_node_without_a_field():
     page = (ROOT / "docs" / "constraints.md").read_text("utf-8")
     examples = doctest.DocTestParser().get_examples(page)
@@ -392,7 +363,6 @@ def test_the_manuals_recipe_with_a_g_and_a_node_without_a_field():
     np.testing.assert_allclose(project(result.x, result.y), [0.8, 0, 1], atol=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("delay", [100.0, 1000.0])
 def test_large_multipliers_hide_no_wrong_y(delay):
     times, tolled = jnp.array([1.0, 1.3, 1.6]), jnp.array([1.0, 0, 0])

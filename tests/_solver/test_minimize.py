@@ -73,7 +73,6 @@ def test_no_data_are_one_node():
     np.testing.assert_allclose(minimize(f, data=None).x, 1, atol=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("solver", SOLVERS)
 def test_the_lower_objective_may_have_a_custom_vjp(solver):
     square = jax.custom_vjp(lambda a: a**2)
@@ -118,7 +117,6 @@ def test_newton_continues_as_if_undisturbed(tmp_path):
         minimize(resume=whole, bounds=(0, 1))
 
 
-@pytest.mark.slow
 def test_another_method_runs_and_continues(tmp_path):
     run = functools.partial(minimize, method=SOBA, steps=150)
     whole = run()
@@ -133,7 +131,6 @@ def test_another_method_runs_and_continues(tmp_path):
     assert run(method=functools.partial(SOBA, lower_step=9.0)).status == "not finite"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"method": SOBA, "steps": 150}])
 def test_a_mesh_gives_the_result_of_one_device(options):
     result = minimize(data=dbo.place(TARGETS, dbo.mesh(2)), **options)
@@ -161,7 +158,6 @@ FAILURES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("solver", SOLVERS)
 @pytest.mark.parametrize("cause", FAILURES)
 def test_a_failure_has_its_status_and_cause(cause, solver):
@@ -172,7 +168,6 @@ def test_a_failure_has_its_status_and_cause(cause, solver):
     assert cause in result.message
 
 
-@pytest.mark.slow
 def test_a_tiny_leaf_that_starts_at_zero_is_not_thrown_onto_a_plateau():
     def f(x, y, target):  # F is flat beyond x = 0.01, and least at 0.001
         return jnp.sum((jnp.tanh(1e3 * y) - np.tanh(1)) ** 2)
@@ -181,7 +176,6 @@ def test_a_tiny_leaf_that_starts_at_zero_is_not_thrown_onto_a_plateau():
         np.testing.assert_allclose(minimize(f).x, 1e-3, rtol=0.02)
 
 
-@pytest.mark.slow
 def test_scales_change_no_status():
     data = np.array([[0.0, 1.0, 1, 1, 1], [2.0, 3.0, 1, 1, 1]])
 
@@ -228,7 +222,6 @@ def test_bad_arguments_are_refused(options, message):
         minimize(**options)
 
 
-@pytest.mark.slow
 def test_optimality_stays_within_traced_bounds():
     problem, x = dbo.Problem(upper, lower), jnp.array([1.0, 0.5])
 

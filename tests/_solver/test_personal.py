@@ -13,7 +13,6 @@ from dbojax._helpers._lower_level import lower_level
 from tests._solver.calls import ZERO, assert_equal, minimize, raising
 from tests.helpers import methods, toys
 
-pytestmark = pytest.mark.slow
 A, H, partial = dbo.algorithms, dbo.hypergradients, functools.partial
 CURVATURES = np.array([[1.0], [3.0]])  # y_i = x / a_i, so x* = 1.2; if shared, x* = 2
 STEPS = {"upper_step": 0.1, "lower_step": 0.4}
@@ -91,6 +90,7 @@ def test_rafbo_shares_y():
     np.testing.assert_allclose([result.x, result.y], [[2, 2], [1, 1]], atol=0.01)
 
 
+@pytest.mark.slow
 def test_an_inner_solver_that_starts_afresh_is_judged_on_its_own_iterate():
     def maml(problem):  # y_i = (1.4 - 0.4 a_i) x, which is x and x / 5
         return with_inner(problem, 1, start=lambda key, x, y: x)

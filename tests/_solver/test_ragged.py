@@ -9,8 +9,6 @@ import dbojax as dbo
 from dbojax.data import _holdout
 from tests._solver.test_early_stopping import PROBLEM, SOBA
 
-pytestmark = pytest.mark.slow
-
 
 def fit(x, y, batch):
     return batch.mean((y - batch.data) ** 2)

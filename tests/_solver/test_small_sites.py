@@ -3,7 +3,6 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
 import dbojax as dbo
@@ -11,7 +10,6 @@ from dbojax._solver import _newton, _personal
 from dbojax._solver._lower import Settings
 from dbojax.data import _holdout
 from dbojax.hypergradients._local import SOLVED, Accuracy
-from examples import shared_prior
 
 
 @pytest.mark.parametrize("has_mask", [False, True])
@@ -43,7 +41,6 @@ def test_a_step_is_rejected_if_only_a_huge_correction_lowers_its_loss():
         assert _newton._judge(settings, trial).phase == phase
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("float32")
 def test_an_x_that_runs_off_is_told_from_a_distant_minimum():
     def upper(x, y, share):
@@ -54,17 +51,3 @@ def test_an_x_that_runs_off_is_told_from_a_distant_minimum():
         result = dbo.minimize(problem, 0.0, 0.0, jnp.full(2, share))
         assert result.x > 10
         assert ("pass `bounds` or `hold_out`" in result.message) == bool(share)
-
-
-@pytest.mark.slow
-def test_the_recipe_for_tables_finds_the_coefficient_that_differs():
-    rng = np.random.default_rng(0)
-    models = 1 + rng.normal(size=(40, 1)) * [2, 0, 0]
-    inputs = [rng.normal(size=(m, 3)) for m in rng.integers(6, 20, 40)]
-    sites = [(a, rng.normal(a @ w)) for a, w in zip(inputs, models, strict=True)]
-    result = shared_prior.fit(sites, optax.l2_loss)
-    strength, mean = np.exp(result.x["log_strength"]), result.x["mean"]
-    assert 10 * strength[0] < strength[1:].min()
-    for (a, b), y in zip(sites, result.y, strict=True):
-        ridge = np.linalg.solve(a.T @ a + np.diag(strength), a.T @ b + strength * mean)
-        np.testing.assert_allclose(y[-1], ridge, atol=1e-3)

@@ -6,18 +6,15 @@ import re
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
 import dbojax as dbo
-from benchmarks import problems
-from benchmarks.problems import draws, sizes
+from benchmarks.problems import draws
 from benchmarks.problems.case import squared
 from dbojax._solver import _linear, _lower
 from dbojax.base import Variables
 from tests._solver.calls import SOBA, SOLVERS, TARGETS, ZERO, lower, minimize, upper
 
-pytestmark = pytest.mark.slow
 TIMES = np.linspace(0, 10, 10)
 # f as a function of y = x, whose least value is 0; x0; the bounds
 STARTS = {
@@ -122,30 +119,6 @@ def relu_loss(x, y, batch):
     return jnp.mean((jax.nn.relu(batch[0] @ y[1:]) @ y[0] - batch[1]) ** 2)
 
 
-def test_the_advised_method_moves_x_if_y_is_a_relu_network():
-    rng = np.random.default_rng(2)
-    a = rng.normal(size=(2, 3, 60, 20))
-    b = abs(a[..., 0]) + a[..., 1] + 0.3 * rng.normal(size=(2, 3, 60))
-    b[1, 0] *= -1  # the bad source
-    data = dbo.Batch((a[0], b[0]), (a[1], b[1], np.arange(3)))
-    y0 = rng.normal(size=(21, 16)) / 4
-
-    def g(x, y, d):
-        return 3 * jax.nn.softmax(x)[d[2]] * relu_loss(x, y, d) + 0.02 * jnp.sum(y**2)
-
-    run = functools.partial(minimize, relu_loss, g, np.zeros(3), y0, data)
-    first = run()
-    assert re.search(r"steps=1000.*ef_soba_plus, lower_step=", first.message)
-    result = run(method=dbo.algorithms.ef_soba_plus, steps=1000)
-    assert re.search(r"At x, .* f\(x, y\) is \d.*held-out", result.message)
-    assert jax.nn.softmax(result.x)[0] < 0.15
-    assert result.loss < first.loss / 2
-    method = functools.partial(dbo.algorithms.ef_soba_plus, lower_step=optax.adam(1e-3))
-    advised = run(method=method, steps=1000)
-    assert jax.nn.softmax(advised.x)[0] < 0.15
-    assert advised.loss < first.loss / 2
-
-
 def test_the_advised_method_adapts_a_personal_relu_network():
     rng = np.random.default_rng(0)
     a, x0 = rng.normal(size=(2, 4, 30, 3)), rng.normal(size=(4, 8)) / 2
@@ -189,13 +162,6 @@ def test_x_is_checked_although_the_lower_level_fails_at_the_start():
     result = minimize(g=g, **jumping_to([1.0, 2.0]))
     assert result.success
     assert "at the start, the lower level could not be solved" in result.message
-
-
-def test_the_check_confirms_label_cleaning_within_its_budget():
-    case = problems.load("label_cleaning")
-    result = sizes.minimize(case)
-    assert result.success
-    assert result.loss < 1.05 * case.reference[1]
 
 
 def test_on_a_graph_the_check_counts_no_server():

@@ -83,6 +83,7 @@ def paths():
     return jax.tree.map(np.asarray, run(jnp.asarray(CURVATURE), jnp.asarray(TARGET)))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", RULES)
 def test_updates_are_the_published_lines(name):
     (_, path), full, one = paths()[name]
@@ -98,6 +99,7 @@ def test_updates_are_the_published_lines(name):
     np.testing.assert_allclose(one[:, 0], central, rtol=0, atol=1e-13)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", RULES)
 def test_all_but_diffusion_reach_the_optimum_of_the_mean(name):
     (v, state), path = paths()[name][0]
@@ -138,7 +140,6 @@ def test_the_bias_of_diffusion_is_proportional_to_its_step():
         assert long / short == pytest.approx(2, rel=0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", DUAL[:2])
 def test_compressed_channels_and_changing_graphs_need_a_small_dual_gain(name):
     """The published half diverges; 0.1, the default over them, and 0.02 converge."""
@@ -161,7 +162,6 @@ def test_compressed_channels_and_changing_graphs_need_a_small_dual_gain(name):
         assert small < 1e-6
 
 
-@pytest.mark.slow
 def test_memories_remove_the_error_of_compression():
     """It vanishes with every kind of memory; without one, it stays."""
     mix, target = M.mixer(W), jnp.asarray(TARGET)
@@ -186,7 +186,6 @@ def test_memories_remove_the_error_of_compression():
     assert max(found.values()) < 1e-9, found
 
 
-@pytest.mark.slow
 def test_sums_are_kept_in_float32_for_as_long_as_one_likes():
     """Noise keeps the nodes apart; rounding errors must not add up in the duals."""
     ring, full = M.mixer(T.metropolis(T.ring(N))), M.mixer(np.full((N, N), 1 / N))

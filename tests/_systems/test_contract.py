@@ -112,7 +112,6 @@ def test_every_factory_has_a_case():
     assert {*A.__all__, *F.__all__} - set(FACTORIES) == rest
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_contract(name):
     method, start, batch = case(name)
@@ -141,7 +140,6 @@ def test_contract(name):
     assert moved.tolist() == [False, name != "single_level", False]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["c2dfb_plus", "personal"])
 def test_a_state_keeps_its_dtypes_if_float64_is_enabled_after_init(name, key):
     with jax.enable_x64(False):
@@ -184,7 +182,6 @@ def test_a_closed_over_start_is_still_checked_under_jit():
         jax.eval_shape(lambda: tx.init(unequal))
 
 
-@pytest.mark.slow
 def test_separate_hosts_follow_the_schedules_of_the_simulation():
     def rising(count):
         return 0.01 * count

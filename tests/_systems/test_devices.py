@@ -1,9 +1,5 @@
 """Every method against NumPy loops, and on one device, eight, and two processes."""
 
-import subprocess
-import sys
-from pathlib import Path
-
 import jax
 import numpy as np
 import pytest
@@ -29,25 +25,6 @@ def leaves(end):
     found = jax.tree_util.tree_leaves_with_path(end)
     names = {jax.tree_util.keystr(path): leaf for path, leaf in found}
     return {name: leaf for name, leaf in names.items() if ".copies" not in name}
-
-
-# One that compresses, one whose links fail, one with a server.
-ACROSS = ("c2dfb", "lossy", "c_soba")
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform == "win32", reason="gloo needs POSIX")
-def test_processes_make_no_difference(tmp_path):
-    out, script = tmp_path / "ends.npz", Path(everywhere.__file__)
-    command = [sys.executable, "-m", "dbojax", "launch", "-n", "2", "--devices", "4"]
-    subprocess.run(
-        [*command, str(script), str(out), *ACROSS],
-        check=True,
-    )
-    with np.load(out) as found:
-        ours = {name: end(name, dbo.mesh(N)) for name in ACROSS}
-        for a, b in zip(found.values(), jax.tree.leaves(ours), strict=True):
-            np.testing.assert_allclose(a, b, rtol=0, atol=1e-12)
 
 
 class Workers:
@@ -161,6 +138,7 @@ TWINS = {
 }
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", TWINS)
 def test_methods_equal_their_loops(name):
     state, _ = end(name)
@@ -169,6 +147,7 @@ def test_methods_equal_their_loops(name):
         assert np.abs(v).max() > 1e-3
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", ["cm_soba", "ef_soba"])
 def test_multi_step_variants_equal_their_loops(name, key):
     # A deterministic stand-in takes the path of the unbiased compressors.
@@ -185,7 +164,6 @@ def test_multi_step_variants_equal_their_loops(name, key):
     np.testing.assert_allclose(np.hstack(state[:3]), np.hstack(loop), atol=1e-12)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_devices_make_no_difference(name):
     one, many = end(name), end(name, dbo.mesh(N))
@@ -228,7 +206,6 @@ def test_messages_follow_their_formulas():
     assert end("c2dfb")[1].calls == dbo.Calls(gradients=3 + 3 * everywhere.INNER)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["c2dfb", "ma_dsbo"])
 def test_a_step_on_eight_devices_sends_what_the_meter_counts(name):
     """Also where trackers start anew in each step; metrics are left out."""

@@ -62,7 +62,6 @@ SAME = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("method", "short", "long"), SAME.values(), ids=SAME)
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_short_and_long_arguments_give_the_same_program(method, short, long):

@@ -65,7 +65,6 @@ def test_the_contract(name):
         SYSTEMS[name](SLOPE, upper_step=-0.1).init(ONES, ONES)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options", "distance"),
     [

@@ -208,7 +208,6 @@ def _entries(noise):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["run", "seeds", "sweep", "sampler", "minimize", "true_scores", "init", "jit"],
@@ -241,7 +240,6 @@ COMPRESSORS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("compressor", COMPRESSORS.values(), ids=COMPRESSORS)
 def test_a_second_trace_of_a_compressor_is_the_same_program(compressor):
     def send(key, v):
@@ -251,7 +249,6 @@ def test_a_second_trace_of_a_compressor_is_the_same_program(compressor):
     assert trace(send, *given) == trace(send, *given)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_a_second_run_of_a_rebuilt_method_compiles_nothing(compilations):
     problem = dbo.Problem(lambda x, y, b: y @ b, lambda x, y, b: (y - x) @ (y - x))
@@ -266,7 +263,6 @@ def test_a_second_run_of_a_rebuilt_method_compiles_nothing(compilations):
     assert not compilations
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_a_second_trace_of_each_method_is_the_same_program():
     task, key = toys.task(), jax.random.key(0)

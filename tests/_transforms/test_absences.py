@@ -110,7 +110,6 @@ def test_one_program_that_undoes_whole_steps_equals_a_loop(name):
         np.testing.assert_allclose(path, wanted, atol=1e-9)
 
 
-@pytest.mark.slow
 def test_devices_of_cd_adam_plus_take_the_steps_of_a_run_without_overflows():
     run = on_devices(dbo.optim.cd_adam_plus(optax.adam(0.1)), has_masks=False)
     named, bad, undoes = events(0, has_masks=False)

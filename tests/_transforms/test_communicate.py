@@ -112,7 +112,6 @@ LOSSES = {
 }
 
 
-@pytest.mark.slow
 def test_only_messages_cross_in_a_plain_program():
     """Gradients that users compute themselves, with parameters placed or not."""
     channel = dbo.channels.ef21(dbo.compressors.top_k(0.1))
@@ -138,7 +137,6 @@ def test_only_messages_cross_in_a_plain_program():
     assert sent == {"all-gather": 8 * N * (N - 1) * message}
 
 
-@pytest.mark.slow
 def test_a_mesh_is_found_or_asked_for():
     params, gradients = jnp.ones(6), jnp.ones((N, 6))
     tx = dbo.communicate(dbo.channels.ef21(TOP), nodes=N)
@@ -216,7 +214,6 @@ def test_a_node_of_a_graph_sends_zeros_in_place_of_what_is_not_finite():
     assert state.skipped.tolist() == [0, 0, 0, 1, 0, 0, 0, 0]
 
 
-@pytest.mark.slow
 def test_states_survive_serialisation_and_donation():
     transforms = {name: method(**HERE) for name, method in METHODS.items()}
     params, gradient = _params(), jax.tree.map(lambda a: a[:, 0], _gradients())
@@ -273,7 +270,6 @@ def _stacked_methods():
     }
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`communicate` over gossip")
 def test_functions_of_optax_tree_take_every_state():
     tree, params = optax.tree, _params()
@@ -331,7 +327,6 @@ def test_map_params_finds_what_is_like_the_parameters():
     assert sent.traffic == before.traffic
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_memories_of_short_floats_are_long(method):
     tx, params = METHODS[method](**HERE), _params(jnp.bfloat16)
@@ -361,7 +356,6 @@ def test_nodes_with_parameters_of_their_own_step_by_themselves():
     np.testing.assert_allclose(params, alone(mixed, optax.adam(0.1)), rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_clip_on_the_workers_and_freeze_a_part():
     clip = dbo.per_node(optax.clip_by_global_norm(1.0), nodes=N)
     through = dbo.communicate(dbo.channels.ef14(TOP), **HERE)
@@ -378,7 +372,6 @@ def test_clip_on_the_workers_and_freeze_a_part():
     assert optax.tree.get(state, "traffic").message == 2 * 8 + 4
 
 
-@pytest.mark.slow
 def test_random_numbers_differ_between_nodes_and_between_groups():
     zeros, noise = jnp.zeros((N, 3)), optax.add_noise(1.0, 0.0, 0)
     for tx, start in (
@@ -395,7 +388,6 @@ def test_random_numbers_differ_between_nodes_and_between_groups():
     assert updates["a"].tolist() != updates["b"].tolist()
 
 
-@pytest.mark.slow
 def test_rates_that_would_climb_are_refused():
     for method in METHODS.values():
         if method.func is not _communicate:

@@ -47,6 +47,7 @@ def solution(weights=None):
     )
 
 
+@pytest.mark.core
 def test_a_numpy_loop_with_momentum():
     a, m, common, velocity = np.ones(6), np.zeros((N, 6)), 0, 0
     leaves = slice(4), slice(4, 6)
@@ -67,7 +68,6 @@ def test_a_numpy_loop_with_momentum():
     assert state.traffic.message == 8 * (6 + 2 * 2 + 1)
 
 
-@pytest.mark.slow
 def test_the_minimum_with_compression_absences_and_weights():
     _, plain = trained(built(control_variates=False), 100)
     assert abs(flat(plain.anchor) - solution()).max() > 0.02
@@ -79,7 +79,6 @@ def test_the_minimum_with_compression_absences_and_weights():
         np.testing.assert_allclose(flat(state.anchor), solution(sizes), atol=1e-5)
 
 
-@pytest.mark.slow
 def test_one_device_equals_eight_and_the_state_follows_optax_and_resize():
     options, mesh = (optax.adam(0.05), C.ef14(CODE, CODE)), dbo.mesh(N)
     params, one = trained(tx := built(*options), 6)

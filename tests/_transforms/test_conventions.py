@@ -153,7 +153,6 @@ def test_shapes_dtypes_and_arguments(name):
         )
 
 
-@pytest.mark.slow
 @each
 def test_it_converges_with_an_injected_schedule_in_one_compilation(name):
     case = CASES[name]
@@ -173,9 +172,10 @@ def test_it_converges_with_an_injected_schedule_in_one_compilation(name):
     )
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_set", [True, False], ids=["set_mesh", "arrays"])
-@each
+@pytest.mark.parametrize(
+    ("name", "is_set"),
+    [("cd_adam_plus", True), ("communicate", False), ("local_updates", True)],
+)
 def test_on_the_default_mesh_it_equals_one_device(name, is_set):
     case, mesh = CASES[name], jax.make_mesh((N,), ("data",), devices=jax.devices()[:N])
     rows = jax.NamedSharding(mesh, jax.P("data"))
@@ -205,7 +205,6 @@ def test_on_the_default_mesh_it_equals_one_device(name, is_set):
     assert dbo.testing.wire(program) == dbo.testing.wire(train(tx, *placed)[1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_set", [True, False], ids=["set_mesh", "mesh="])
 def test_run_and_further_arguments_on_the_default_mesh(is_set, key):
     mesh = jax.make_mesh((N,), ("data",), devices=jax.devices()[:N])

@@ -19,7 +19,6 @@ from dbojax.distributed import rounds
 K, CH, S, HERE = dbo.compressors, dbo.channels, dbo.strategies, {"axis_name": None}
 RING = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
 TARGETS, SGD, MEAN = np.arange(4.0)[:, None] * np.ones(16), optax.sgd(0.1), optax.sgd(1)
-slow = pytest.mark.slow
 
 
 def local(channel=None, inner=SGD, every=3, **options):
@@ -96,7 +95,6 @@ def test_a_worker_without_samples_may_have_no_gradient():
     np.testing.assert_allclose(train(tx, 0 * TARGETS, gradients, 300)[0], 1, atol=1e-6)
 
 
-@slow
 def test_padding_with_a_nan_gradient_does_not_leave_the_largest_site_alone():
     rng = np.random.default_rng(0)
     sites = [rng.normal(size=(m, 3)) for m in (9, 8, 7)]
@@ -129,7 +127,7 @@ def test_a_void_step_leaves_the_residuals_of_powersgd_finite():
     [
         ("cd_adam_plus", HERE),
         ("ef21_sgdm", HERE),
-        pytest.param("cd_adam_plus", {"mesh": dbo.mesh(4)}, marks=slow),
+        ("cd_adam_plus", {"mesh": dbo.mesh(4)}),
     ],
 )
 def test_a_worker_that_has_left_stops_counting_until_it_returns(name, place):
@@ -166,7 +164,6 @@ UNDER_PMAP = {
 }
 
 
-@slow
 @pytest.mark.parametrize("name", UNDER_PMAP)
 def test_copies_of_device_0_resume_under_pmap(name):
     tx = UNDER_PMAP[name]()
@@ -198,7 +195,6 @@ def two_rates():
     return {"weights": jnp.zeros(50), "decay": jnp.array(0.01)}, adam, loss, data
 
 
-@slow
 @pytest.mark.parametrize("is_local", [False, True])
 def test_a_leaf_with_small_steps_gets_small_noise(is_local):
     (start, adam, loss, data), axis = two_rates(), 0 if is_local else None
@@ -214,7 +210,6 @@ def test_a_leaf_with_small_steps_gets_small_noise(is_local):
     assert jax.vmap(loss, (axis, 0))(params, data).mean() < 0.01  # the noise's variance
 
 
-@slow
 def test_personal_gives_a_leaf_with_small_gradients_small_noise():
     def upper(x, y, target):
         return jnp.sum((x["large"] - 1e4 * target) ** 2 + (x["small"] - 1) ** 2)
@@ -302,14 +297,12 @@ def one_round(tx, loss, directory):
     return server.finish(replies), server.model
 
 
-@slow
 def test_real_clients_draw_their_own_noise(tmp_path):
     tx = local(inner=NOISY, every=1, nodes=4)
     _, model = one_round(tx, lambda w, _: 0 * w.sum(), tmp_path)
     assert np.std(model) == pytest.approx(0.5, abs=0.05)
 
 
-@slow
 def test_a_real_client_without_a_finite_gradient_is_reported(tmp_path):
     report, _ = one_round(local(nodes=4), lambda w, client: w.sum() / client, tmp_path)
     assert (report.counted, list(report.absent)) == ((1, 2, 3), [0])

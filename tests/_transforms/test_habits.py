@@ -59,7 +59,6 @@ def test_unused_rows_stay_in_place():
     assert errors(dbo.compressors.blockwise(4, 128, unbiased=True))[0] > 0.02
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("chunks", [False, True])
 def test_a_copied_optimizer_continues_on_other_workers(chunks):
     """Without compression, any number of workers takes the steps of Adam."""
@@ -87,7 +86,6 @@ def test_a_copied_optimizer_continues_on_other_workers(chunks):
     chex.assert_trees_all_close(jax.device_get(found), wanted, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_tracker_keeps_the_mean_of_gradients_in_bfloat16():
     ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(4)))
     tracking = dbo.strategies.gradient_tracking(

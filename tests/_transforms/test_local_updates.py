@@ -89,7 +89,6 @@ def train_all(*problem, **place):
     return {name: train(tx, *problem)[0] for name, tx in golden(**place).items()}
 
 
-@pytest.mark.slow
 def test_methods_give_the_numbers_of_the_loops_wherever_the_workers_are():
     here = jax.device_get(jax.jit(train_all)(*problem()))
     for name, params in here.items():
@@ -423,7 +422,6 @@ def test_extra_arguments_are_those_of_each_worker(failing_checks, caplog):
         assert re.search("missing .* 'value'|_fn must be provided", str(error))
 
 
-@pytest.mark.slow
 def test_one_value_for_all_workers_and_values_on_devices():
     a, b, start = dbo.place(problem(), MESH)
     gradients, losses = a * (start - b), dbo.place(jnp.arange(1.0, N + 1), MESH)
@@ -450,7 +448,6 @@ def test_one_value_for_all_workers_and_values_on_devices():
         tx.update(gradients, tx.init(start), start, value=jnp.ones(3))
 
 
-@pytest.mark.slow
 def test_learning_rates_are_set_by_hand():
     """Halved after each exchange, as by a schedule; for all workers, or for each."""
     a, b, start = problem()
@@ -494,7 +491,6 @@ def test_learning_rates_are_set_by_hand():
     np.testing.assert_array_equal(updates, -0.5 * a)
 
 
-@pytest.mark.slow
 def test_workers_draw_their_own_noise_and_survive_an_overflow():
     inner = optax.chain(optax.add_noise(1.0, 0.0, 0), optax.adam(0.1))
     tx = dbo.optim.local_updates(inner, optax.sgd(1.0), SERVER, every=9)
@@ -556,7 +552,6 @@ def test_several_batches_a_step_and_frozen_parts():
     assert optax.tree.get(state, "traffic").message == 16 * 8
 
 
-@pytest.mark.slow
 def test_memory():
     """State and temporaries, in copies of the parameters of all workers."""
     params = {"a": jnp.ones((8, 128, 128)), "b": jnp.ones((8, 128, 64))}
@@ -681,7 +676,6 @@ def test_settings_are_checked(message, settings):
         dbo.optim.local_updates(INNER, NESTEROV, **settings)
 
 
-@pytest.mark.slow
 def test_calls_are_checked():
     tx, w = golden()["diloco"], jnp.ones((8, 64, 64))
     copies = r"one copy of the parameters per worker, \({}, \.\.\.\)"

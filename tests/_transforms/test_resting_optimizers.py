@@ -42,9 +42,7 @@ def test_local_updates(name):
     ("name", "graph"),
     [
         ("frozen", None),
-        pytest.param("decay", None, marks=pytest.mark.slow),
-        pytest.param("decay", dbo.topology.ring(4), marks=pytest.mark.slow),
-        pytest.param("frozen", dbo.topology.ring(4), marks=pytest.mark.slow),
+        ("decay", dbo.topology.ring(4)),
     ],
 )
 def test_a_lower_step(name, graph, key):

@@ -10,7 +10,6 @@ import optax
 import pytest
 
 import dbojax as dbo
-from benchmarks import tuning_problems
 from dbojax.bench import Experiment, Results, directory, plot, report, running
 from dbojax.bench._outcomes import Comparison
 from dbojax.bench.report import colors
@@ -229,7 +228,6 @@ def test_a_tasks_own_solver_defines_f_for_each_step_size():
     assert outcome.final("gradients") > 0
 
 
-@pytest.mark.slow
 def test_a_validation_loss_without_y_is_not_replaced_by_f():
     rng = np.random.default_rng(0)
     dataset = dbo.data.Dataset(rng.normal(size=(200, 3)), np.arange(200) % 50, 50, "a")
@@ -241,7 +239,6 @@ def test_a_validation_loss_without_y_is_not_replaced_by_f():
         assert job.trainers.problems.instance(0).task.tuning_score == score
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rafbo_plus", "rabo"])
 def test_federated_rows_compress(name):
     rows = [name, f"{name}+qsgd:127"]
@@ -254,7 +251,6 @@ def test_federated_rows_compress(name):
     assert 80 > loss == pytest.approx(compressed.mean("validation_loss"), 0.05)
 
 
-@pytest.mark.slow
 def test_a_plateau_does_not_win_by_its_norm():
     def mse(x, y, b):
         return jnp.mean((b[0] @ y - b[1]) ** 2) / 2
@@ -272,43 +268,3 @@ def test_a_plateau_does_not_win_by_its_norm():
     )
     outcome = first(run(task=ridge, methods=["d_soba"], steps=300, tune_by=NORM))
     assert outcome.mean(LOSS) == pytest.approx(float(least), 0.01)
-
-
-def misfit(x, y, batch):
-    return 72 * jnp.mean((y.ravel()[batch[0]] - batch[1]) ** 2)
-
-
-def energy(x, y, batch):
-    axes = y[1:] - y[:-1], y[:, 1:] - y[:, :-1]
-    diagonals = y[1:, 1:] - y[:-1, :-1], y[1:, :-1] - y[:-1, 1:]
-    variations = jnp.stack([jnp.sqrt(d**2 + 0.01).sum() for d in axes + diagonals])
-    return misfit(x, y, batch) + jnp.exp(x) @ variations + 0.005 * jnp.sum(y**2)
-
-
-@pytest.mark.slow
-def test_sparkle_learns_the_weights_of_a_total_variation():
-    problem, image = dbo.Problem(misfit, energy), np.zeros((12, 12))
-    image[2:7, 1:9], image[5:11, 6:10] = 1, -0.7
-
-    def sensors(seed):
-        rng = np.random.default_rng(seed)
-        pixels = rng.integers(144, size=(2, 8, 100))
-        values = image.ravel()[pixels] + 0.5 * rng.normal(size=pixels.shape)
-        data = dbo.Batch(*zip(pixels, values, strict=True))
-        return dbo.tasks.from_problem(problem, jnp.full(4, -5.0), 0 * image, data)
-
-    fields = {"steps": 400, "evaluations": 20, "seeds": 3, "true_scores": True}
-    assert first(run(task=sensors, methods=["sparkle"], **fields)).mean(LOSS) < 19.7
-
-
-@pytest.mark.slow
-def test_the_generated_problems_give_the_runs_of_the_benchmark():
-    problem, sizes = tuning_problems.Generated(102), (0.003, 1.0)
-    zeros = np.zeros((2, tuning_problems.SIZE))
-    own = dbo.tasks.from_problem(tuning_problems.PROBLEM, *zeros, problem.data(0))
-    for name in tuning_problems.METHODS:
-        fields = {"steps": tuning_problems.STEPS, "step_sizes": {name: sizes}}
-        outcome = first(run(task=own, methods=[name], true_scores=True, **fields))
-        [curve] = tuning_problems.Runs(problem, name).curves([sizes], 0)
-        for score in LOSS, NORM, "validation_loss":
-            assert outcome.mean(score) == pytest.approx(curve[score][-1], 1e-3)

@@ -33,10 +33,7 @@ OURS = "c2dfb", "ef_soba"
 OURS += "c_soba", "cm_soba", "ef_soba+ternary", "EF-SOBA"
 OURS += "CM-SOBA-MSC", "rabo", "rafbo", "fg2u", "fg2u_zo", "cd_adam"
 OURS += "C²DFB", "EF-SOBA-MSC", "RABO", "RAFBO", "two phases"
-SIZES = [
-    pytest.param(size, marks=[pytest.mark.slow] * (size != "default"))
-    for size in get_args(Size)
-]
+SIZES = get_args(Size)
 
 
 def task_of(point):
@@ -340,7 +337,6 @@ def test_a_paper_runs_its_systems_entry_point(paper, factory):
     assert factory in {e.method.factory for each in points for e in each[0][2]}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("paper", ["c2dfb", "csoba", "rabo", "cdadam"])
 def test_the_figures_of_diverged_runs_can_be_drawn(paper):
     for each in report(paper, "default", "diverged", "fair"):

@@ -20,7 +20,6 @@ def file(tmp_path):
     return str(tmp_path / "t.csv")
 
 
-@pytest.mark.slow
 def test_each_node_is_scored_by_its_own_model_on_its_own_rows(file, tmp_path):
     def scores(**options):
         e = Experiment(data=file, label="y", partition="column:site", **options)
@@ -39,7 +38,6 @@ def test_each_node_is_scored_by_its_own_model_on_its_own_rows(file, tmp_path):
         scores(nodes=5)
 
 
-@pytest.mark.slow
 def test_the_command_reports_what_it_read_and_the_worst_node(file, tmp_path, capsys):
     flags = "--label -1 --partition column:site --task classification --model linear"
     flags += " --methods amsgrad:lower_step=0.1 --seeds 1 --steps 20"

@@ -78,7 +78,6 @@ def test_trials_that_diverge_or_tie_in_their_score_prove_nothing():
     assert _effects.idle([tried(1, 1.0), tried(2, 1.0, seed=1)]) == []
 
 
-@pytest.mark.slow
 def test_step_sizes_that_a_solver_deletes_are_not_shown_as_tuned():
     def fixed(seed):
         solver = dbo.hypergradients.descent(toys.PULL, optax.sgd(0.2), 3)
@@ -190,7 +189,6 @@ def test_the_tuning_of_a_server_names_no_graph():
     assert ["ring" in each or "star" in each for each in titles] == [True, False, True]
 
 
-@pytest.mark.slow
 def test_the_captions_say_what_was_tuned_and_rows_stand_once():
     results = run(
         methods=["d_soba", "d_soba:linear_step=0.05"],
@@ -251,7 +249,6 @@ def test_a_caption_gives_limits_on_the_data_as_limits():
     assert "(at most 5000 examples, at most 500 features)" in caption
 
 
-@pytest.mark.slow
 def test_a_task_without_a_test_score_is_ranked_by_the_score_of_its_tuning():
     norm, grid = "true_hypergradient_norm", {"upper_step": [0.05, 0.1]}
     results = run(methods=["soba:lower_step=0.2"], grid=grid, tune_by=norm)

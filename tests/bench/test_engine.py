@@ -110,7 +110,6 @@ def test_cores_and_devices_go_to_the_nodes_or_to_the_runs(
     assert (*found[:2], found.mesh.size if found.mesh else 0) == wanted
 
 
-@pytest.mark.slow
 def test_on_eight_gpus_only_large_nodes_or_the_option_get_a_mesh(monkeypatch):
     machine(monkeypatch, "gpu", devices=8)
 
@@ -137,7 +136,7 @@ def test_on_eight_gpus_only_large_nodes_or_the_option_get_a_mesh(monkeypatch):
         assert {len(a.sharding.device_set) for a in jax.tree.leaves(batch)} == {devices}
 
 
-@pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("devices", [1, 2])
 def test_seconds_leave_out_the_first_call_of_a_program(monkeypatch, devices):
     machine(monkeypatch, devices=devices)
     monkeypatch.setattr(guard, "_kept", {})
@@ -242,7 +241,6 @@ def test_a_jitted_function_arrives_whole():
     assert jax.eval_shape(tanh, np.ones(3)).shape == (3,)
 
 
-@pytest.mark.slow
 def test_executables_are_freed_before_the_mappings_run_out(monkeypatch):
     monkeypatch.setattr(guard, "_kept", {})
     client, argument = jax.devices()[0].client, jnp.ones(3)

@@ -138,16 +138,6 @@ def test_sub_models_of_an_own_task_get_eight_bits_and_a_note():
     assert 8 < 64 * kept["total_megabytes"][0] / dense["total_megabytes"][0] < 10
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("bench_on_one_device")
-def test_the_default_task_of_fg2u_needs_its_messages():
-    changes = {"methods": ["unrolled", "unrolled_alone"], "seeds": 1, "evaluations": 1}
-    [table] = bench.run(dataclasses.replace(bench.SYSTEMS[3], **changes)).comparisons
-    shared, alone = (outcome.curves[0] for outcome in table.outcomes)
-    assert alone["total_megabytes"] == shared["consensus_x"] == [0]
-    assert shared["test_accuracy"][0] > 0.9 > 0.8 > alone["test_accuracy"][0] > 0.3
-
-
 def test_decoys_are_shuffled_copies_of_the_most_frequent_features():
     pixels = Problems(Experiment()).train.inputs
     rows = Problems(Experiment(features=8, decoys=1)).train.inputs

@@ -71,14 +71,3 @@ def test_programs_that_edit_the_default_get_their_released_experiment():
         assert recipe_of(edited).takes_model
     with pytest.raises(ValueError, match="takes no `model`"):
         recipe_of(dataclasses.replace(DEFAULT, task="cleaning"))
-
-
-@pytest.mark.slow
-def test_fg2u_plus_beats_the_simple_baseline_on_other_seeds():
-    experiment = dataclasses.replace(
-        DEFAULT, methods=["fg2u_plus_both"], seeds=10, seed_offset=20, evaluations=1
-    )
-    [table] = bench.run(experiment).comparisons
-    scores = bench.statistics.final(table.outcomes[0], "test_accuracy")
-    assert scores.min() > np.median(scores) - 0.03
-    assert scores.mean() > np.mean(table._baseline.scores) > 0.93

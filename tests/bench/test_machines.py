@@ -163,7 +163,6 @@ def pickled():
     return pickle.loads(subprocess.check_output([sys.executable, "-c", CLASSES]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -186,7 +185,6 @@ def test_a_pytree_class_arrives_with_its_registration(pickled, name):
         assert jax.tree.leaves(jax.tree.map(lambda a: 2 * a, tree)) == [2]
 
 
-@pytest.mark.slow
 def test_a_class_that_would_lose_its_keys_is_refused(pickled):
     with pytest.raises(pickle.UnpicklingError, match=r"Hidden.*register_dataclass"):
         parcels.unpack(pickled["Hidden"], {}, {})

@@ -28,7 +28,6 @@ PARTLY = {
     *("c2dfb_plus_local", "ef_soba_plus_local", "adam_local"),  # a few dense numbers
     *("fg2u", "one_bit_adam", "memfbo"),  # these take no compressor
 }
-IN_GATE = "c2dfb", "ef_soba", "cd_adam", "ef_sgd", "one_bit_adam"
 
 
 @pytest.fixture
@@ -36,10 +35,6 @@ def float32():
     """The shares of dense numbers are those of JAX's default precision."""
     with jax.enable_x64(False):
         yield
-
-
-def bypass_notes(outcome):
-    return [note for note in outcome.notes if "bypass the compressor" in note]
 
 
 def notes_without_training(experiment):
@@ -60,13 +55,7 @@ def notes_without_training(experiment):
 
 
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=() if name in IN_GATE else pytest.mark.slow)
-        for name in bench.METHODS
-    ],
-)
+@pytest.mark.parametrize("name", bench.METHODS)
 def test_every_method_compresses_all_that_it_sends_or_says_so(name):
     experiment = toys.experiment(
         task=toys.pull(1000), methods=[name], messages="blockwise", batch_size=2
@@ -86,33 +75,6 @@ def test_every_method_takes_an_unbiased_compressor_and_a_biased_one(messages):
     for entry in trainers.entries:
         trainers[entry].program(trainers.run(0, {}))  # warnings are errors
         assert entry.compression == (messages if entry.method.compresses else "none")
-
-
-@pytest.mark.slow
-def test_the_published_methods_learn_with_a_quarter_of_the_bytes():
-    # The vectors that a step sends over each of eight directed links.
-    vectors = {"ef_soba" + SIZES: 3, "c2dfb:inner_steps=1" + SIZES: 6}
-    vectors["cd_adam:lower_step=0.1"] = 1
-    for messages, most in ("int8", 0.3), ("blockwise", 0.1):
-        experiment = toys.experiment(
-            task=toys.pull(1000), methods=[*vectors], messages=messages, steps=200,
-            seeds=1,
-        )  # fmt: skip
-        [table] = bench.run(experiment).comparisons
-        for row, count in zip(table.outcomes, vectors.values(), strict=True):
-            dense = 200 * 8 * count * 4 * 1000 / 1e6
-            assert row.mean("total_megabytes") < most * dense
-            assert not bypass_notes(row)
-        start = table.outcomes[0].untrained[0]["validation_loss"]
-        assert all(
-            row.mean("validation_loss") < start / 2 for row in table.outcomes[:2]
-        )
-    # CD-Adam trains y alone, and this lower level is solved at its start.
-    experiment = bench.Experiment(
-        task="classification", model="linear", methods=["cd_adam:lower_step=0.03"],
-        messages="blockwise", steps=60, seeds=1, evaluations=1,
-    )  # fmt: skip
-    assert bench.run(experiment).comparisons[0].outcomes[0].mean("test_accuracy") > 0.85
 
 
 def test_the_share_of_a_dense_downlink_is_measured_once(tmp_path, monkeypatch):

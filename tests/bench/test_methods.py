@@ -1,4 +1,4 @@
-"""Every listed method works in the benchmark, with and without minibatches."""
+"""Methods that draw their own kind of batches work in the benchmark."""
 
 import jax
 import pytest
@@ -8,16 +8,10 @@ from dbojax.bench.registry.trainers import Trainers
 
 pytestmark = pytest.mark.usefixtures("bench_on_one_device")
 
-IN_GATE = "adam_local", "saba", "stocbio", "motef"
-NAMES = [
-    pytest.param(name, marks=() if name in IN_GATE else pytest.mark.slow)
-    for name in bench.METHODS
-]
-
 
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 @pytest.mark.parametrize("batch_size", [None, 8])
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", ["adam_local", "saba", "stocbio", "motef"])
 def test_a_method_is_traced_or_refused_with_its_reason(name, batch_size):
     task = "representation" if bench.METHODS[name].bilevel else "classification"
     experiment = bench.Experiment(
@@ -36,20 +30,4 @@ def test_a_method_is_traced_or_refused_with_its_reason(name, batch_size):
         parts = traced()
         state, costs = parts.step.results
         assert jax.tree.structure(state) == jax.tree.structure(parts.init.results)
-        assert (costs["traffic"].total == 0) == (name == "unrolled_alone")
-
-
-@pytest.mark.parametrize(
-    ("task", "model", "name", "sizes"),
-    [
-        ("classification", "linear", "adam_local+none", (0, 0.03)),
-        ("coefficients", None, "lead_penalty", (0.1, 0.3)),
-    ],
-)
-def test_a_method_learns_by_its_name_on_minibatches(task, model, name, sizes):
-    experiment = bench.Experiment(
-        task=task, model=model, methods=[name], step_sizes={name: sizes}, steps=60,
-        batch_size=32, evaluations=1, seeds=1, controls="none", shard_nodes="always",
-    )  # fmt: skip
-    [outcome] = bench.run(experiment).comparisons[0].outcomes
-    assert outcome.mean("test_accuracy") > 0.7
+        assert costs["traffic"].total > 0

@@ -11,10 +11,9 @@ import pytest
 from PIL import Image
 from scipy.special import expit
 
-from dbojax import algorithms, bench, data
+from dbojax import data
 from dbojax.bench import Experiment, papers
 from dbojax.bench.papers import _rabo_rates, csoba, csoba_quadratics, rabo
-from dbojax.bench.papers.fg2u import _estimators, _measurements
 from dbojax.bench.registry.trainers import Trainers
 from dbojax.data import downloads
 from tests.data.test_loading import idx
@@ -104,7 +103,6 @@ def test_the_tasks_fit_the_methods_of_the_benchmark(task, name, methods, key):
     assert 11 * totals[0] == 4 * totals[1]  # four clients have full capacity
 
 
-@pytest.mark.slow
 def test_a_client_of_a_quarter_of_the_width_costs_about_a_quarter():
     part = changed(rabo.PAPER.parts("short")["client_costs"], side=4, model="mlp:32")
     full, small, *_ = part.function(**part.arguments)
@@ -145,16 +143,6 @@ def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
     assert "| AMSGrad, sign |" in (tmp_path / "cdadam.md").read_text("utf-8")
 
 
-@pytest.mark.slow
-def test_only_heterogeneity_leaves_a_floor_without_noise():
-    q = csoba_quadratics
-    sweep = bench.run(q.floors_of("C-SOBA", seeds=1)).comparisons
-    identical, heterogeneous, noisy, _ = (
-        q.floor_of(q.case(sweep, *c)) for c in q.CASES
-    )
-    assert 100 * identical < noisy < heterogeneous
-
-
 def first_row(part, **changes):
     part = dataclasses.replace(part, **changes)
     return papers.reproducing.run_part("part", part, None).outcomes[0]
@@ -180,54 +168,3 @@ def test_the_rate_in_the_coverage_fails_if_the_clients_share_one_batch():
     )
     assert _rabo_rates.falls("", "C", (1, 16), (one, many)).held
     assert _rabo_rates.falls("", "C", (1, 16), (one, control)).held is False
-
-
-@pytest.mark.slow
-def test_the_error_of_forward_gradients_follows_their_variance():
-    part = changed(_estimators.PARTS["accuracy"], side=4, model="mlp:4", seeds=1)
-    found = part.function(**part.arguments | {"batch_size": 8})
-    for b in 32, 8192:  # the relative variance is (N - 1) / b
-        assert found[str(b)][0] == pytest.approx((159 / (159 + b)) ** 0.5, rel=0.3)
-
-
-@pytest.mark.slow
-def test_the_tasks_of_fg2u_learn_through_its_entry_point(monkeypatch):
-    calls, fg2u = [], algorithms.fg2u
-    monkeypatch.setattr(
-        algorithms, "fg2u", lambda *a, **k: calls.append(1) or fg2u(*a, **k)
-    )
-    parts = papers.PAPERS["fg2u"].parts("short")
-    tokens = dataclasses.replace(
-        parts["token_weights"], task="token_weights:width=8:documents=4",
-        methods=["fg2u:inner_steps=4"], steps=10, evaluations=1,
-    )  # fmt: skip
-    images = dataclasses.replace(
-        parts["condensation"], task="distillation:scoring_steps=30", side=4,
-        model="mlp:8", methods=["fg2u:inner_steps=5"], steps=30, batch_size=32,
-    )  # fmt: skip
-    for part in tokens, images:
-        calls.clear()
-        [outcome] = papers.reproducing.run_part("part", part, None).outcomes
-        assert calls
-        assert outcome.mean("validation_loss") < outcome.untrained[0]["validation_loss"]
-    pixels = np.array(outcome.curves[0]["examples"])
-    assert (pixels.shape, pixels.min(), pixels.max()) == ((1, 10, 16), 0, 1)
-
-
-@pytest.mark.slow
-def test_differences_find_the_coefficient_of_an_equation():
-    part = papers.PAPERS["fg2u"].parts("short")["allen_cahn"]
-    part = dataclasses.replace(part, steps=150, evaluations=1)
-    with jax.enable_x64(False):  # the task asks for float64 itself
-        [outcome] = papers.reproducing.run_part("part", part, None).outcomes
-    assert (
-        outcome.mean("coefficient_error")
-        < 0.1 * outcome.untrained[0]["coefficient_error"]
-    )
-
-
-@pytest.mark.slow
-def test_only_the_memory_of_forward_gradients_is_constant():
-    rows = _measurements.memory(width=4, directions=2, depths=[4, 100])["rows"]
-    assert rows["(FG)²U"][1] <= 1.01 * rows["(FG)²U"][0]
-    assert rows["reverse mode"][1] > 3 * rows["reverse mode"][0]

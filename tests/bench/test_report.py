@@ -58,7 +58,6 @@ def test_the_table_keeps_broken_seeds_and_gains_need_a_rows_own_control():
     assert "seconds" not in str(RESULTS)
 
 
-@pytest.mark.slow
 def test_figures_have_truetype_fonts_and_legends_beside_the_curves(out):
     assert b"/Type3" not in (out / "curves.pdf").read_bytes()
     assert b"/FontFile2" in (out / "curves.pdf").read_bytes()
@@ -71,7 +70,6 @@ def test_figures_have_truetype_fonts_and_legends_beside_the_curves(out):
             assert not legend.get_window_extent().overlaps(ax.get_window_extent())
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs LaTeX with booktabs")
 @pytest.mark.parametrize("size", [10, 11])
 def test_latex_tables_fit_the_text_block(size, tmp_path):
@@ -147,7 +145,6 @@ def test_a_latex_caption_names_the_systems_that_are_our_formulations():
     assert "For EF-SOBA, RAFBO, this tests dbojax's formulation" in text
 
 
-@pytest.mark.slow
 def test_names_stay_text_in_all_files(out):
     assert {path.name for path in out.iterdir()} == {
         *report.names(False, False),
@@ -165,7 +162,6 @@ def test_names_stay_text_in_all_files(out):
     assert page.count("</script>") == 2
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("chromium"), reason="needs Chromium on the PATH")
 def test_a_browser_switches_the_axes(out, tmp_path):
     switch = "<script>form.x.value = 'rounds'; form.onchange()</script>"
@@ -223,7 +219,6 @@ def test_a_note_has_the_bytes_of_unequal_seeds_and_an_overspent_budget():
     assert note("megabytes:0.5", 0.5, 0.5) is None
 
 
-@pytest.mark.slow
 def test_a_sweep_explains_varies_and_its_figures_show_no_artifacts():
     sweep, same = bench.Experiment(sweep={"k": [1, 2]}), ("a", [3, 2], [3, 2.5])
     group = [
@@ -240,7 +235,6 @@ def test_a_sweep_explains_varies_and_its_figures_show_no_artifacts():
     assert 0 < min(corners) < ax.get_ylim()[0]
 
 
-@pytest.mark.slow
 def test_with_a_link_each_cost_has_a_column_of_panels():
     row = outcome("one", [0.5, 0.8, 0.8])
     row.curves[0].update(rounds=[1, 2, 3])

@@ -54,7 +54,6 @@ def test_scores_are_means_over_the_nodes_own_models():
     assert scores == {"validation_loss": (1 + 9) / 2, "mean_model_validation_loss": 4}
 
 
-@pytest.mark.slow
 def test_c2dfb_is_scored_at_the_model_that_saw_no_validation_data():
     name, task = "c2dfb:penalty=1:inner_steps=3+none", toys.ridge(0)
     sizes = {name: (0.5, 0.05), f"frozen {name}": (0, 0.05)}
@@ -82,7 +81,6 @@ def test_c2dfb_is_scored_at_the_model_that_saw_no_validation_data():
     assert not {"digits", "partition"} & set(results.to_latex().split())
 
 
-@pytest.mark.slow
 def test_given_step_sizes_win_and_other_rows_are_tuned():
     def fixed(s):
         sizes = {"upper_step": 1.0, "lower_step": 0.1}
@@ -100,28 +98,6 @@ def test_given_step_sizes_win_and_other_rows_are_tuned():
     assert (free.trials, free.notes) == ([], ("needs no step sizes",))
     assert blind.mean("test_loss") == pytest.approx(frozen.mean("test_loss"))
     assert free.mean("test_loss") < blind.mean("test_loss")
-
-
-@pytest.mark.slow
-def test_the_default_tuning_reaches_the_best_of_a_grid_without_a_collapse():
-    experiment = toys.experiment(tune="auto", seeds=8, steps=40, evaluations=4, jobs=8)
-    [tuned] = bench.run(experiment).comparisons[0].outcomes
-    trainer, steps = Trainers(experiment), 10 ** (np.arange(-4, 4) / 2)
-    points = [{"upper_step": 10 * u, "lower_step": v} for u in steps for v in steps]
-    ends = [
-        [
-            r.curve["validation_loss"][-1]
-            for r in trainer[trainer.entries[0]].train(runs)
-        ]
-        for runs in (
-            [trainer.run(seed, point) for point in points] for seed in range(8)
-        )
-    ]
-    best = np.nan_to_num(ends, nan=1e9).clip(max=1e9).mean(0).min()
-    assert statistics.final(tuned, "validation_loss").mean() <= 1.02 * best
-    assert (tuned.notes, statistics.failures(tuned, "test_loss")) == ((), "")
-    short = bench.run(dataclasses.replace(experiment, tune=3, seeds=1))
-    assert "tuning ended at an edge" in str(short)
 
 
 @pytest.mark.slow
@@ -183,7 +159,6 @@ def test_objects_stand_for_names():
         Experiment(methods=[dbo.Algorithm(id, id)])
 
 
-@pytest.mark.slow
 def test_a_task_takes_a_model_and_names_its_score():
     def task(model, seed):
         own = toys.ridge(seed)
@@ -377,7 +352,6 @@ def test_every_method_takes_a_scheduled_step_and_counts_its_bytes():
     assert sent["rabo"].total < sent["rabo_full"].total
 
 
-@pytest.mark.slow
 def test_a_third_item_of_step_sizes_acts_as_keywords_and_is_saved(tmp_path):
     further = {"linear_step": 0.0}  # z stays zero, and so x does not move
     experiment = toys.experiment(
@@ -440,7 +414,6 @@ def test_validation_reads_all_data_and_a_sample_is_named():
         assert ("Validation uses 256 examples of each node." in job._remarks()) == named
 
 
-@pytest.mark.slow
 def test_a_searched_keyword_stays_within_what_its_method_takes():
     def mine(s, share=0.316):
         if share > 1:

@@ -38,7 +38,6 @@ def loss(results):
     return results.comparisons[0].outcomes[0].mean("validation_loss")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_report")
 def test_a_run_belongs_to_the_code_that_was_loaded(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
@@ -59,7 +58,6 @@ def test_a_run_belongs_to_the_code_that_was_loaded(tmp_path, monkeypatch):
     assert loss(run(1e9)) == pytest.approx(loss(learning))  # an imported module changed
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_report")
 def test_a_run_belongs_to_its_data_versions_and_precision(tmp_path, monkeypatch):
     def computed(**changes):
@@ -80,7 +78,6 @@ def test_a_run_belongs_to_its_data_versions_and_precision(tmp_path, monkeypatch)
     assert [each["environment"]["optax"] for each in stored].count("9.9") == 2
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_report")
 def test_discarded_runs_stay_away_after_an_interruption(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(command, "cache_compilations", lambda: None)
@@ -107,7 +104,6 @@ def test_discarded_runs_stay_away_after_an_interruption(tmp_path, monkeypatch, c
     assert "Runs: 2 computed, 2 reused." in str(resumed)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_report")
 @pytest.mark.parametrize("then", ["resume", "fresh", "damage"])
 def test_a_long_run_resumes_between_its_scores(then, tmp_path, monkeypatch):
@@ -135,7 +131,6 @@ def test_a_long_run_resumes_between_its_scores(then, tmp_path, monkeypatch):
     assert not list(tmp_path.glob("finished/*.state"))
 
 
-@pytest.mark.slow
 def test_a_run_that_calls_python_is_not_stored():
     def upper(x, y, rows):
         scale = jax.pure_callback(lambda: 1.0, jax.ShapeDtypeStruct((), float))
@@ -190,7 +185,6 @@ def test_a_damaged_file_is_computed_again(tmp_path):
     assert runs.put("run.json", {}, 3) == runs.get("run.json")[0]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_report")
 def test_a_finished_run_keeps_the_model_that_was_scored(tmp_path):
     experiment = toys.experiment(methods=["d_soba"], step_sizes={"d_soba": (1.0, 0.1)})

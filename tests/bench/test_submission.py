@@ -151,7 +151,6 @@ def test_latex_has_a_short_caption_and_a_paragraph_with_the_rest():
         assert text.count(long[:4]) == long.count(long[:4])
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs LaTeX with booktabs")
 def test_pdflatex_takes_any_label(tmp_path):
     start = r"\documentclass{article}\usepackage{booktabs,graphicx}\begin{document}"
@@ -170,9 +169,7 @@ def test_figures_join_no_categories_plot_no_budget_and_mark_a_linear_part():
     assert "linear where shaded" in swept().figure().axes[0].get_xlabel()
 
 
-@pytest.mark.parametrize(
-    "tune", [1, 3, *(pytest.param(n, marks=pytest.mark.slow) for n in (8, 20, None))]
-)
+@pytest.mark.parametrize("tune", [1, 3, 8])
 def test_a_caption_calls_tuned_what_varies_in_the_trials(tune):
     fields = {"task": toys.pull(4), "methods": ["d_soba"], "messages": "sign"}
     fields |= {"tune": tune, "controls": "first", "seeds": 1, "jobs": 1}

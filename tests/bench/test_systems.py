@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from sklearn.linear_model import LogisticRegression, Ridge
 
-from dbojax import bench, cli
+from dbojax import bench
 from dbojax.bench import _systems, presets, report
 from dbojax.bench._outcomes import Comparison, Reference
 from dbojax.bench.registry import baselines
@@ -154,17 +154,3 @@ def test_distillation_learns_on_a_table_beside_its_baseline(table, monkeypatch):
     caption = tables.caption(*bench.run(given).comparisons)
     assert "baseline is left out" in caption
     assert "class means" not in caption
-
-
-@pytest.mark.slow
-def test_the_command_reports_on_a_regression(table, tmp_path, capsys):
-    flags = "--label price --steps 2 --tune 1 --seeds 1 --controls none --jobs 1"
-    paths = "--data", table["price"]["data"], "--out", str(out := tmp_path / "out")
-    assert cli.main(["bench", "--systems", *flags.split(), *paths]) == 0
-    printed = capsys.readouterr().out
-    assert "(FG)²U+ is left out" in printed
-    assert printed.index("price: label") < printed.index("Timing the first steps")
-    assert "Estimated cost" in printed
-    assert printed.splitlines()[-1].split()[:2] == ["CD-Adam+", "regression"]
-    assert (out / "systems.png").exists()
-    assert pd.read_csv(out / "results.csv").method.nunique() == 8

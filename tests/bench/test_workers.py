@@ -12,7 +12,6 @@ import psutil
 import pytest
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(
         sys.platform != "linux" or len(os.sched_getaffinity(0)) < 2,
         reason="needs Linux and two cores",
@@ -91,6 +90,7 @@ else:
 """
 
 
+@pytest.mark.slow
 def test_no_run_is_lost_and_no_process_stays_whatever_is_killed(tmp_path):
     def finished():
         return len(list(tmp_path.glob("out/finished/run-*.json")))
@@ -191,6 +191,7 @@ with pytest.raises(ChildProcessError, match="Two workers failed on crashing"):
 """
 
 
+@pytest.mark.slow
 def test_a_notebooks_objects_run_in_workers_as_they_are_now(tmp_path):
     with started(tmp_path, NOTEBOOK) as child:
         assert child.wait(400) == 0
@@ -228,6 +229,7 @@ with rounding_of("tpu"):
 """
 
 
+@pytest.mark.slow
 def test_workers_get_descriptors_own_pytrees_and_the_emulated_rounding(tmp_path):
     with started(tmp_path, ROUNDED) as child:
         assert child.wait(300) == 0
@@ -250,6 +252,7 @@ assert bench.run(experiment).computed == 2
 """
 
 
+@pytest.mark.slow
 def test_fewer_workers_run_under_a_limit_for_all_of_them_together(tmp_path):
     """The test is the kernel: it kills the largest process when the limit is passed."""
     limit, kills = 2.2e9, set()  # a step holds 1.2 GB, and a worker 0.5
@@ -277,6 +280,7 @@ with pytest.raises(KeyboardInterrupt):
 """
 
 
+@pytest.mark.slow
 def test_an_interrupt_that_wakes_no_lock_ends_a_benchmark(tmp_path):
     with started(tmp_path, SIGNALED, "2") as child:
         assert child.wait(200) == 0

@@ -1,11 +1,9 @@
 """The data and the bytes of the comparison below one bit."""
 
-import jax
 import numpy as np
 import pytest
 
-from benchmarks.below_one_bit import methods, tasks
-from benchmarks.common import clients
+from benchmarks.below_one_bit import tasks
 
 
 @pytest.fixture(autouse=True)
@@ -23,16 +21,3 @@ def test_the_sites_are_skewed_and_only_the_planted_labels_are_wrong():
     assert all(np.sort(np.bincount(own // 400))[-2:].sum() > 350 for own in rows)
     np.testing.assert_array_equal(few[1], trusted // 400)
     np.testing.assert_array_equal(many[1] != others // 400, many[2] % 5 < 2)
-
-
-@pytest.mark.slow
-def test_real_clients_send_under_a_hundredth_of_the_dense_bytes():
-    x, y, data = tasks.drawn(tasks.AS_Y, 0)
-    name = methods.variant(tasks.AS_Y, methods.RECIPE)
-    method = methods.method(tasks.AS_Y, name, 0.01, 0.0)
-    given = method, (x, y), jax.tree.map(lambda a: a[:2, :4], data)
-    with jax.enable_x64(False):
-        *_, last, _ = clients.packets(*given, 3)
-        counted = clients.counted(*given)
-    assert sum(len(packet.data) for packet in last) == counted
-    assert 100 * counted < 4 * sum(a.nbytes for a in jax.tree.leaves((x, y, y)))

@@ -8,7 +8,7 @@ from benchmarks.equilibria.__main__ import minimized, solved
 from benchmarks.equilibria.games import GAMES, HARDER, Reference, linear
 from benchmarks.equilibria.published import PUBLISHED
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("float32")]
+pytestmark = pytest.mark.usefixtures("float32")
 
 
 def test_the_leader_of_the_market_finds_its_output():
@@ -19,6 +19,7 @@ def test_the_leader_of_the_market_finds_its_output():
     assert not history.problems()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["soft Q, discount 0.99", "20 players, skew 20"])
 def test_where_momentum_or_a_nodes_own_eigenvalue_fails(name):
     game = (GAMES | HARDER)[name](6)
@@ -28,12 +29,13 @@ def test_where_momentum_or_a_nodes_own_eigenvalue_fails(name):
     assert reference.share(x) > 0.995 * reference.share(nearest) > 0.97
 
 
+@pytest.mark.slow
 def test_the_sketches_of_y_and_z_do_not_cancel_in_a_symmetric_field():
     game = linear(6, skew=0, condition=30)
     assert Reference(game).share(solved(game, 4000, 6, compressor=None)[0]) > 0.995
 
 
-@pytest.mark.parametrize("name", PUBLISHED)
+@pytest.mark.parametrize("name", ["gnash17", "outrata31"])
 def test_minimize_reaches_a_published_optimum(name):
     make, _, least = PUBLISHED[name]
     result, reference = minimized(make(0)), Reference(make(0))

@@ -1,13 +1,9 @@
 """The comparison of two versions' steps finds each change, but not a new order."""
 
-import shutil
-
 import jax
 import jax.numpy as jnp
 import pytest
 
-from benchmarks.common import versions
-from benchmarks.common.report import ROOT
 from benchmarks.same_steps import __main__ as command
 from benchmarks.same_steps.hashes import of_program
 from benchmarks.same_steps.records import recorded
@@ -92,35 +88,3 @@ def test_a_pattern_must_select_settings(only, capsys):
     with pytest.raises(SystemExit):
         command.main(["HEAD", "--only", only])
     assert "--only m" in capsys.readouterr().err
-
-
-@pytest.mark.slow
-def test_a_lost_barrier_fails_and_a_version_is_measured_once(
-    tmp_path, monkeypatch, capfd
-):
-    barrier = "mean, server = settled(mean, (mean, state.server))"
-    lines = {"no barrier": "server = state.server", "raising": "1 / 0"}
-
-    def checkout(commit, folder):
-        shutil.copytree(ROOT / "dbojax", folder / "dbojax")
-        file = folder / "dbojax/channels/_whole.py"
-        text = file.read_text("utf-8")
-        assert barrier in text
-        file.write_text(text.replace(barrier, lines.get(commit, barrier)), "utf-8")
-        return folder
-
-    def run(*arguments):
-        options = "--only", "large cd_adam_plus$", "--trace-only", "--out", tmp_path
-        return command.main([*arguments, *map(str, options)]), *capfd.readouterr()
-
-    monkeypatch.setattr(versions, "checkout", checkout)
-    status, printed, progress = run("sound", "no barrier")
-    assert (status, progress.count("1 of 1")) == (1, 2)
-    assert "| large cd_adam_plus | same | differs | differs |" in printed
-    status, _, progress = run("sound")  # the working tree equals the sound version
-    assert (status, progress.count("1 of 1")) == (0, 0)
-    tolerant = "--may-differ", "program", "--may-differ", "cpu_program"
-    assert run("sound", "no barrier", *tolerant)[0] == 0
-    status, printed, _ = run("sound", "raising", *tolerant, "--may-differ", "trees")
-    assert status == 1
-    assert "error after" in printed

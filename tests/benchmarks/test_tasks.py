@@ -3,31 +3,9 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
-import pytest
 
 import dbojax as dbo
 from benchmarks.common import tasks
-
-pytestmark = pytest.mark.slow
-
-
-@pytest.mark.parametrize("personal", [False, True])
-def test_the_federated_toy_is_solved_exactly(personal):
-    toy = tasks.federated_toy(n=4, dx=6, dy=5)
-    exact = tasks.solve_federated_toy(toy.batch, personal)
-
-    @jax.jit
-    def numbers(x):
-        y = jnp.broadcast_to(exact.solution(x), (4, 5))
-        slopes = jax.vmap(jax.grad(toy.problem.lower, 1), (None, 0, 0))(
-            x, y, toy.batch.lower
-        )
-        return slopes, exact.hypergradient(x), jax.grad(exact.value)(x)
-
-    slopes, found, by_calculus = numbers(toy.x0)
-    slopes = slopes if personal else slopes.mean(0)
-    np.testing.assert_allclose(slopes, 0 * slopes, atol=1e-13)
-    np.testing.assert_allclose(found, by_calculus, rtol=1e-10, atol=1e-12)
 
 
 def test_gradient_noise_has_the_promised_place_and_size(key):

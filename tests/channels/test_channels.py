@@ -148,6 +148,7 @@ def on_one_device():
     return program(split(VALUES), KEYS, MASKS)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", GOSSIP)
 def test_gossip_equals_the_loop_over_links_and_keeps_the_mean(name):
     _, ws, loop = GOSSIP[name]
@@ -162,6 +163,7 @@ def test_gossip_equals_the_loop_over_links_and_keeps_the_mean(name):
     assert np.abs(found - VALUES).max() > 0.1
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", SERVER)
 def test_a_server_equals_the_loop_over_workers(name):
     every, some, _ = on_one_device()
@@ -253,6 +255,7 @@ def test_all_generators_give_the_nodes_the_same_numbers(generator):
         np.testing.assert_allclose(held, joined(wanted[name][0]), rtol=0, atol=1e-14)
 
 
+@pytest.mark.core
 def test_absent_workers_send_nothing_and_miss_no_difference():
     """Up 2 entries with their positions; down 12 numbers, or as up."""
     up, dense, n, present = 2 * 8 + 4, 8 * D, N, 5
@@ -347,7 +350,6 @@ def test_rounded_weights_do_not_move_the_mean():
         assert abs(drift) < tolerance, values
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("residual", [False, True])
 def test_the_decay_of_a_link_acts_on_its_residual_alone(residual, key):
     exact = dbo.compressors.identity()
@@ -372,7 +374,6 @@ def test_masks_of_any_type_name_the_workers():
             assert mean[:, 0].tolist() == [1] * 4
 
 
-@pytest.mark.slow
 def test_a_participant_without_a_finite_value_is_not_left_out_in_silence():
     v, here = jnp.array([[1.0], [jnp.nan], [3.0], [jnp.nan]]), jnp.arange(4) < 3
     for channel in (C.server(), C.server(chunks=True), C.ef14(TOP)):
@@ -383,7 +384,6 @@ def test_a_participant_without_a_finite_value_is_not_left_out_in_silence():
             np.testing.assert_array_equal(found, np.full((4, 1), mean))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float32])
 def test_values_keep_their_type_and_a_server_remembers_in_float32(dtype):
     v = split(jnp.zeros((N, D), dtype))

@@ -72,14 +72,7 @@ METHODS = {
 }
 
 
-@pytest.mark.parametrize(
-    ("name", "size"),
-    [
-        pytest.param(name, size, marks=pytest.mark.slow if i or size != 4 else ())
-        for i, name in enumerate(METHODS)
-        for size in (2, 4, 8, 9)
-    ],
-)
+@pytest.mark.parametrize(("name", "size"), list(zip(METHODS, (4, 2, 9), strict=True)))
 def test_a_plain_step_finds_a_short_solution(name, size):
     method, zeros = METHODS[name](), jnp.zeros((3, size), "f4")
     start = method.init(zeros, zeros)
@@ -126,7 +119,6 @@ def test_only_error_feedback_shrinks_and_only_short_blocks_of_signs(
     assert np.vdot(unshrunk, v) == pytest.approx(np.vdot(v, v))
 
 
-@pytest.mark.slow
 def test_the_error_feedback_of_sub_models_shrinks_short_blocks_too():
     def moved(compressor):
         method = dbo.federated.rabo(

@@ -21,6 +21,7 @@ def by_hand(v, rotation, levels, unbiased):
     return (u @ u / (u @ q) if unbiased else u @ q / (q @ q)) * rotation.T @ q
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("levels", "rotate", "unbiased"),
     [(2, False, False), (3, True, False), (4, True, True), (3, False, True)],
@@ -89,7 +90,6 @@ CHANNELS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANNELS)
 def test_channels_find_the_mean_on_one_device_and_on_eight(name):
     channel, rng = CHANNELS[name], np.random.default_rng(0)

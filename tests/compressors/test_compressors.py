@@ -93,6 +93,7 @@ def outcome(name):
     return dict(zip(vectors(), samples, strict=True)) | got
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", CASES)
 def test_law(name):
     c, got = CASES[name], outcome(name)
@@ -338,9 +339,7 @@ def test_pack_and_unpack(d):
 @pytest.mark.parametrize(
     ("d", "k"), [(4096, 64), (1000003, 500), (7, 1), (64, 64), (3000, 1100), (1, 1)]
 )
-@pytest.mark.parametrize(
-    "platform", ["cpu", pytest.param("tpu", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("platform", ["cpu", "tpu"])
 def test_packed_indices(d, k, platform, code_of):
     """Elias and Fano: l bits of each index, and a bitmap of the others."""
     code_of(platform)
@@ -484,7 +483,6 @@ def test_small_entries_stay_unbiased(dtype, key):
     assert (np.abs(z) < 5 * (p * (1 - p) / 8000) ** 0.5).all()
 
 
-@pytest.mark.slow
 def test_derivatives(key):
     v = jnp.array([1.0, -5.0, 2.0, 4.0, -0.5])
     dv = jnp.array([10.0, 20.0, 30.0, 40.0, 50.0])
@@ -529,6 +527,7 @@ def indices(k, d):
     return 4 * math.ceil((k * lower + k + ((d - 1) >> lower)) / 32)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("c", "d", "dtype", "size"),
     [

@@ -23,7 +23,6 @@ NORMAL = {
 }
 
 
-@pytest.mark.slow
 def test_errors_and_sizes_on_gaussian_entries(key):
     v = jnp.asarray(np.random.default_rng(0).normal(size=D), jnp.float32)
 

@@ -29,7 +29,6 @@ def test_every_class_goes_whole_to_one_place():
         episodes.distribute(numbered(10, 4), n=5)
 
 
-@pytest.mark.slow
 def test_episodes_draw_distinct_examples_of_the_same_classes_uniformly(key):
     labels = np.arange(12).reshape(2, 6)
     inputs = np.stack(np.broadcast_arrays(labels[..., None], np.arange(5)), -1)

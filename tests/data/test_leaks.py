@@ -340,7 +340,6 @@ def test_many_categories_are_numbered_in_reports(tmp_path):
     assert "patient=Okafor0, Anna" in found.features
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 def test_reports_show_no_word_of_a_text(tmp_path):
     (tmp_path / "t.csv").write_text(NAMES.to_csv(index=False), "utf-16")

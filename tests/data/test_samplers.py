@@ -245,7 +245,6 @@ def test_draws_from_large_data_are_distinct_uniform_and_independent():
             assert abs(counts.var() / counts.mean() - 1) < 5 * np.sqrt(2 / cells)
 
 
-@pytest.mark.slow
 def test_large_data_give_the_same_batches_on_eight_devices():
     samples = large((300, 280, 1, 290) * 2)
     for make in (samplers.minibatches, samplers.indexed):

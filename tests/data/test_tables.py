@@ -184,7 +184,6 @@ def test_the_column_at_fault_is_named(data, losses, words):
         jax.grad(lambda weights: train(weights, start).sum())(weights)
 
 
-@pytest.mark.slow
 def test_losses_that_suit_unusual_cells_are_left_alone():
     """Missing values that the loss skips, and labels of samples without weight."""
 

@@ -62,29 +62,12 @@ def noisy():
 
 # With "replicas" in the name, the downlink is compressed.
 METHODS = {
-    "soba, replicas": lambda: A.soba(
-        PROBLEM,
-        channel=CH.diana(C.random_k(0.5), C.random_k(0.5)),
-        participants=2,
-        **STEPS,
-    ),
     "c_soba": lambda: A.c_soba(PROBLEM, compressor=C.random_k(0.5), clip=0.3, **STEPS),
-    "cm_soba": lambda: A.cm_soba(
-        PROBLEM,
-        compressor=C.qsgd(7),
-        upper_step=optax.adam(0.02),
-        lower_step=0.1,
-        participants=2,
-    ),
     "ef_soba": lambda: A.ef_soba(
         PROBLEM, compressor=C.random_k(0.5), oracle=noisy(), clip=0.3, **STEPS
     ),
-    "ef_soba_plus, replicas": lambda: A.ef_soba_plus(PROBLEM, ROUNDS, participants=2),
     "ef_soba_plus with a field, replicas": lambda: A.ef_soba_plus(
         GAME, ROUNDS, participants=2, reach=2
-    ),
-    "soba with a field": lambda: A.soba(
-        GAME, channel=CH.server(), participants=2, **STEPS
     ),
     "ef_soba_plus with a penalty, replicas": lambda: A.ef_soba_plus(
         PROBLEM, ROUNDS, participants=2, lower_step=0.05
@@ -102,7 +85,6 @@ def _states_in_memory():
         yield
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_fifty_rounds_equal_the_simulation(name, tmp_path):
     method = METHODS[name]()

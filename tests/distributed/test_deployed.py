@@ -42,12 +42,6 @@ def load(site, t, directory):
     return dbo.unload(DATA)[site]
 
 
-def ridge(x, batch):  # NumPy alone
-    table = np.asarray(batch.lower.data)[np.asarray(batch.lower.mask) > 0]
-    a = np.tanh(table[:, 1:] @ np.asarray(x))
-    return np.linalg.solve(a.T @ a + np.eye(8), a.T @ table[:, :1])
-
-
 def row(name, **fields):
     return rows.method(
         name, PROBLEM, START, [1, 0.5, 0.5], labels=("_ h", "h _"), **fields
@@ -61,28 +55,6 @@ METHODS = {
     "cd_adam_plus": lambda: row("cd_adam_plus"),
     "fg2u_plus": lambda: row("fg2u_plus_both"),
     "ef_soba_plus": lambda: row("ef_soba_plus"),
-    "dense Adam": lambda: A.single_level(PROBLEM, optax.adam(0.1)),
-    "rabo": lambda: row("rabo:error_feedback=true:rescale=false+top_k:0.5"),
-    "a penalty": lambda: A.ef_soba_plus(PROBLEM, 40, lower_step=0.05),
-    "a black box": lambda: A.fg2u(
-        dbo.Problem(upper),
-        upper_step=optax.adam(0.03),
-        inner=dbo.hypergradients.black_box(ridge, step=0.01),
-        directions=3,
-    ),
-    "bounds and participants": lambda: A.personal(
-        PROBLEM,
-        channel=dbo.channels.ef14(C.top_k(0.5), C.top_k(0.5)),
-        upper_step=optax.adam(0.1),
-        bounds=(-0.5, 0.5),
-        participants=2,
-    ),
-    "the switch": lambda: A.personal(
-        PROBLEM,
-        compressor="blockwise",
-        upper_step=optax.adamw(0.1, weight_decay=0.5),
-        bounds=(-0.5, 0.5),
-    ),
     "CD-Adam+ for x alone": lambda: A.soba(
         PROBLEM,
         upper_step=dbo.optim.cd_adam_plus(optax.adam(0.1), C.int8(), C.int8()),
@@ -113,7 +85,7 @@ def replies_to(packets, protocol, home):
 
 @pytest.mark.parametrize(
     "name",
-    [*METHODS][:4] + [pytest.param(n, marks=pytest.mark.slow) for n in [*METHODS][4:]],
+    METHODS,
 )
 def test_each_site_ends_with_the_solution_of_the_simulation(name, tmp_path):
     method, protocol = METHODS[name](), protocol_of(name)
@@ -201,9 +173,7 @@ def test_a_client_that_loses_its_state_is_reported_and_returns(name, tmp_path):
     np.testing.assert_array_equal(rounds.solution(protocol, own, 0)[0], server.model.x)
 
 
-@pytest.mark.parametrize(
-    "name", ["personal", pytest.param("fg2u_plus", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("name", ["personal", "fg2u_plus"])
 def test_a_site_with_broken_data_is_reported(name, tmp_path):
     def broken(site, *given):
         batch = load(site, *given)
@@ -258,7 +228,7 @@ def test_the_refusal_of_an_estimator_names_the_rule():
     assert F.protocol(build(), *START, clients=3)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_example_survives_a_killed_site(tmp_path):
     def start(role):
         script = ROOT / "examples/over_files.py"

@@ -53,13 +53,7 @@ def deploy(protocol, home, until):
 
 @pytest.mark.parametrize(
     "build",
-    [
-        cd_adam,
-        *(
-            pytest.param(b, marks=pytest.mark.slow)
-            for b in (cd_adam_plus, ef_soba, rabo)
-        ),
-    ],
+    [cd_adam, cd_adam_plus, ef_soba, rabo],
 )
 def test_a_server_refuses_the_directory_of_another_method(build, tmp_path, monkeypatch):
     deploy(build(0.01), tmp_path, 1)

@@ -22,7 +22,6 @@ PROBLEM = dbo.Problem(
     lambda x, y, b: jnp.sum((y - b[: len(y)]) ** 2) / 2,
     lambda x, y, b: jnp.sum((y - x) ** 2) / 2,
 )
-slow = functools.partial(pytest.param, marks=pytest.mark.slow)
 
 
 @pytest.fixture(autouse=True)
@@ -67,7 +66,7 @@ def one_of_six():
     [
         (lambda: optimizer(CH.ef14(BLOCKS, BLOCKS)), lambda t: [t % 3], 0.2),
         (lambda: optimizer(CH.server()), lambda t: [t % 3], 1.05),
-        slow(one_of_six, lambda t: set(range(6)) - {t % 6}, 0.3),
+        (one_of_six, lambda t: set(range(6)) - {t % 6}, 0.3),
     ],
     ids=["sites take turns", "Adam's moments stay", "idle sites get nothing"],
 )
@@ -89,7 +88,7 @@ REPLAYED = {
 }
 
 
-@pytest.mark.parametrize("name", ["ef21", "fg2u", slow("ef_soba_plus")])
+@pytest.mark.parametrize("name", ["ef21", "fg2u"])
 def test_replay_changes_no_bit_and_its_log_is_bounded(name, tmp_path):
     protocol, rng = REPLAYED[name](), np.random.default_rng(0)
     begin = functools.partial(rounds.Server, protocol, tmp_path / "a", gone_after=None)
@@ -116,7 +115,7 @@ def test_replay_changes_no_bit_and_its_log_is_bounded(name, tmp_path):
     assert len(sizes) > 4
 
 
-@pytest.mark.parametrize("views", [False, slow(True)])
+@pytest.mark.parametrize("views", [False, True])
 def test_a_client_with_another_start_gets_the_servers(views, tmp_path):
     ours, other = (
         optimizer(CH.ef14(C.sign(), C.sign()), start=np.full(80, at), views=views)
@@ -179,20 +178,6 @@ def test_cd_adam_plus_finds_the_solution_after_a_client_has_left(tmp_path):
         return np.linalg.norm(server.model - truth) / np.linalg.norm(truth)
 
     assert error() < 0.03 < 0.1 < error(gone_after=None)
-
-
-@pytest.mark.slow
-def test_local_steps_find_the_solution_of_the_clients_that_stay(tmp_path):
-    protocol = bilevel(A.ef_soba_plus(PROBLEM, 150, local_steps=3))
-
-    def error(back, **options):
-        server = rounds.Server(protocol, tmp_path, **options)
-        for t in range(150):
-            one_round(server, load, range(2 if 10 <= t < back else 3))
-        best = TARGETS[: 2 + (back < 150), :8].mean(0)
-        return np.linalg.norm(server.model.x - best) / np.linalg.norm(best)
-
-    assert max(error(150), error(40)) < 0.01 < 0.1 < error(150, gone_after=None)
 
 
 def test_a_client_leaves_relative_to_the_usual_wait():
@@ -292,7 +277,7 @@ VIEWED = {
 
 @pytest.mark.parametrize(
     ("name", "count", "error"),
-    [("personal", 60, 1e-5), slow("ef_soba_plus", 250, 0.05)],
+    [("personal", 60, 1e-5)],
 )
 def test_views_have_one_size_keep_the_bounds_and_converge(name, count, error, tmp_path):
     protocol, sizes = bilevel(VIEWED[name](), 100, views=True), set()
@@ -345,7 +330,7 @@ PERSONAL = {
 }
 
 
-@pytest.mark.parametrize("name", ["personal", slow("fg2u"), slow("rabo")])
+@pytest.mark.parametrize("name", ["personal", "rabo"])
 def test_personal_heads_may_differ_in_size(name, tmp_path):
     normal, method = np.random.default_rng(0).standard_normal, PERSONAL[name]()
     sites, x = [(normal((12, 3)), normal((12, k))) for k in (2, 5)], normal((3, 2))

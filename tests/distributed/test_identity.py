@@ -11,7 +11,6 @@ import pytest
 import dbojax as dbo
 from dbojax.distributed import _identity, rounds
 
-pytestmark = pytest.mark.slow
 C = dbo.compressors
 
 

@@ -11,7 +11,6 @@ import pytest
 import dbojax as dbo
 from dbojax.distributed import rounds
 
-pytestmark = pytest.mark.slow
 DATA = np.array([[1.0, 2.0], [3.0, 2.5], [0.5, 4.0]])
 START = {"decay": np.zeros(2)}, np.full(2, 4.0)
 # From this start, Newton's first steps in y leave the domain of the logarithm.

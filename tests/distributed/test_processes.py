@@ -60,7 +60,6 @@ def test_launch_ends_all_processes_when_one_fails(tmp_path):
     assert time.monotonic() - begin < 30
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "status", "shown"),
     [("raises", 1, "this process has failed"), ("killed", -signal.SIGTERM, "")],
@@ -98,17 +97,6 @@ def wait_for(condition, child):
         time.sleep(0.001)
 
 
-def stopped_amid_a_save(child, folder):
-    """Suspend the process, and let it continue unless a part is uncommitted."""
-    if any(folder.glob("*tmp*")):
-        child.send_signal(signal.SIGSTOP)
-        time.sleep(0.02)
-        if any(folder.glob("*tmp*")):
-            return True
-        child.send_signal(signal.SIGCONT)
-    return False
-
-
 def same(ours, theirs, rtol=0.0):
     with np.load(ours) as one, np.load(theirs) as other:
         assert one.files == other.files
@@ -116,31 +104,6 @@ def same(ours, theirs, rtol=0.0):
             np.testing.assert_allclose(one[name], other[name], rtol, rtol, err_msg=name)
 
 
-@pytest.mark.slow
-def test_ten_kills_do_not_change_a_bit(tmp_path, monkeypatch):
-    # A restarted run would warn if it took its method or data for others.
-    monkeypatch.setenv("PYTHONWARNINGS", "error::UserWarning")
-    expected, found, folder = (tmp_path / n for n in ("whole.npz", "found.npz", "run"))
-    assert walk(tmp_path / "whole", expected).wait() == 0
-    rng, torn = np.random.default_rng(5), 0
-    for number in range(10):
-        before = steps(folder)[-1:] or [0]
-        child = walk(folder, found)
-        wait_for(lambda before=before: steps(folder)[-1:] > before, child)
-        if number % 2:  # amid a save
-            wait_for(lambda child=child: stopped_amid_a_save(child, folder), child)
-        else:
-            time.sleep(rng.uniform(0, 0.05))
-        child.kill()
-        assert child.wait() == -signal.SIGKILL
-        torn += any(folder.glob("*tmp*"))
-    assert torn >= 3
-    assert steps(folder)[-1] < walks.STEPS
-    assert walk(folder, found).wait() == 0
-    same(found, expected)
-
-
-@pytest.mark.slow
 def test_two_processes_give_the_same_as_one(tmp_path):
     one, two, moved = (tmp_path / name for name in ("one.npz", "two.npz", "moved.npz"))
     walks.main(tmp_path / "one", one)

@@ -155,7 +155,6 @@ def with_fault(fault):
     return lambda client, *given: load(client, *given) + (client == 1) * BAD[fault]
 
 
-@pytest.mark.slow
 def test_a_client_waits_for_its_state_then_takes_the_last_intact_one(tmp_path):
     protocol = personal()[0]
     server = rounds.Server(protocol, tmp_path / "server", patience=2)
@@ -179,7 +178,6 @@ def test_a_client_waits_for_its_state_then_takes_the_last_intact_one(tmp_path):
     assert counted == [False, False, True, True]
 
 
-@pytest.mark.slow
 def test_an_answer_that_would_break_the_model_is_left_out_with_the_reason(tmp_path):
     tx = [dbo.communicate(dbo.channels.server(), nodes=3), optax.sgd(0.1)]
     protocol = dbo.optim.protocol(tx, loss, ZEROS)

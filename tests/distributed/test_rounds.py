@@ -78,7 +78,6 @@ SUBMODELS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SUBMODELS)
 def test_submodels_equal_the_simulation(name, tmp_path):
     method = SUBMODELS[name]()

@@ -8,7 +8,6 @@ import pytest
 
 from benchmarks.performance.network import hosts
 
-pytestmark = pytest.mark.slow
 LAUNCH = [sys.executable, "-m", "dbojax", "launch", "-n", "2", "--devices", "1"]
 LISTENS = """
 import os, socket, subprocess, dbojax as dbo
@@ -27,10 +26,12 @@ exec "$@"
 """
 
 
+@pytest.mark.slow
 def test_differences_are_reported_before_the_first_step():
     at_two_sites("ef_soba", "c2dfb", "fg2u", "rabo", "cd_adam", "others")
 
 
+@pytest.mark.slow
 def test_each_site_reads_its_own_model():
     at_two_sites("own_models")
 

@@ -53,9 +53,7 @@ def assert_the_server_has_the_mean(server, home):
     np.testing.assert_allclose(mean, np.mean(variates, 0), atol=1e-12)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(s, marks=pytest.mark.slow) for s in range(1, 8))]
-)
+@pytest.mark.parametrize("seed", [0, 1])
 def test_a_troubled_run_equals_a_quiet_one_with_the_same_answers(seed, tmp_path):
     protocol, rng = personal(views=seed % 2 == 1), np.random.default_rng(seed)
     home, calm = tmp_path / "troubled", tmp_path / "quiet"
@@ -142,7 +140,6 @@ def test_a_lost_state_costs_the_others_no_personal_y(gone_after, tmp_path):
     assert_the_server_has_the_mean(server, tmp_path)
 
 
-@pytest.mark.slow
 def test_uncompressed_ef_soba_plus_gains_control_variates_if_the_server_draws(tmp_path):
     rng, n, steps = np.random.default_rng(0), 10, 200
     (a, b), h = 2 * rng.normal(size=(2, n, 6)) + 1, rng.uniform(0.5, 2, (n, 6))

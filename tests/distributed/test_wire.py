@@ -55,7 +55,7 @@ print(json.dumps([rest, size, *last]))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_example_sends_what_it_reports_and_survives_a_kill(tmp_path):
     if not hosts.can_isolate():
         pytest.skip("needs a network namespace")

@@ -16,7 +16,7 @@ import dbojax as dbo
 from dbojax.distributed import rounds
 from tests.engines.namespace import HERE, isolated, lines
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.release, pytest.mark.engine]
 EXAMPLE = HERE.parents[1] / "examples/flower"
 TARGETS = np.random.default_rng(0).normal(size=(5, 3, 64)).astype("f")
 

@@ -6,7 +6,8 @@ from tests.distributed.test_deployed import assert_sites_have_their_models
 from tests.engines.namespace import isolated
 
 
-@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.engine
 def test_three_sites_predict_with_their_own_models(tmp_path):
     homes = [tmp_path / f"client{site}" for site in range(3)]
     for home in homes:

@@ -9,7 +9,7 @@ from tests.compat import outputs
 from tests.engines.namespace import isolated, lines
 
 
-@pytest.mark.slow
+@pytest.mark.engine
 def test_c2dfb_continues_on_fewer_hosts_and_on_more(tmp_path):
     isolated("ray", tmp_path, "on_ray.py")
     with (
@@ -45,7 +45,8 @@ def test_c2dfb_continues_on_fewer_hosts_and_on_more(tmp_path):
     assert blocks == {(3, 0, 4), (3, 4, 4), (3, 8, 4), (2, 0, 6), (2, 6, 6)}
 
 
-@pytest.mark.slow
+@pytest.mark.engine
+@pytest.mark.release
 def test_a_tuned_sweep_gives_the_table_of_one_host_although_a_node_dies(tmp_path):
     isolated("ray", tmp_path, "bench_on_ray.py")
     for name in "results.csv", "tuning.csv":

@@ -10,7 +10,7 @@ import dbojax as dbo
 from tests.engines.namespace import isolated, lines
 
 
-@pytest.mark.slow
+@pytest.mark.engine
 def test_cd_adam_plus_with_two_of_four_clients_equals_the_simulation(tmp_path):
     targets = np.random.default_rng(0).standard_normal((4, 64), "f4")
     for client, own in enumerate(targets):

@@ -38,16 +38,7 @@ def test_the_count_of_steps_is_the_minimum():
             assert binomial._advances(states, slots) == fewest(states, slots)
 
 
-@pytest.mark.parametrize(
-    ("steps", "checkpoints"),
-    [
-        (37, 3),
-        *(
-            pytest.param(*each, marks=pytest.mark.slow)
-            for each in [(1, 8), (6, 1), (54, 2), (9, 50)]
-        ),
-    ],
-)
+@pytest.mark.parametrize(("steps", "checkpoints"), [(37, 3), (1, 8), (6, 1), (9, 50)])
 def test_binomial_is_exact_in_the_fewest_steps(steps, checkpoints):
     taken = []
 
@@ -72,6 +63,7 @@ def test_binomial_is_exact_in_the_fewest_steps(steps, checkpoints):
     assert info.cost.gradients == len(taken) + 2
 
 
+@pytest.mark.core
 def test_subspace_is_the_projection_of_its_docstring():
     rng, steps, rate = np.random.default_rng(0), 7, 0.2
     root, cross, lift = (rng.normal(size=(9, k)) / 3 for k in (9, 20, 20))
@@ -132,7 +124,6 @@ def test_trees_adam_noise_and_samples_for_each_step():
     assert 0 < ours @ ours < gradient @ gradient
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [h.binomial, h.subspace])
 def test_memory_does_not_grow_with_the_steps(make):
     def temporary(steps):

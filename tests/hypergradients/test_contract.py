@@ -79,7 +79,6 @@ def test_states_may_be_donated_and_short_floats_are_kept(name):
     assert shapes[0] == shapes[1]
 
 
-@pytest.mark.slow
 def test_diverging_solvers_are_flagged_and_a_zero_gradient_is_fine():
     def upper(x, y, factor):
         return factor * jnp.sum((y - 1) ** 2)

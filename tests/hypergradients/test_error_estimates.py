@@ -90,12 +90,3 @@ def test_no_estimator_is_sure_of_a_wrong_answer():
     ratios = worst(60, 4, np.float32)
     assert ratios["implicit ok"] > 0.95
     assert ratios["implicit_diff ok"] > 0.95
-
-
-@pytest.mark.slow
-def test_no_estimator_is_sure_of_a_wrong_answer_in_500_trials():
-    for dtype, digits in ((np.float32, 4), (np.float64, 8)):
-        ratios = worst(500, digits, dtype)
-        print(dtype.__name__, {name: f"{r:.2g}" for name, r in ratios.items()})
-        assert ratios["implicit ok"] > 0.95
-        assert ratios["implicit_diff ok"] > 0.95

@@ -63,7 +63,6 @@ def random_start(key, x, y):
     return jax.tree.map(lambda a: a + jax.random.normal(key, a.shape), y)
 
 
-@pytest.mark.slow
 def test_slopes_are_those_of_the_gradient_however_they_are_found(key):
     """Through the optimiser's moments, with a random start and samples of each step."""
     inner = descent(PROBLEM, optax.sgd(0.1, momentum=0.9), T, start=random_start)
@@ -211,7 +210,6 @@ def test_a_guide_takes_its_part_out_of_the_error(key):
         assert (int(info.cost.gradients[0]), int(info.cost.tangents[0])) == (3, b + 1)
 
 
-@pytest.mark.slow
 def test_guides_see_the_same_solver_but_draw_directions_of_their_own(key):
     n = 6
     g = jnp.arange(1.0, n + 1)
@@ -257,7 +255,6 @@ def test_a_loop_of_unknown_length_is_passed(key):
     assert (int(info.cost.solves), int(info.cost.tangents)) == (2, 4)
 
 
-@pytest.mark.slow
 def test_two_phases_take_turns(key):
     inner = descent(PROBLEM, optax.sgd(0.2), T)
     first = fixed_guide(jax.tree.map(jnp.ones_like, X))

@@ -95,7 +95,6 @@ def test_only_values_that_depend_on_the_variable_count(name):
     assert rules.coarsest((COARSE | FINE)[name], X) == float(wanted)
 
 
-@pytest.mark.slow
 def test_minimize_names_half_precision():
     with pytest.warns(UserWarning, match="computes in bfloat16"):
         assert dbo.minimize(problem(half), X, Y).status == "lower level"

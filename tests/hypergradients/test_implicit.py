@@ -102,7 +102,6 @@ def test_truncated_unrolling_is_the_neumann_series_on_quadratics(last):
         np.testing.assert_allclose(one[name], other[name], rtol=1e-11, atol=1e-13)
 
 
-@pytest.mark.slow
 def test_an_unfinished_y_is_reported():
     problem = dbo.Problem(
         lambda x, y, b: jnp.sum((y - 1) ** 2), lambda x, y, b: jnp.sum((y - x) ** 2)
@@ -113,7 +112,6 @@ def test_an_unfinished_y_is_reported():
         np.testing.assert_allclose(info.distance, 10**0.5 / 2, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_gradients_by_rules_of_their_own_have_the_derivative_of_their_root():
     """The gradient is not that of any function, so its Jacobian is not symmetric."""
     bend = jnp.array([[2.0, 0.5], [-0.8, 1.0]])
@@ -134,7 +132,6 @@ def test_gradients_by_rules_of_their_own_have_the_derivative_of_their_root():
     np.testing.assert_allclose(found, expected, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_bad_problems_are_flagged_and_a_zero_gradient_gives_zero():
     # g = y'Dy / 2 - x y with y in R^2: D tells what the linear system is like.
     problem = dbo.Problem(

@@ -68,7 +68,6 @@ def test_lineax_solvers_give_the_same():
     np.testing.assert_allclose(*both(0.3, jnp.asarray(B)), rtol=1e-10)
 
 
-@pytest.mark.slow
 def test_second_derivatives():
     root = implicit_diff(lambda x, y: y**3 - x)(lambda x, y0: jnp.cbrt(x))
     x = 1.7
@@ -244,7 +243,6 @@ def test_ill_conditioned_systems_are_solved_and_singular_ones_give_nan():
     assert np.isnan(derivative([1.0, 0.0], np.float64)).all()
 
 
-@pytest.mark.slow
 def test_derivatives_far_from_a_root_are_nan():
     """The solver stopped early, or F is another function than the user thinks."""
 
@@ -273,7 +271,6 @@ def test_defaults_and_keywords_of_the_solver():
         jax.grad(lambda t: solve(3.0, 0.0, option=t))(1.0)
 
 
-@pytest.mark.slow
 def test_solvers_for_symmetric_systems_are_not_trusted_with_others():
     lineax = pytest.importorskip("lineax")
     skew = jnp.array([[2.0, 0.6], [0.0, 2.0]])
@@ -483,7 +480,6 @@ def test_complex_solutions():
     np.testing.assert_allclose(found, plain, rtol=1e-9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("advisor", [dbo.implicit_diff, dbo.hypergradients.implicit])
 def test_the_advised_solver_of_lineax_works_in_float32(advisor, float32):
     advice = re.search(r"lineax\.\w+\(.*?\)", advisor.__doc__)[0]

@@ -96,7 +96,6 @@ def test_singular_systems_have_the_solution_of_least_norm():
             assert not jax.jit(run)(b + outside).ok
 
 
-@pytest.mark.slow
 def test_lineax_solvers_are_adapted():
     lineax = pytest.importorskip("lineax")
     found = on_all(linear.adapted(lineax.GMRES(rtol=1e-13, atol=1e-13)))
@@ -174,7 +173,6 @@ def test_each_solver_takes_the_steps_of_its_formula():
     assert found["warm"].products < found["damped"].products
 
 
-@pytest.mark.slow
 def test_products_are_counted_as_they_are_made():
     made = []
 
@@ -190,7 +188,6 @@ def test_products_are_counted_as_they_are_made():
             assert solution.products == len(made) <= solver.products + more
 
 
-@pytest.mark.slow
 def test_numbers_whose_inverse_is_out_of_range():
     for solver in (linear.cg(), linear.dense()):
         found = jax.jit(lambda b, s=solver: s.solve(lambda v: 2 * v, b))(

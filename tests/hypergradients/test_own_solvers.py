@@ -45,12 +45,8 @@ def test_a_black_box_equals_its_twin_in_jax_for_four_fits_in_a_step(key):
     [
         (fg2u, (), "unchecked"),
         (personal, (None,), "unchecked"),
-        pytest.param(
-            personal, (lambda x, y, b: y @ y,), "unchecked", marks=pytest.mark.slow
-        ),
-        pytest.param(
-            fg2u, (lambda x, y, b: y @ (y - 4 * x),), "success", marks=pytest.mark.slow
-        ),
+        (personal, (lambda x, y, b: y @ y,), "unchecked"),
+        (fg2u, (lambda x, y, b: y @ (y - 4 * x),), "success"),
     ],
 )
 def test_minimize_reports_what_the_solver_achieves(method, lower, status):

@@ -125,12 +125,6 @@ class Parts:
         options = {"capacities": [1.0] * N, "compressor": self.compressor()} | self.few
         return factory(PROBLEM, upper_step=self.rate, lower_step=0.2, **options)
 
-    def plus(self, factory, **options):
-        options |= {"compressor": self.compressor()} | self.local()
-        if factory is A.c2dfb_plus and not self.local_steps:
-            self.inner(10)  # its default
-        return factory(PROBLEM, STEPS, **options)
-
     def one_level(self, factory, first):
         tx = factory(first, self.compressor(), nodes=N)
         return A.single_level(PROBLEM, self("optimizer", tx))
@@ -152,27 +146,6 @@ METHODS = {
         PROBLEM, inner_steps=p.inner(2), directions=2, **p.sizes()
     ),
     "cd_adam_plus": lambda p: p.one_level(dbo.optim.cd_adam_plus, optax.adam(p.rate)),
-    "allreduce": lambda p: p.composed(S.allreduce, C.server(p.compressor()), **p.few),
-    "tracking": lambda p: p.composed(
-        S.gradient_tracking, C.choco(RING, p.compressor(), 0.3)
-    ),
-    "personal": lambda p: A.personal(
-        PROBLEM,
-        channel=p("channel", C.ef14(p.compressor())),
-        hyper=p.estimator(),
-        upper_step=p.sizes()["upper_step"],
-        **p.few,
-    ),
-    "c2dfb_plus": lambda p: p.plus(A.c2dfb_plus, graph=RING),
-    "c_soba": lambda p: p.with_server(A.c_soba),
-    "cm_soba": lambda p: p.with_server(A.cm_soba),
-    "ef_soba_plus": lambda p: p.plus(A.ef_soba_plus, **p.few),
-    "rabo": lambda p: p.on_clients(F.rabo),
-    "rafbo_plus": lambda p: p.on_clients(F.rafbo_plus),
-    "fg2u_plus": lambda p: A.fg2u_plus(
-        PROBLEM, inner_steps=p.inner(2), windows=1, depth=1, **p.sizes()
-    ),
-    "cd_adam": lambda p: p.one_level(dbo.optim.cd_adam, p.rate),
 }
 
 

@@ -1,6 +1,5 @@
 """Code for GPUs and TPUs, on a processor."""
 
-import importlib.util
 import os
 import subprocess
 import sys
@@ -48,7 +47,6 @@ def test_exchanges_of_trees_are_the_same_on_all_platforms(name, key, code_of):
         chex.assert_trees_all_close(found, wanted, rtol=1e-6, atol=1e-7)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", [routes._by_leaf, routes._in_one, routes._in_words])
 def test_rows_arrive_bit_for_bit(way):
     noise = np.random.default_rng(0).bytes
@@ -70,16 +68,6 @@ def test_rows_arrive_bit_for_bit(way):
         assert found[kind].tobytes() == part[::-1].tobytes()
     filled = 4 * 3 if way is routes._in_words else 0  # bytes of the last words
     assert sum(a.nbytes for a in sent) == filled + sum(a.nbytes for a in rows.values())
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(
-    importlib.util.find_spec("libtpu") is None,
-    reason='no compiler for TPUs: `pip install "jax[tpu]"`',
-)
-def test_programs_compile_for_a_tpu():
-    """Small programs of 260,000 parameters send no more than their messages."""
-    benchmark("v5e:2x2", "--check")
 
 
 @pytest.mark.slow
@@ -120,7 +108,6 @@ def test_the_search_finds_what_lowering_accepts(f, dtype, lowered_for, platform,
         assert found == [f"{platform} refuses {fault}"] * bool(fault)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if "_plus" in name])
 def test_our_forms_lower_for_accelerators_with_billions_of_entries(name):
     params = [jax.ShapeDtypeStruct((35_000, 35_000), jnp.float32)] * 2

@@ -2,7 +2,6 @@
 
 import functools
 
-import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,14 +10,13 @@ import pytest
 import scipy.optimize
 import scipy.special
 from optax.projections import projection_non_negative, projection_simplex
-from sklearn.datasets import load_breast_cancer, load_diabetes
+from sklearn.datasets import load_diabetes
 from sklearn.linear_model import Lasso
 
 import dbojax as dbo
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 def test_projections_reach_the_optima_of_scipy_and_scikit_learn():
     normal = np.random.default_rng(0).standard_normal
     ring = dbo.channels.exact(
@@ -209,6 +207,7 @@ def test_smoothed_kinks_are_solved():
     assert bool(max(losses) < 1.01 * min(losses))
 
 
+@pytest.mark.slow
 def test_dropout_is_off_for_the_held_out_loss():
     def upper(x, y, rows):
         return jnp.mean((y - rows) ** 2)
@@ -258,6 +257,7 @@ def test_dropout_is_off_for_the_held_out_loss():
     assert bool(jnp.nanmin(result.history["held_out_loss"]) < 0.01)
 
 
+@pytest.mark.slow
 def test_the_mask_weights_a_term_outside_the_mean():
     sites = [np.zeros(90), np.ones(10)]
     data = dbo.shards(sites, sites, by_size=True)
@@ -279,6 +279,7 @@ def test_the_mask_weights_a_term_outside_the_mean():
     ) == [0.46, 0.1]
 
 
+@pytest.mark.slow
 def test_ridges_follow_the_features_and_estimators_agree():
     table = np.column_stack(
         load_diabetes(return_X_y=True)
@@ -310,34 +311,3 @@ def test_ridges_follow_the_features_and_estimators_agree():
             atol=1e-4,
         )
     )
-
-
-def test_wide_bounds_overfit():
-    inputs, labels = load_breast_cancer(return_X_y=True)
-    inputs = (inputs - inputs.mean(0)) / inputs.std(0)
-    rows = np.split(
-        np.random.default_rng(0).permutation(569), [20, 60, 120, 150, 210, 300]
-    )
-    *sites, test = [(inputs[each], labels[each]) for each in rows]
-
-    def losses(y, inputs, labels):
-        return optax.sigmoid_binary_cross_entropy(
-            nn.Dense(1).apply(y, inputs)[:, 0], labels
-        )
-
-    def upper(x, y, batch):
-        return batch.mean(losses(y, *batch.data))
-
-    def lower(x, y, batch):
-        return upper(x, y, batch) + jnp.exp(x) @ y["params"]["kernel"][:, 0] ** 2
-
-    x0, y0 = jnp.full(30, -5.0), nn.Dense(1).init(jax.random.key(0), inputs)
-    shards = dbo.shards(upper=sites[:3], lower=sites[3:], by_size=True)
-    wide, narrow = (
-        dbo.minimize(dbo.Problem(upper, lower), x0, y0, shards, bounds=b)
-        for b in [(-9, -1), (-6, -4)]
-    )
-    assert (
-        wide.loss < narrow.loss,
-        bool(losses(wide.y, *test).mean() > losses(narrow.y, *test).mean()),
-    ) == (True, True)

@@ -6,9 +6,10 @@ import pytest
 
 from examples import alphabets
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("float32")]
+pytestmark = pytest.mark.usefixtures("float32")
 
 
+@pytest.mark.release
 def test_an_episode_keeps_the_drawers_apart():
     # The three "pixels" of an image are its alphabet, its character and its drawer.
     sites = [
@@ -25,6 +26,7 @@ def test_an_episode_keeps_the_drawers_apart():
         assert len(set(batch.lower.data.labels[i])) == len(site)
 
 
+@pytest.mark.release
 def test_a_new_alphabet_gets_its_ridge_head():
     rng = np.random.default_rng(0)
     sites, x = alphabets.start(

@@ -109,7 +109,6 @@ def test_equal_gradients_stay_equal_under_every_aggregation(n, key):
     assert_unchanged(optax.apply_updates(start, updates), rows, "local_updates")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("devices", [3, 6])
 def test_equal_values_stay_equal_on_a_mesh(devices, key):
     mesh = dbo.mesh(30, devices=jax.devices()[:devices])
@@ -144,7 +143,6 @@ def test_integer_leaves_are_refused_by_name(leaf):
 MASKED = {"w": np.array([1.0, 2.0]), "mask": np.array([0, -np.inf, np.inf])}
 
 
-@pytest.mark.slow
 def test_constant_infinities_pass_through_gossip(key):
     rows = dbo.replicate(MASKED, 6)
     rows["w"] *= jnp.arange(6.0)[:, None]
@@ -174,7 +172,6 @@ def test_a_model_with_a_mask_trains(channel, key):
     chex.assert_trees_all_close(params, start | {"w": start["w"] / 16})
 
 
-@pytest.mark.slow
 def test_a_mask_does_not_change_influence_scores():
     def losses(params, data):
         return jnp.sum(params["w"] ** 2) * data

@@ -17,7 +17,7 @@ from dbojax.hypergradients._broken import Examiner
 from dbojax.nodes._padded import for_personal
 
 A, H, SERVER, N = dbo.algorithms, dbo.hypergradients, dbo.channels.server(), 8
-RATES, slow = {"upper_step": 0.05, "lower_step": 0.05}, pytest.mark.slow
+RATES = {"upper_step": 0.05, "lower_step": 0.05}
 pytestmark = pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 ROWS = np.random.default_rng(0).normal(1, 0.3, (N, 6))
 
@@ -36,7 +36,7 @@ METHODS = {
         NEAR, dbo.optim.cd_adam_plus(optax.adam(0.05), nodes=N)
     ),
 }
-OTHERS = [pytest.param(name, marks=slow) for name in ("rafbo", "plus", "ring")]
+OTHERS = ["rafbo", "plus", "ring"]
 
 
 def with_cell(value):
@@ -65,7 +65,6 @@ def test_a_run_names_the_site(name):
     assert "step sizes" not in str(caught.value)
 
 
-@slow
 @pytest.mark.parametrize(
     ("batches", "options"),
     [
@@ -145,7 +144,6 @@ def test_one_outlying_feature_is_named_and_a_tiny_site_is_not():
     assert "at node 0." in examiner.too_large([dbo.shards(sites, sites)])
 
 
-@slow
 def test_minimize_names_the_site():
     assert "at node 7." in dbo.minimize(NEAR, 0.0, 0.0, with_cell(-999)).message
     assert "node" not in dbo.minimize(NEAR, 0.0, 0.0, with_cell(1)).message
@@ -172,7 +170,6 @@ def test_a_skipped_gradient_is_reported_and_ends_no_run():
     assert "skipped node 7 in at least 1 of" in said
 
 
-@slow
 def test_the_nan_of_a_site_that_is_not_skipped_still_ends_the_run():
     problem = NEAR._replace(lower=lambda x, y, b: y @ y + b.data.sum())
     method = A.single_level(problem, dbo.optim.cd_adam_plus(optax.adam(0.05), nodes=N))
@@ -241,7 +238,7 @@ def test_all_code_of_the_user_gets_plain_shards(key):
     assert seen == {dbo.Shard}
 
 
-@pytest.mark.parametrize("name", ["fg2u", pytest.param("fg2u_plus", marks=slow)])
+@pytest.mark.parametrize("name", ["fg2u", "fg2u_plus"])
 def test_one_weighted_shard_serves_both_levels(name):
     method = getattr(A, name)(NEAR, upper_step=0.5, lower_step=0.2)
     state, _ = run(method, unequal().upper, n=2)
@@ -258,7 +255,7 @@ def test_an_empty_site_draws_distinct_padding(rows, key):
     assert batch.data.mask.tolist() == [[2] * 3, [0] * 3]
 
 
-@slow
+@pytest.mark.slow
 @pytest.mark.parametrize("local_steps", [None, 2])
 def test_the_default_penalty_waits_for_the_site_with_the_upper_rows(local_steps, key):
     data = dbo.shards([ROWS[0], *ROWS[:3, :0]], ROWS[:4])

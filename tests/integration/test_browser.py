@@ -22,7 +22,7 @@ from urllib.parse import quote
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.browser]
+pytestmark = [pytest.mark.release, pytest.mark.browser]
 
 ROOT = Path(__file__).parents[2]
 PATIENCE = 900  # seconds; every wait ends as soon as its condition holds

@@ -120,7 +120,6 @@ def run_example(source, old="", new=""):
     return names
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")  # eight test devices
 def test_the_examples_of_the_readme_print_what_it_says(capsys):
     def printed(old, new, source):
@@ -157,7 +156,6 @@ def test_the_examples_of_the_readme_print_what_it_says(capsys):
     assert abs(result.loss - names["log"]["upper"][-1]) < 0.01
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_dense", [False, True])
 def test_the_example_of_ef_soba_plus_prints_what_its_page_says(is_dense, capsys):
     page = read("choosing")
@@ -174,7 +172,7 @@ def program_on_sources():
     return page, fences(page)[0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_program_on_weight_decay_learns_what_its_page_says():
     page = read("networks")
     sources, decay = fences(page)
@@ -187,7 +185,7 @@ def test_the_program_on_weight_decay_learns_what_its_page_says():
     assert names["loss"] < frozen["loss"] / 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_program_on_sources_needs_its_upper_level():
     page, program = program_on_sources()
     names = run_example(program)
@@ -213,14 +211,14 @@ def test_the_program_on_sources_needs_its_upper_level():
     np.testing.assert_allclose(found, said, atol=3)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_given_penalty_keeps_the_weights_of_all_correct_sources():
     x = run_example(program_on_sources()[1], "=adam", "=adam, penalty=2")["x"]
     is_wrong = np.arange(40) % 10 < 6
     assert x[is_wrong].max() < -2 < 0 < x[~is_wrong].min()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_sparse_recipe_learns_the_sources_of_the_tutorial():
     sources = statements("compression")
     recipe = "".join(s for s in sources if s.startswith(("c =", "adam =", "def s")))
@@ -335,7 +333,7 @@ def test_the_index_has_every_notebook():
     assert sorted(linked) == sorted(p.name for p in index.parent.glob("*.ipynb"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_script_for_several_hosts_resumes(tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
     (block,) = fences(read("devices"))
@@ -375,7 +373,7 @@ def test_the_commands_of_the_pages_are_accepted(page, tmp_path):
                 assert entries.entries_of(point)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("bench_on_one_device")
 def test_the_tutorial_runs_from_the_shell(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

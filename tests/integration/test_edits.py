@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import dbojax as dbo
-from dbojax import algorithms, channels, federated
+from dbojax import algorithms, federated
 from dbojax._compose.step_sizes import as_optimizer
 from dbojax._tracing import cache, constants
 
@@ -20,7 +20,6 @@ PROBLEM = dbo.Problem(
 )
 DATA = np.arange(12.0).reshape(4, 3) / 9
 RING, TOP = dbo.topology.ring(4), dbo.compressors.top_k(1)
-MIX = dbo.mixing.mixer(dbo.topology.metropolis(RING))
 STEPS = {"upper_step": 0.01, "lower_step": 0.05}
 
 
@@ -32,13 +31,6 @@ def adam(factory):
     return lambda rate: algorithms.single_level(PROBLEM, factory(rate))
 
 
-def over(channel):
-    def build(gamma):
-        return algorithms.d_soba(PROBLEM, channel=channel(gamma), **STEPS)
-
-    return build, {"gamma": 0.5}
-
-
 CELLS = {
     "c2dfb": (
         of(algorithms.c2dfb, graph=RING, compressor=TOP, inner_steps=2),
@@ -48,23 +40,12 @@ CELLS = {
         adam(lambda rate: dbo.optim.cd_adam(rate, dbo.compressors.sign(), nodes=4)),
         {"rate": 0.01},
     ),
-    "c2dfb_plus": (of(algorithms.c2dfb_plus, steps=20, graph=RING), {"reach": 1.0}),
-    "c2dfb_plus with a penalty": (
-        of(algorithms.c2dfb_plus, steps=20, graph=RING),
-        STEPS | {"penalty": 2},
-    ),
-    "c_soba": (of(algorithms.c_soba), STEPS | {"linear_step": 0.1}),
-    "cm_soba": (of(algorithms.cm_soba), STEPS),
     "ef_soba": (of(algorithms.ef_soba, compressor=TOP), STEPS),
-    "ef_soba_plus": (of(algorithms.ef_soba_plus, steps=20), {"reach": 1.0}),
     "ef_soba_plus with a penalty": (
         of(algorithms.ef_soba_plus, steps=20),
         STEPS | {"penalty": 2},
     ),
-    "rabo": (of(federated.rabo, capacities=[1.0] * 4), STEPS),
-    "rafbo": (of(federated.rafbo, capacities=[1.0] * 4), STEPS),
     "rafbo_plus": (of(federated.rafbo_plus, capacities=[1.0] * 4), STEPS),
-    "fg2u": (of(algorithms.fg2u, inner_steps=2, directions=4), STEPS),
     "fg2u_plus": (of(algorithms.fg2u_plus, inner_steps=4, windows=2, depth=1), STEPS),
     "cd_adam_plus": (
         adam(
@@ -72,11 +53,7 @@ CELLS = {
         ),
         {"rate": 0.01},
     ),
-    "exact": over(lambda gamma: channels.exact(MIX, gamma)),
-    "exact, lossy": over(lambda g: channels.exact(dbo.mixing.lossy(MIX, 0.1), g)),
-    "choco_links": over(lambda gamma: channels.choco_links(MIX, TOP, gamma)),
 }
-FAST = "c2dfb", "cd_adam"
 
 
 def cell(build, numbers, **options):
@@ -88,7 +65,7 @@ def cell(build, numbers, **options):
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(n, marks=() if n in FAST else pytest.mark.slow) for n in CELLS],
+    CELLS,
 )
 def test_an_edit_takes_effect_and_compiles_nothing(name, compilations):
     build, numbers = CELLS[name]

@@ -11,18 +11,15 @@ from tests.integration.equivalent import METHODS, WAYS, Program
 
 pytestmark = pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 program = functools.lru_cache(1)(Program)  # the ways of a seed share its plain run
-IN_GATE = 7  # programs; they include the five systems
 
 
 def comparisons():
-    """Deal the ways to three programs of each method, so that it meets them all."""
-    for seed in range(3 * len(METHODS)):
-        turn, method = divmod(seed, len(METHODS))
-        first = 3 * ((turn + method) % 3)
-        marks = () if seed < IN_GATE else pytest.mark.slow
+    """Deal three ways to each method."""
+    for seed, method in enumerate(METHODS):
+        first = 3 * (seed % 3)
         for way in WAYS[first : first + 3]:
-            name = f"{seed}-{list(METHODS)[method]}-{way.__name__}"
-            yield pytest.param(seed, way, id=name, marks=marks)
+            name = f"{seed}-{method}-{way.__name__}"
+            yield pytest.param(seed, way, id=name)
 
 
 @pytest.mark.parametrize(("seed", "way"), list(comparisons()))

@@ -324,7 +324,6 @@ def test_a_sentence_says_what_to_write(mistake):
     assert type(caught.value) in (ValueError, TypeError)
 
 
-@pytest.mark.slow
 def test_what_was_meant_works():
     def step(key, state, batch):
         return state + 1.0, state

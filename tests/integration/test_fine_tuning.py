@@ -42,7 +42,8 @@ def saved(tmp_path):
     return model, transformers.BertTokenizer.from_pretrained(tmp_path / "bert")
 
 
-@pytest.mark.slow
+@pytest.mark.torch
+@pytest.mark.release
 @jax.numpy_rank_promotion("allow")
 def test_tokens_and_features_equal_those_of_transformers(saved, tmp_path):
     (model, tokenizer), texts = (
@@ -64,7 +65,7 @@ def test_tokens_and_features_equal_those_of_transformers(saved, tmp_path):
         tokenizer.save_pretrained(tmp_path / "bert")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("saved")
 def test_the_example_overrules_the_wrong_majority(tmp_path, monkeypatch):
     (tmp_path / "20newsgroups").mkdir()
@@ -230,7 +231,8 @@ def test_a_file_with_other_columns_and_no_parts_is_split_by_the_seed(tmp_path):
             read(lines, part_column=name)
 
 
-@pytest.mark.slow
+@pytest.mark.torch
+@pytest.mark.release
 @pytest.mark.usefixtures("saved")
 def test_a_cased_model_predicts_with_case_after_training_on_other_columns(tmp_path):
     predict = pytest.importorskip("examples.fine_tuning.predict").predict
@@ -253,7 +255,7 @@ def train(folder, *launcher, more=()):
     return next((folder / "sites").glob("bert-*"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_five_unequal_sites_with_the_labels_minus_one_and_one(tmp_path):
     without_layers(tmp_path / "bert")
     (tmp_path / "sites").mkdir()
@@ -266,7 +268,8 @@ def test_five_unequal_sites_with_the_labels_minus_one_and_one(tmp_path):
     assert json.loads((out / "weights.json").read_text())["4"] != 1
 
 
-@pytest.mark.slow
+@pytest.mark.torch
+@pytest.mark.release
 @jax.numpy_rank_promotion("allow")
 @pytest.mark.parametrize("launcher", ["", "-m dbojax launch -n 3 --devices 1"])
 def test_peft_gives_the_same_logits(launcher, saved, tmp_path):

@@ -14,7 +14,7 @@ import dbojax as dbo
 from dbojax import _joined
 from dbojax._joined import leafwise
 
-A, RING, SLOW = dbo.algorithms, dbo.topology.ring(4), pytest.mark.slow
+A, RING = dbo.algorithms, dbo.topology.ring(4)
 LEAVES, ROWS = 29, 13  # numbers that no other part of a program has
 
 
@@ -40,9 +40,7 @@ FORMS = {
 }
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(n, marks=[SLOW] * (n != "penalty")) for n in FORMS]
-)
+@pytest.mark.parametrize("name", FORMS)
 @jax.enable_x64(False)
 @jax.default_matmul_precision("bfloat16")
 def test_no_step_loops_over_leaves_or_overrules_the_precision(name, key):

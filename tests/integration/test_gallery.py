@@ -172,7 +172,7 @@ def scores(capsys):
     return {name: float(score) for name, score in found}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_short_run_maps_the_aquifer(command, capsys):
     command("groundwater", "--steps", "40")
     errors = scores(capsys)
@@ -180,7 +180,7 @@ def test_a_short_run_maps_the_aquifer(command, capsys):
     assert Path("groundwater.png").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_short_run_of_tolls_beats_the_simple_rule(command, capsys):
     command("tolls", "--steps", "500")
     removed = scores(capsys)

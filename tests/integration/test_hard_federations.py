@@ -151,8 +151,8 @@ def test_the_script_calibrates_its_noise_to_its_exchanges():
     assert (traffic.rounds, traffic.message) == (2, 2 * 4 * 8)  # one exchange a step
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("float32")
+@pytest.mark.release
 class TestScripts:
     def test_outsized(self, monkeypatch):
         monkeypatch.setattr(outsized, "SEEDS", 1)

@@ -67,7 +67,7 @@ def test_the_exact_response_and_its_gradient(rooms):
     assert found.gradient @ move == pytest.approx(change, rel=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_sampled_problem_has_the_exact_solution_loss_and_hypergradient(
     rooms, example
 ):
@@ -165,7 +165,7 @@ def test_probability_ratios_have_the_hessian_of_the_return():
     assert np.abs(hessians[2] - hessians[0]).max() > 0.01
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_objectives_for_a_model_lead_to_the_same_bonuses():
     rng, discount = np.random.default_rng(0), 0.8
     moves = rng.dirichlet(np.full(5, 0.3), (5, 2))
@@ -215,7 +215,7 @@ def test_bad_flags_are_explained(command, capsys, flags, message):
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_sites_reach_the_planner_for_a_third_of_the_dense_bytes(command, capsys):
     command()
     printed = capsys.readouterr().out

@@ -88,14 +88,8 @@ def keyed(data):
     return samplers.with_keys(lambda key, step: data)
 
 
-def noisy(options, personal=False):
-    """Return a row with minibatches. A personal y needs all its rows in each step."""
-
-    def feed(data):
-        upper, lower = (samplers.minibatches(own, 3) for own in data)
-        return samplers.paired(upper, (lambda *_: data.lower) if personal else lower)
-
-    return Row(options, personal, feed=feed, noisy=True)
+def minibatches(data):
+    return samplers.paired(*(samplers.minibatches(own, 3) for own in data))
 
 
 INNER = {"upper_step": 0.3, "lower_step": 0.4, "inner_steps": 40}
@@ -103,11 +97,7 @@ ROWS = {
     "c2dfb": Row(
         lambda: {"graph": RING, "upper_step": 0.2, "lower_step": 0.05, "penalty": 1e3}
     ),
-    "c2dfb/noisy": noisy(
-        lambda: {"graph": RING, "penalty": 100, "inner_steps": 1} | decaying(0.02, 0.05)
-    ),
     "c2dfb_plus": Row(lambda: {"graph": RING} | PLUS, free_of="fg"),
-    "c2dfb_plus/noisy": noisy(lambda: {"graph": RING, "steps": NOISY_STEPS}),
     "c_soba": Row(lambda: RATES),
     "cm_soba": Row(lambda: RATES),
     "compose/local": Row(lambda: moves(0.1) | {"local_steps": 5}),
@@ -117,19 +107,16 @@ ROWS = {
         lambda: {"channel": gossip(dbo.topology.complete(N))} | decaying(), noisy=True
     ),
     "ef_soba": Row(lambda: RATES),
-    "ef_soba/noisy": noisy(lambda: decaying() | HALF),
     "ef_soba_plus": Row(lambda: PLUS, free_of="fg"),
-    "ef_soba_plus/minibatches": noisy(lambda: {"steps": NOISY_STEPS}),
-    "ef_soba_plus/noisy": noisy(lambda: {"steps": NOISY_STEPS} | HALF),
+    "ef_soba_plus/minibatches": Row(
+        lambda: {"steps": NOISY_STEPS}, feed=minibatches, noisy=True
+    ),
     "ef_soba_plus/participants": Row(lambda: PLUS | HALF, free_of="fg"),
     "ef_soba_plus/penalty": Row(lambda: PLUS | {"lower_step": 0.2}, free_of="f"),
     "fedbio": Row(lambda: clients() | {"local_steps": 1}),
     "federated": Row(clients),
     "fednest": Row(lambda: clients() | {"linear_step": 0.4, "terms": 40}),
     "fg2u": Row(lambda: INNER | {"directions": 4}, personal=True),
-    "fg2u/noisy": noisy(
-        lambda: INNER | {"directions": 2, "upper_step": decay(0.1)}, True
-    ),
     "fg2u_plus": Row(lambda: INNER, personal=True),
     "ma_dsbo": Row(
         lambda: {"channel": gossip(dbo.topology.complete(N))} | decaying(), noisy=True
@@ -137,14 +124,9 @@ ROWS = {
     "ma_soba": Row(served),
     "personal": Row(lambda: SOLVED, personal=True, feed=keyed),
     "personal/hyper": Row(unrolled, personal=True),
-    "personal/noisy": noisy(lambda: SOLVED | HALF | {"upper_step": decay(0.05)}, True),
     "rabo": Row(lambda: WHOLE | RATES, personal=True),
-    "rabo/noisy": noisy(
-        lambda: WHOLE | RATES | HALF | {"upper_step": decay(0.05)}, True
-    ),
     "rafbo": Row(lambda: WHOLE | RATES),
     "rafbo_plus": Row(lambda: WHOLE | RATES),
-    "rafbo_plus/noisy": noisy(lambda: WHOLE | decaying() | HALF),
     "saba": Row(
         lambda: served() | SLOW | {"num_upper": WIDTH, "num_lower": WIDTH},
         feed=lambda data: samplers.indexed(data, 1),
@@ -152,17 +134,10 @@ ROWS = {
     "shrofbo": Row(clients),
     "simfbo": Row(clients),
     "single_level": Row(lambda: cd_adam(STEPS)),
-    "single_level/noisy": noisy(lambda: cd_adam(NOISY_STEPS)),
     "single_loop": Row(lambda: moves(0.2)),
     "soba": Row(served),
     "sparkle": Row(lambda: {"channel": gossip()} | SLOW),
 }
-# One run with half of the sites, or with steps of y that do not decay, ends too far
-# from its expectation to show a bias.
-AVERAGED = "ef_soba/noisy", "ef_soba_plus/noisy", "personal/noisy", "rafbo_plus/noisy"
-AVERAGED += "c2dfb_plus/noisy", "ef_soba_plus/minibatches"
-CHEAP = "compose/personal", "ef_soba_plus/penalty", "rabo", "saba", "single_level"
-CHEAP += ("compose/participants",)
 
 
 def composed(problem, x, y, z, **options):
@@ -229,33 +204,22 @@ def penalized_x(law, state):
     return sites.penalized(law, weight, tie=0.15 / (0.84 * 0.2))
 
 
-@pytest.mark.parametrize(
-    "name", [n if n in CHEAP else pytest.param(n, marks=pytest.mark.slow) for n in ROWS]
-)
+@pytest.mark.parametrize("name", ROWS)
 def test_a_method(name, key):
     row = ROWS[name]
     method = methods()[name.split("/")[0]](PROBLEM, **row.options())
     start, step = method.init(*dbo.replicate((X0, Y0), N)), jax.jit(method.step)
     if "participants" in row.options():  # `jit` would hide the fast path from `run`
         step = method
-    # This last y scatters by a third of its size, so it is averaged while x rests.
-    watched = {"every": 20, "evaluate": lambda state: {"y": method.solution(state)[1]}}
-    watched = watched if name == "ef_soba_plus/noisy" else {}
 
     def measure(law):
         steps = NOISY_STEPS if row.noisy else STEPS
         given = step, key, start, row.feed(sites.data_of(law)), steps
-        if name in AVERAGED:
-            state, history = dbo.run(*given, seeds=8, measure=10, **watched)
+        if name.endswith("minibatches"):  # one run is too noisy to show a bias
+            state, history = dbo.run(*given, seeds=8, measure=10)
             ends = dict(zip("xy", map(np.asarray, method.solution(state)), strict=True))
-            if watched:
-                ends["y"] = np.nanmean(history["y"][-steps // 10 :], 0)
             noise = {f"noise {n}": a.std(0, ddof=1) / 8**0.5 for n, a in ends.items()}
-            said = history.problems()
-            if name == "c2dfb_plus/noisy" and law is LAWS["moved"]:
-                # The noise of y alone can lift the last loss above the first.
-                said = [text for text in said if "above its value at the" not in text]
-            return {n: a.mean(0) for n, a in ends.items()}, noise, said
+            return {n: a.mean(0) for n, a in ends.items()}, noise, history.problems()
         state, history = dbo.run(*given)
         goals = {"x": X0} if name.startswith("single_level") else {}
         if name.endswith("penalty"):

@@ -156,7 +156,7 @@ def test_bad_flags_are_explained(command, capsys, flags, message):
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("flags", "most", "saving"),
     [

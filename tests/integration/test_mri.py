@@ -66,7 +66,7 @@ def test_total_variation_shrinks_an_edge_by_its_weight(module):
     np.testing.assert_allclose(found, image.clip(0.21, 0.79), atol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_default_run_improves_on_its_start(tmp_path):
     command = sys.executable, EXAMPLE / "run.py"
     # The tests' flags turn off the compiler's optimizations, which this run needs.

@@ -35,8 +35,8 @@ def sparse(kind=BCOO):
     ("kind", "devices"),
     [
         (BCOO, 1),
-        pytest.param(BCOO, 4, marks=pytest.mark.slow),
-        pytest.param(BCSR, 2, marks=pytest.mark.slow),
+        (BCOO, 4),
+        (BCSR, 2),
     ],
 )
 def test_each_site_may_have_a_sparse_matrix(kind, devices):
@@ -72,7 +72,6 @@ def test_a_sparse_matrix_gives_the_step_of_a_dense_one(build):
     np.testing.assert_allclose(found, wanted, atol=1e-9)
 
 
-@pytest.mark.slow
 def test_minimize_takes_sparse_matrices():
     result = dbo.minimize(PROBLEM, ZEROS[0], ZEROS[0], sparse())
     np.testing.assert_allclose(result.x, SOLUTION, atol=1e-2)

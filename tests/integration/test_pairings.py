@@ -1,7 +1,6 @@
 """A pairing that misses the solution warns, and one that finds it does not."""
 
 import itertools
-import random
 import warnings
 
 import jax
@@ -78,12 +77,11 @@ CELLS = [(s, c, o) for s in ACCEPTED for c in ACCEPTED[s] for o in OPTIMIZERS]
 CELLS += itertools.product(
     ["allreduce", "diffusion_atc", "gradient_tracking"], FURTHER, ["sgd"]
 )
-SAMPLE = random.Random(0).sample(CELLS, 12)
 
 
 @pytest.mark.parametrize(
     ("strategy", "channel", "optimizer"),
-    [pytest.param(*c, marks=() if c in SAMPLE else pytest.mark.slow) for c in CELLS],
+    CELLS,
 )
 def test_a_cell_is_right_or_warns(strategy, channel, optimizer):
     rule, link = getattr(S, strategy), (GRAPHS | SERVERS | FURTHER)[channel]

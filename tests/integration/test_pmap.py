@@ -21,9 +21,9 @@ METHODS = {
     "ef_soba": A.ef_soba(TASK.problem, compressor=K.random_k(2), **STEPS),
     "fg2u": A.fg2u(TASK.problem, inner_steps=1, directions=2, **STEPS),
 }
-pytestmark = pytest.mark.slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
 def test_each_device_holds_a_node(method):
     def step(x, y, batch):

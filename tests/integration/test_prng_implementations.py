@@ -14,7 +14,6 @@ from dbojax._systems.rabo.rules import Group
 from dbojax.hypergradients import directions
 from dbojax.hypergradients.inner import Inner
 
-pytestmark = pytest.mark.slow
 generators = pytest.mark.parametrize("name", ["threefry2x32", "rbg", "unsafe_rbg"])
 
 

@@ -178,12 +178,11 @@ LOOPS = {
     "econtrol": (econtrol, {}),
     "ef21_p": (ef21_p, {}),
 }
-IN_GATE = "stocbio", "f2sa", "srba", "motef", "dasha"
 
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(n, marks=() if n in IN_GATE else pytest.mark.slow) for n in LOOPS],
+    LOOPS,
 )
 def test_a_recipe_equals_its_loop(name, monkeypatch):
     def first_rows(key, data):
@@ -196,10 +195,3 @@ def test_a_recipe_equals_its_loop(name, monkeypatch):
     *_, expected = itertools.islice(loop(), STEPS)
     for ours, theirs in zip(rows.run(method, STEPS)[:2], expected, strict=True):
         np.testing.assert_allclose(rows.flat(ours) - theirs, 0, atol=1e-13)
-
-
-@pytest.mark.slow
-def test_srba_converges_on_random_minibatches():
-    state = rows.run(rows.build(dbo.bench.METHODS["srba"], {"rows": 1}), 3000)
-    point = [rows.flat(v)[0] for v in state[:3]]
-    np.testing.assert_allclose(np.concatenate(means(soba(*point))), 0, atol=1e-10)

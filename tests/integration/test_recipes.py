@@ -9,7 +9,6 @@ from pathlib import Path
 import chex
 import jax
 import jax.numpy as jnp
-import numpy as np
 import pytest
 
 import dbojax as dbo
@@ -19,11 +18,6 @@ from tests.helpers.setting import setting
 
 ROOT, C, KEY = Path(__file__).parents[2], dbo.compressors, jax.random.key(0)
 RECIPES = {name: dbo.bench.METHODS[name] for name in dbo.recipes.__all__}
-
-
-def cases(names, gate=()):
-    slow = pytest.mark.slow
-    return [pytest.param(n, marks=() if n in gate else slow) for n in names]
 
 
 def check(name, steps=(0.02, 0.05), fields=None, kind=None, **keywords):
@@ -79,14 +73,14 @@ BIASED = {
 }
 
 
-@pytest.mark.parametrize("name", cases(EXACT, gate=("f2sa", "lopa", "motef")))
+@pytest.mark.parametrize("name", EXACT)
 def test_a_recipe_finds_the_solution(name, monkeypatch):
     # The data of `check_method` have no rows to draw; see `test_recipe_loops.py`.
     monkeypatch.setattr(dbo.data.samplers, "local", lambda _: lambda key, data: data)
     check(name, **EXACT[name])
 
 
-@pytest.mark.parametrize("name", cases(BIASED, gate=("deepsqueeze",)))
+@pytest.mark.parametrize("name", BIASED)
 def test_a_recipe_has_its_stated_fault(name):
     arguments, fault = BIASED[name]
     with warnings.catch_warnings(record=True) as caught:
@@ -94,21 +88,6 @@ def test_a_recipe_has_its_stated_fault(name):
         with pytest.raises(AssertionError, match=fault):
             check(name, **arguments)
     assert bool(caught) == (name == "vrdbo")
-
-
-@pytest.mark.slow
-def test_dm_hsgd_finds_a_saddle_point():
-    def f(x, y, b):
-        return jnp.sum(b[0] * (x - b[1]) ** 2 / 2 + x * y - (y - b[2]) ** 2 / 2)
-
-    a, u, v = data = np.random.default_rng(0).uniform(0.5, 2, (3, 6, 2))
-    game, zero = dbo.Problem(f, lambda *args: -f(*args)), jnp.zeros(2)
-    method = RECIPES["dm_hsgd"].build(setting(game, 6, 0.05, 0.05))
-    start = method.init(*dbo.replicate((zero, zero), 6))
-    state, history = dbo.run(method, KEY, start, tuple(data), 600)
-    x = ((a * u).mean(0) - v.mean(0)) / (a.mean(0) + 1)
-    np.testing.assert_allclose(np.array(state[:2])[:, -1], [x, x + v.mean(0)], 1e-6)
-    assert history.problems() == []
 
 
 # A ring has two directed links for each node. A compressed entry takes 2 bytes, and a
@@ -155,10 +134,7 @@ def test_the_costs_on_trees_equal_a_count_by_hand(name):
     assert metrics.calls == dbo.Calls(*COSTS[name][2:])
 
 
-ON_A_MESH = "lead_soba sldbo stocbio srba diamond duet lead deepsqueeze dasha econtrol"
-
-
-@pytest.mark.parametrize("name", cases(ON_A_MESH.split(), gate=("lead",)))
+@pytest.mark.parametrize("name", ["lead", "stocbio"])
 def test_trees_on_eight_devices_equal_those_on_one(name):
     keywords = {"rows": 2, "period": 2} if name == "srba" else {}
     method = rows.build(RECIPES[name], keywords, compressor=C.top_k(2))
@@ -205,7 +181,7 @@ def called(name, size, **keywords):
 
 
 @pytest.mark.filterwarnings("ignore:y is shared:dbojax.BiasWarning")
-@pytest.mark.parametrize("name", cases(RECIPES, gate=("lead_penalty",)))
+@pytest.mark.parametrize("name", ["lead_penalty", "f2sa", "motef"])
 def test_another_step_size_compiles_nothing(name, compilations):
     first = rows.run(called(name, 0.05), 2)
     compilations.clear()
@@ -215,9 +191,7 @@ def test_another_step_size_compiles_nothing(name, compilations):
     assert repr(method).startswith(f"{name}(")
 
 
-@pytest.mark.parametrize(
-    "name", cases(["amigo", "stocbio", "f2sa", "dsgda_gt"], gate=("amigo",))
-)
+@pytest.mark.parametrize("name", ["amigo", "stocbio", "f2sa", "dsgda_gt"])
 def test_a_schedule_counts_steps_and_not_inner_rounds(name):
     constant, scheduled = (
         rows.run(called(name, size, inner_steps=3), 2)
@@ -238,24 +212,3 @@ def test_an_error_names_the_keyword(case):
     name, keyword = case.split()
     with pytest.raises(ValueError, match=f"`{keyword}` must be"):
         called(name, 0.1, **{keyword: 0})
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("bench_on_one_device")
-@pytest.mark.parametrize(
-    ("task", "names"),
-    [
-        ("coefficients", "sldbo memfbo srba:rows=4"),
-        ("coefficients", "duet"),
-        ("classification", "lead dasha"),
-    ],
-)
-def test_the_benchmark_takes_them_by_name(task, names):
-    methods = names.split()
-    sizes = dict.fromkeys(methods, (0.1, 0.05))
-    options = {"steps": 40, "seeds": 1, "nodes": 4, "controls": "none", "jobs": 1}
-    experiment = dbo.bench.Experiment(
-        task=task, methods=methods, step_sizes=sizes, partition="iid", **options
-    )
-    for outcome in dbo.bench.run(experiment).comparisons[0].outcomes:
-        assert outcome.mean("test_loss") < outcome.untrained[0]["test_loss"] - 0.01

@@ -17,7 +17,7 @@ SCRIPTS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", NOTEBOOKS + SCRIPTS)
 def test_a_notebook_or_an_example_runs(name, tmp_path):
     check(name, tmp_path)

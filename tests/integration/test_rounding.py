@@ -16,7 +16,6 @@ from tests.helpers import methods, toys
 
 # Some of the methods compress with top-k, and without error feedback.
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::dbojax.BiasWarning"),
 ]
 H, ORACLES = dbo.hypergradients, dbo.oracles
@@ -109,6 +108,7 @@ def errors(found, wanted):
     return {k: norm(v - wanted[k]) / norm(wanted[k]) for k, v in found.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", MANTISSAS)
 def test_estimators_are_as_accurate_as_a_gradient(device):
     _, compute, wanted = on_cpu()
@@ -118,6 +118,7 @@ def test_estimators_are_as_accurate_as_a_gradient(device):
     assert not {k: v for k, v in found.items() if not v < 4 * 2 ** -MANTISSAS[device]}
 
 
+@pytest.mark.slow
 def test_differences_fail_without_their_precision():
     point, _, wanted = on_cpu()
     without = mock.patch("jax.default_matmul_precision", return_value=nullcontext())
@@ -153,6 +154,7 @@ def moves(batches):
     return {name: move(method, batches[name]) for name, method in built.items()}
 
 
+@pytest.mark.slow
 def test_methods_move_as_on_a_cpu():
     batches = jax.device_get({name: methods.batch(name) for name in methods.methods()})
     compute = traced(moves, batches)

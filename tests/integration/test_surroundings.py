@@ -107,7 +107,7 @@ def test_ef_soba_plus_traces_under_the_default_kind_of_mesh(key):
     assert state.x.shape == v.shape
 
 
-@pytest.mark.parametrize("chunks", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("chunks", [False, True])
 def test_an_annotated_nnx_model_gets_the_updates_of_its_arrays(chunks):
     mesh = dbo.mesh(2, model=4)
     tx = dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=2, mesh=mesh, chunks=chunks)

@@ -311,7 +311,6 @@ class NnxStack(nnx.Module):
         return nnx.scan(lambda h, layer: (layer(h), None))(h, self.layers)[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stack", [LinenStack, NnxStack])
 def test_scanned_layers_evaluate_in_flax_as_they_were_trained(stack):
     model = dbo.models.from_flax(stack(), ROWS)

@@ -13,7 +13,6 @@ from tests.models import zoo
 KINDS = pytest.mark.parametrize("kind", ["linen", "nnx"])
 
 
-@pytest.mark.slow
 @KINDS
 def test_dropout_needs_a_key_and_batch_statistics_are_not_kept(kind):
     for model, inputs in (
@@ -33,7 +32,6 @@ def test_dropout_needs_a_key_and_batch_statistics_are_not_kept(kind):
         assert not np.allclose(on, other)
 
 
-@pytest.mark.slow
 @KINDS
 def test_batch_normalization_follows_the_mode_and_merge_returns_to_flax(kind):
     training, inference = zoo.conv(kind), zoo.conv(kind, train=False)
@@ -141,7 +139,6 @@ def test_messages():
         dbo.models.from_flax(dbo.models.CNN(), inputs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch_norm", [False, True])
 def test_only_a_resnet_with_batch_normalization_couples_its_images(batch_norm, key):
     module = dbo.models.ResNet((2, 4), batch_norm=batch_norm)

@@ -112,7 +112,7 @@ METHODS = {
 
 @pytest.mark.parametrize(
     "name",
-    ["soba", *(pytest.param(n, marks=pytest.mark.slow) for n in ("server", "graph"))],
+    ["soba", "server", "graph"],
 )
 def test_each_array_of_a_state_keeps_the_model_axis_of_its_variable(name, key):
     mesh, method = dbo.mesh(2, model=2, devices=jax.devices()[:4]), METHODS[name]()

@@ -50,6 +50,7 @@ def norm(tree):
     return jnp.sqrt(sum(jnp.sum(leaf**2) for leaf in jax.tree.leaves(tree)))
 
 
+@pytest.mark.core
 def test_directions_are_the_dense_ones():
     toy, batch, x, y, z = quadratic()
     a, b, c = map(np.asarray, batch.lower)
@@ -92,6 +93,7 @@ def test_directions_are_the_dense_ones():
     assert O.neumann(toy.problem, terms, smooth).calls[0].products == terms
 
 
+@pytest.mark.core
 def test_at_their_solutions_they_give_the_hypergradient():
     """Exactly for soba; with an error of O(1 / lambda) for the penalty."""
     toy, batch, x, _, _ = quadratic()
@@ -315,7 +317,6 @@ def test_a_batch_of_two_parts_is_split_by_level():
 STEPS, RUNS = 40, 300
 
 
-@pytest.mark.slow
 def test_storm_is_its_recursion_and_lowers_the_variance():
     """e_t = (1 - rate) e_{t-1} + rate xi_t along any path, from e_0 = xi_0."""
     rate = 0.2
@@ -488,7 +489,6 @@ def test_moreau_directions_are_derivatives_of_the_penalized_envelope():
         O.moreau(problem, weight, 0.0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["c2dfb", "sparkle", "c_soba", "rabo"])
 def test_moreau_picks_the_best_of_a_circle_of_lower_solutions(name, key):
     # All y with |y|^2 = x minimize the mean g, so its Hessian is singular there and no

@@ -55,7 +55,7 @@ def test_soba(key):
     np.testing.assert_allclose(iterates(method, key)[:, : 3 + D], theirs, atol=1e-12)
 
 
-@pytest.mark.parametrize("delta", [0.58, pytest.param(None, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("delta", [0.58, None])
 def test_ef_soba_plus(delta, key):
     compressor, twin = lossy(delta) if delta else (None, {})
     method = dbo.algorithms.ef_soba_plus(PROBLEM, STEPS, compressor=compressor)

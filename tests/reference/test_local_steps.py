@@ -49,13 +49,14 @@ def assert_same(build, options, loop, key, steps=STEPS, K=K, **twin):
     assert np.abs(ours[-1, :5] - np.hstack(x)).max() > 0.1
 
 
+@pytest.mark.core
 def test_compressed_ef_soba_plus(key):
     compressor, twin = lossy(0.58)  # below 0.6, the gains are lowered
     given = dbo.algorithms.ef_soba_plus, {"compressor": compressor}
     assert_same(*given, local_steps.with_server, key, **twin)
 
 
-@pytest.mark.slow
+@pytest.mark.core
 def test_c2dfb_plus(key):
     star = dbo.topology.star(N)  # its consensus step is below 1
     shrinking = dbo.Compressor(
@@ -69,7 +70,8 @@ def test_c2dfb_plus(key):
     assert_same(*given, local_steps.on_graph, key, 10 * STEPS, K=1, W=W, factor=0.2)
 
 
-@pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])
+@pytest.mark.core
+@pytest.mark.parametrize("weight", [None, 3.0])
 @pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
 def test_with_a_lower_step(form, weight, key):
     options = {

@@ -17,8 +17,6 @@ from dbojax.compressors._balanced import balanced
 from dbojax.hypergradients import directions
 from tests.reference import federated, pages, plus
 
-pytestmark = pytest.mark.slow
-
 A, H, N = dbo.algorithms, dbo.hypergradients, 4
 PAGES = Path(__file__).parents[2] / "docs"
 SIZES = {"upper_step": 0.05, "lower_step": 0.1}
@@ -50,18 +48,21 @@ def assert_same(method, theirs, steps=11, atol=1e-9):
     assert (abs(np.diff(ours[0], axis=0)).max((1, 2)) > 100 * atol).sum() >= 10
 
 
+@pytest.mark.core
 def test_c2dfb():
     graph = dbo.topology.star(N)
     method = A.c2dfb(TASK.problem, graph=graph, **SIZES)
     assert_same(method, pages.c2dfb(NODES, X, Y, graph, **SIZES))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", ["c_soba", "cm_soba", "ef_soba"])
 def test_soba(name):
     method = getattr(A, name)(TASK.problem, **SIZES)
     assert_same(method, getattr(pages, name)(NODES, X, Y, **SIZES))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", ["rabo", "rafbo"])
 def test_sub_models(name):
     given = {"capacities": [1.0, 0.8, 0.6, 0.6], "local_steps": 2} | SIZES
@@ -76,11 +77,13 @@ def drawn(key):
     return directions.drawn(directions.rademacher, key, X, 32)(jnp.arange(32))
 
 
+@pytest.mark.core
 def test_fg2u():
     draws = np.asarray(jax.vmap(lambda key: drawn(jax.random.split(key)[0]))(keys()))
     assert_same(A.fg2u(TASK.problem, **SIZES), pages.fg2u(NODES, X, Y, draws, **SIZES))
 
 
+@pytest.mark.core
 def test_zeroth_order():
     hyper = H.zeroth_order(TASK.problem, H.descent(TASK.problem, optax.sgd(0.1), 10))
 
@@ -94,6 +97,7 @@ def test_zeroth_order():
     assert_same(method, pages.fg2u_zo(NODES, X, Y, draws, **SIZES))
 
 
+@pytest.mark.core
 def test_cd_adam():
     tx = dbo.optim.cd_adam(0.3, dbo.compressors.identity(), nodes=N, axis_name=None)
     gradients = [lambda x, i=i: (i + 1) * (x - i / N) ** 3 for i in range(N)]

@@ -79,7 +79,7 @@ def assert_same(method, loop, key, stream, d=6, atol=1e-5, worker=Worker, **opti
     return ours[:, -1]
 
 
-@pytest.mark.parametrize("graph", [None, pytest.param(RING, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("graph", [None, RING])
 def test_the_rule(graph, key):
     method = dbo.algorithms.ef_soba_plus(PROBLEM, STEPS, compressor=None, graph=graph)
     assert_same(method, plus.ef_soba_plus, key, 0)
@@ -97,6 +97,7 @@ def test_the_hurry_of_a_large_x(worker, key, monkeypatch):
     assert_same(method, plus.ef_soba_plus, key, 0, worker=worker, few=1)
 
 
+@pytest.mark.core
 def test_compressed_ef_soba_plus(key, monkeypatch):
     for side in of_x, plus:  # or x would wait for this y throughout
         monkeypatch.setattr(side, "BRISK", side.BRISK._replace(patience=1e30))
@@ -107,7 +108,8 @@ def test_compressed_ef_soba_plus(key, monkeypatch):
 
 
 # The first contraction gives a consensus step below 0.6, which lowers the step sizes.
-@pytest.mark.parametrize("delta", [0.38, pytest.param(None, marks=pytest.mark.slow)])
+@pytest.mark.core
+@pytest.mark.parametrize("delta", [0.38, None])
 def test_c2dfb_plus(delta, key):
     compressor, twin = lossy(delta) if delta else (None, {})
     options = {"graph": RING, "compressor": compressor, "inner_steps": 2}
@@ -116,7 +118,6 @@ def test_c2dfb_plus(delta, key):
     assert_same(method, plus.c2dfb_plus, key, 1, W=weights, K=2, **twin)
 
 
-@pytest.mark.slow
 def test_c2dfb_plus_with_momentum(key):
     (compressor, twin), star = lossy(0.92), dbo.topology.star(N)
     options = {"compressor": compressor, "inner_steps": 2, "momentum": 0.7}
@@ -125,7 +126,8 @@ def test_c2dfb_plus_with_momentum(key):
     assert_same(method, plus.c2dfb_plus, key, 1, W=weights, K=2, beta=0.7, **twin)
 
 
-@pytest.mark.parametrize("weight", [None, pytest.param(3.0, marks=pytest.mark.slow)])
+@pytest.mark.core
+@pytest.mark.parametrize("weight", [None, 3.0])
 @pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
 def test_the_penalty_and_the_trial_steps_of_x(form, weight, key):
     def upper(x, y, b):

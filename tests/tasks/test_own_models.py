@@ -36,7 +36,7 @@ def task_of(name, backbone):
     [
         ("hyper_representation", functools.partial(built, rate=0.5)),
         *(
-            pytest.param(name, linen(0.5), marks=pytest.mark.slow)
+            (name, linen(0.5))
             for name in ("supervised", "condensation", "loss_tuning", "few_shot")
         ),
     ],

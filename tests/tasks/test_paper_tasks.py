@@ -9,7 +9,6 @@ import dbojax as dbo
 from dbojax.data import episodes
 from dbojax.tasks.representation import Backbone
 
-pytestmark = pytest.mark.slow
 IDENTITY = Backbone(lambda key: (), lambda x, inputs: inputs, (), ())
 
 

@@ -8,8 +8,6 @@ import pytest
 import dbojax as dbo
 from dbojax.tasks import pde, spectral
 
-pytestmark = pytest.mark.slow
-
 
 def solved(equation, nu, points, steps, **settings):
     run = jax.jit(lambda nu: spectral.solve(equation, nu, points, steps, **settings))
@@ -67,6 +65,7 @@ def test_allen_cahn_without_diffusion_is_the_logistic_flow():
     np.testing.assert_allclose(u[-1], exact, atol=1e-8)
 
 
+@pytest.mark.slow
 def test_all_estimators_find_the_slope_of_the_coefficient():
     task = pde.pde_coefficient(spectral.kdv(), points=72, steps=90)
     h = dbo.hypergradients

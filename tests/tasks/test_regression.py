@@ -43,7 +43,6 @@ def solved(task):
     return task.score(task.x0, unravel(y), task.batch, task.test)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "sparse"), [*((name, False) for name in LINEAR), ("coefficients", True)]
 )
@@ -61,7 +60,6 @@ def test_the_lower_solution_is_that_of_ridge_regression(name, sparse):
     np.testing.assert_allclose(scores["test_loss"], expected / targets.var(), rtol=1e-8)
 
 
-@pytest.mark.slow
 def test_the_units_change_no_batch_and_the_seed_no_objective():
     def task(dataset, seed):
         return T.hyper_cleaning(dbo.data.distribute(dataset, 4, seed=seed), seed=seed)

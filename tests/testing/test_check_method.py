@@ -126,19 +126,13 @@ WRONG = {
 }
 
 
-def cases(table, *fast):
-    return [pytest.param(n, marks=() if n in fast else pytest.mark.slow) for n in table]
-
-
-@pytest.mark.parametrize(
-    "name", cases(RIGHT, "allreduce", "composed personal", "one level")
-)
+@pytest.mark.parametrize("name", RIGHT)
 def test_right_methods_pass(name):
     build, options = RIGHT[name] if type(RIGHT[name]) is tuple else (RIGHT[name], {})
     check_method(build, **options)
 
 
-@pytest.mark.parametrize("name", cases(WRONG, "own oracle", "large step", "tiny step"))
+@pytest.mark.parametrize("name", WRONG)
 def test_wrong_methods_fail_with_the_cause(name):
     build, message = WRONG[name]
     with pytest.raises(AssertionError, match=message):

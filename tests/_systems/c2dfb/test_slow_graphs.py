@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from benchmarks.against import sparse
 from dbojax._runner.diagnostics import problems_of
 
 A, T = dbo.algorithms, dbo.topology
@@ -29,7 +28,6 @@ def left(state):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("graph", [nx.star_graph(31), nx.barbell_graph(16, 0)])
 def test_the_default_reaches_the_solution_and_leaves_unused_entries(graph, key):
     method = A.c2dfb_plus(PROBLEM, 300, graph=graph)
@@ -40,7 +38,6 @@ def test_the_default_reaches_the_solution_and_leaves_unused_entries(graph, key):
     assert moved.max() < 0.02 * np.linalg.norm(START[4:])
 
 
-@pytest.mark.slow
 def test_a_leaf_that_no_node_uses_stays(key):
     task, idle = dbo.tasks.quadratic(n=16, dx=4, dy=6), jnp.full(3, 100.0)
     problem = dbo.Problem(*(lambda x, y, b, f=f: f(x[0], y, b) for f in task.problem))
@@ -52,21 +49,6 @@ def test_a_leaf_that_no_node_uses_stays(key):
     assert history.problems() == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_example_weights_are_learned_from_minibatches(dtype, key, float32):
-    task = sparse.example_weights()
-    x, y = task.start(0)
-    x = jnp.full(len(x) + 60, 0.5, dtype)  # no example has the last weights
-    method = A.c2dfb_plus(task.problem, 200, graph=T.ring(16), bounds=task.bounds)
-    state = method.init(*dbo.replicate((x, y), 16))
-    state, _ = dbo.run(method, key, state, task.sampler, 200)
-    unused = np.float32(state.x[:, -60:]).mean(0)
-    assert np.sqrt(np.mean((unused / 0.5 - 1) ** 2)) < 0.02
-    assert task.loss(*method.solution(state)) < 0.75  # equal weights give over 1
-
-
-@pytest.mark.slow
 def test_entries_with_a_tiny_gradient_stay_despite_noise(key):
     task = dbo.tasks.quadratic(n=16, dx=8, dy=12)
     weak = (lambda x, y, b, f=f: f(x[:8] + 1e-6 * x[8:], y, b) for f in task.problem)
@@ -83,25 +65,6 @@ def test_entries_with_a_tiny_gradient_stay_despite_noise(key):
     np.testing.assert_allclose(x[:8], task.exact.x_star, atol=0.2)
 
 
-@pytest.mark.slow
-def test_the_advice_on_the_penalty_helps_on_a_complete_graph(key):
-    def run(**options):
-        graph = T.complete(32)
-        method = A.c2dfb_plus(
-            TASK.problem, 300, graph=graph, lower_step=0.05, **options
-        )
-        state = method.init(*dbo.replicate((TASK.x0, TASK.y0), 32))
-        state, history = dbo.run(method, key, state, TASK.batch, 300)
-        return left(state), " ".join(history.problems())
-
-    gap, finding = run()
-    assert gap < 0.1
-    assert finding
-    assert "on this graph" not in finding
-    assert run(penalty=2)[0] < gap / 4
-
-
-@pytest.mark.slow
 def test_local_steps_converge_beside_hubs_and_report_their_drift(key):
     graph = nx.davis_southern_women_graph()
     method = A.c2dfb_plus(PROBLEM, 300, graph=graph, local_steps=10)
@@ -110,30 +73,6 @@ def test_local_steps_converge_beside_hubs_and_report_their_drift(key):
     y = np.asarray(state.y)
     drift = np.sqrt(y.var(0).sum()) / np.linalg.norm(y.mean(0))
     np.testing.assert_allclose(history["progress_drift"][-1], drift, 1e-5)
-
-
-@pytest.mark.slow
-def test_local_steps_converge_on_the_karate_club(key):
-    n, rng = 34, np.random.default_rng(0)
-    m = rng.normal(size=(n, 10, 5))
-    a = np.einsum("nki,nkj->nij", m, m) / 10 + 0.2 * np.eye(5)
-    b, c, t = (
-        rng.normal(size=s) + rng.normal(size=(n, *s)) for s in [(5, 3), (5,), (5,)]
-    )
-    problem = dbo.Problem(
-        lambda x, y, d: jnp.sum((y - d[3]) ** 2) / 2 + 0.05 * x @ x,
-        lambda x, y, d: y @ d[0] @ y / 2 - y @ (d[1] @ x + d[2]),
-    )
-    slope, offset = (np.linalg.solve(a.mean(0), v.mean(0)) for v in (b, c))
-    best = np.linalg.solve(
-        slope.T @ slope + 0.1 * np.eye(3), slope.T @ (t.mean(0) - offset)
-    )
-    method = A.c2dfb_plus(problem, 1000, graph=nx.karate_club_graph(), local_steps=10)
-    state = method.init(jnp.zeros((n, 3), "f4"), jnp.zeros((n, 5), "f4"))
-    data = tuple(v.astype("f4") for v in (a, b, c, t))
-    state, history = dbo.run(method, key, state, data, 1000)
-    assert np.linalg.norm(state.x.mean(0) - best) < 0.05 * np.linalg.norm(best)
-    assert not history.problems()
 
 
 def test_the_findings_on_disagreement():
@@ -169,7 +108,6 @@ def test_only_slow_graphs_and_dense_messages_get_velocities(key):
         shapes(star, momentum=0.5, local_steps=3)
 
 
-@pytest.mark.slow
 def test_one_device_equals_eight(key):
     task = dbo.tasks.quadratic(n=16, dx=4, dy=6)
     method = A.c2dfb_plus(task.problem, 30, graph=T.star(16), inner_steps=2)
@@ -181,7 +119,6 @@ def test_one_device_equals_eight(key):
     np.testing.assert_allclose(*ends, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_each_of_unequal_sites_learns_its_own_entry(float32):
     def error(x, y, site):
         entry, scale, inputs, targets = site

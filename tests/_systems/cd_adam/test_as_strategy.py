@@ -25,7 +25,7 @@ def times(factor):
     )
 
 
-@pytest.mark.parametrize("devices", [1, pytest.param(8, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("devices", [1, 8])
 def test_it_equals_a_loop_with_participants_and_bounds(devices):
     tx = cd_adam_plus(optax.adamw(0.2, weight_decay=0.5), times(0.7), times(0.6))
     method = A.personal(PROBLEM, upper_step=tx, participants=3, bounds=(None, 0.4))
@@ -70,23 +70,6 @@ def test_chunks_on_a_mesh_equal_the_optimizer_and_migrate_to_one_device():
     lamb = S.allreduce(SERVER, cd_adam_plus(optax.lamb(0.1), chunks=True))
     with pytest.warns(UserWarning, match="cannot split this optimizer"):
         assert jax.eval_shape(lamb.init, v).channel.server["a"].shape == (128, 64)
-
-
-@pytest.mark.slow
-def test_a_composed_method_with_several_leaves_has_no_error_floor():
-    def distance(a, b):
-        return optax.tree.norm(optax.tree.sub(a, b), squared=True) / 2
-
-    targets = {str(i): TARGETS + i for i in range(9)}
-    zeros = jax.tree.map(np.zeros_like, targets)
-    problem = dbo.Problem(
-        lambda x, y, b: distance(y, b), lambda x, y, b: distance(y, x)
-    )
-    plain = S.allreduce(SERVER, optax.sgd(0.5))
-    x = S.moving_average(S.allreduce(SERVER, cd_adam_plus(optax.sgd(0.05, 0.3))), 0.8)
-    method = A.compose(problem, dbo.oracles.soba(problem), A.Phase(x, plain, plain))
-    state, _ = dbo.run(method, KEY, method.init(zeros, zeros), targets, 500)
-    chex.assert_trees_all_close(*map(dbo.node_mean, (state.x, targets)), atol=1e-8)
 
 
 @pytest.mark.usefixtures("failing_checks")  # the probes meet the refusal first

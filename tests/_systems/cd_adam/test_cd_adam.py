@@ -170,7 +170,6 @@ MODELS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 def test_bits_of_the_models(model):
     shapes, d, dense_bits, sign_bits = MODELS[model]
@@ -208,6 +207,7 @@ def _amsgrad(gradients, **settings):
     return jax.lax.scan(step, tx.init(gradients[0]), gradients)[1]
 
 
+@pytest.mark.core
 def test_forms_of_amsgrad(key):
     """Without corrections, as in analyses, or corrected before the maximum."""
     sizes = jnp.array([[10.0], [1.0], [0.1]])

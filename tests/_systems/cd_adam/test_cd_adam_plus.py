@@ -34,6 +34,7 @@ def train(tx, steps, targets=TARGETS):
     return run(jax.tree.map(lambda a: np.ones_like(a[0]), targets), targets)
 
 
+@pytest.mark.core
 def test_against_a_loop():
     """With compressors that scale, the factors of the leaves cancel."""
 
@@ -55,7 +56,6 @@ def test_against_a_loop():
         np.testing.assert_allclose(got[name], x, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_it_has_no_error_floor_and_is_the_same_on_a_mesh():
     inner, mesh = optax.sgd(0.1, momentum=0.5), dbo.mesh(N)
     alone, spread = (
@@ -72,7 +72,6 @@ def test_it_has_no_error_floor_and_is_the_same_on_a_mesh():
     assert optax.tree.get(state, "traffic") == (up, N * (up + down), 2, down)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("d", [1, 2, 3, 4, 8])
 def test_tiny_models_converge(d):
     targets = TARGETS["kernel"][:, 0, :d]

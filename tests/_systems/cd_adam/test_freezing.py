@@ -145,7 +145,6 @@ def assert_only_the_head_moved(params):
     assert (params["head"] != 1).all()
 
 
-@pytest.mark.slow
 def test_on_real_clients():
     protocol = dbo.optim.protocol(dbo.optim.cd_adam_plus(FROZEN, nodes=N), loss, START)
     assert_only_the_head_moved(rounds(protocol, TARGETS))

@@ -23,6 +23,7 @@ build = functools.partial(
 )
 
 
+@pytest.mark.core
 def test_all_options_together_equal_a_numpy_loop(key):
     method = build(PROBLEM, compressor=dbo.compressors.top_k(2), bounds=BOUNDS, chunk=1)
     state, step = method.init(*dbo.replicate(START, 3)), jax.jit(method.step)
@@ -35,7 +36,6 @@ def test_all_options_together_equal_a_numpy_loop(key):
         x, errors = np.clip(x - 0.3 * sent.mean(0), LOW, HIGH), owed - sent
 
 
-@pytest.mark.slow
 def test_minimize_passes_its_bounds():
     found = dbo.minimize(
         PROBLEM, *START, TARGETS, method=build, steps=60, bounds=BOUNDS

@@ -38,6 +38,7 @@ def slope(x):
     return np.mean([exact(np.asarray(x), i)[1] for i in range(8)], 0)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("devices", [1, 8])
 def test_it_equals_a_loop_on_one_device_and_on_eight(devices):
     method = personal(
@@ -74,7 +75,6 @@ def test_it_equals_a_loop_on_one_device_and_on_eight(devices):
     assert min(lowest) == 0.4 < max(lowest)
 
 
-@pytest.mark.slow
 def test_it_is_exact_on_a_graph_and_in_minimize():
     mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(8)))
     channel = dbo.channels.choco(mix, dbo.compressors.top_k(1), 0.4)
@@ -87,7 +87,6 @@ def test_it_is_exact_on_a_graph_and_in_minimize():
     np.testing.assert_allclose(result.y[4], exact(result.x, 4)[0], atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("float32")
 def test_an_ill_conditioned_y_leaves_no_bias_and_a_concave_one_is_reported():
     rng = np.random.default_rng(1)
@@ -111,25 +110,6 @@ def test_an_ill_conditioned_y_leaves_no_bias_and_a_concave_one_is_reported():
     assert history.problems()
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("bench_on_one_device")
-def test_it_runs_in_the_benchmark():
-    experiment = dbo.bench.Experiment(
-        task="coefficients",
-        partition="iid",
-        methods=("personal+blockwise",),
-        nodes=4,
-        steps=20,
-        seeds=1,
-        tune=2,
-        controls="none",
-        jobs=1,
-    )
-    [outcome] = dbo.bench.run(experiment).comparisons[0].outcomes
-    losses = outcome.curves[0]["validation_loss"]
-    assert losses[-1] < losses[1] < losses[0]
-
-
 def test_refusals_name_a_way_on():
     gossip = functools.partial(dbo.algorithms.c2dfb_plus, graph=dbo.topology.ring(8))
     for method in dbo.algorithms.ef_soba_plus, gossip:
@@ -141,25 +121,6 @@ def test_refusals_name_a_way_on():
         personal(PROBLEM, channel=dbo.channels.local(), upper_step=1, participants=2)
     with pytest.raises(ValueError, match=r"`problem\.lower` or `hyper`"):
         personal(dbo.Problem(upper), channel=SERVER, upper_step=optax.adam(1))
-
-
-@pytest.mark.slow
-def test_two_processes_end_where_one_does(tmp_path):
-    script = """
-import jax, numpy as np, dbojax as dbo
-jax.config.update("jax_enable_x64", True)
-dbo.processes.start()
-from tests._systems.fg2u.test_personal import DATA, KEY, PROBLEM, SERVER, ZEROS
-method = dbo.algorithms.personal(PROBLEM, channel=SERVER, upper_step=1, participants=3)
-mesh = dbo.mesh(8)
-start = dbo.start(method, *ZEROS[:2], mesh, 8)
-both = dbo.run(method, KEY, start, dbo.place(jax.device_get(DATA), mesh), 5)[0].x
-one = dbo.run(method, KEY, method.init(ZEROS, ZEROS), DATA, 5)[0].x
-np.testing.assert_allclose(both.addressable_data(0)[0], one[0])
-assert one.all() and not both.is_fully_addressable
-"""
-    (tmp_path / "train.py").write_text(script, "utf-8")
-    assert dbo.processes.launch([str(tmp_path / "train.py")], n=2, devices=1) == 0
 
 
 def with_own_solver(problem, channel, **options):

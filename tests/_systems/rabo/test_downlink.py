@@ -53,7 +53,7 @@ def test_the_server_applies_moves_from_rounded_values_to_its_exact_ones():
     "options",
     [
         {"compressor": C.qsgd(7), "bounds": (np.linspace(0.5, 1, 8), None)},
-        pytest.param({"personal": True, "extracted": False}, marks=pytest.mark.slow),
+        {"personal": True, "extracted": False},
     ],
 )
 @pytest.mark.filterwarnings("ignore:`downlink` changes x")

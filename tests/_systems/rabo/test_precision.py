@@ -11,7 +11,6 @@ F = dbo.federated
 CLIENTS, STEPS = 600, 64
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", [F.simfbo, F.fednest])
 def test_many_clients_and_small_steps_add_up_in_bfloat16(method):
     """Each step is an eighth of the spacing of x; 256 + 1 is 256 in bfloat16."""

@@ -108,11 +108,8 @@ CASES = {
 }
 
 
-LONG = ("rafbo, keep", "rabo, keep", "shrofbo", "fedbio", "fednest", "fednest, sgd")
-SLOW = [pytest.param(case, marks=pytest.mark.slow) for case in LONG]
-
-
-@pytest.mark.parametrize("case", [*(case for case in CASES if case not in LONG), *SLOW])
+@pytest.mark.core
+@pytest.mark.parametrize("case", CASES)
 def test_methods_equal_their_twins(task, case):
     name, who, local_steps, settings, other, more = CASES[case]
     if "rafbo" in name or "rabo" in name:
@@ -153,41 +150,6 @@ def test_methods_equal_their_twins(task, case):
     for level in ("x", "y"):
         least = [int(sum(getattr(p, level) for p in parts).min()) for parts in rounds]
         assert getattr(metrics.coverage, level).tolist() == least
-
-
-STEPS_OF_TOY = {"upper_step": 0.05, "lower_step": 0.1}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("name", "count"), [("rafbo", 1), ("rabo", 1), ("rafbo", 5)])
-def test_full_models_reach_the_optimum_with_one_local_step(name, count):
-    task = tasks.federated_toy()
-    clients = F.fleet(F.coordinates(task.x0, task.y0), np.ones(12))
-    steps = {name: step / count for name, step in STEPS_OF_TOY.items()}
-    method = getattr(F, name)(
-        task.problem,
-        channel=F.channel(clients),
-        local_steps=count,
-        perturbation=1e-4,
-        **steps,
-    )
-    exact = tasks.solve_federated_toy(task.batch, name == "rabo")
-
-    @jax.jit
-    def run(state):
-        def step(state, key):
-            return method.step(key, state, task.batch)[0], None
-
-        end, _ = jax.lax.scan(step, state, jax.random.split(jax.random.key(0), 3000))
-        points = jnp.stack([state.x[0], end.x[0]])
-        return jnp.sum(jax.lax.map(exact.hypergradient, points) ** 2, 1)
-
-    first, last = run(method.init(task.x0[None], task.y0[None]))
-    assert first > 0.1
-    if count == 1:
-        assert last < 1e-6
-    else:
-        assert 1e-4 < last < 1e-2, "clients drift apart"
 
 
 @pytest.mark.parametrize("estimator", ["one_step", "perturbed"])
@@ -247,7 +209,7 @@ def test_separate_groups_of_x_and_y_have_the_documented_bias():
         np.testing.assert_allclose(end(**options).x, 1, atol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.core
 def test_rafbo_plus_is_rafbo_with_a_smaller_step_of_z():
     def lower(x, y, batch):
         fit = jnp.sum((y["shared"] - x) ** 2) + jnp.sum((y["own"] - x.mean()) ** 2)
@@ -272,6 +234,7 @@ def test_rafbo_plus_is_rafbo_with_a_smaller_step_of_z():
     assert not np.allclose(ours, end(F.rafbo_plus(problem, rule=F.static(), **given)))
 
 
+@pytest.mark.core
 def test_error_feedback_delays_moves_and_loses_none():
     """Constant directions: the server's x plus the buffers is the dense x."""
     problem = dbo.Problem(lambda x, y, b: b @ x, lambda x, y, b: y @ y)

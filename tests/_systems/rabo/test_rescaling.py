@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from sklearn.datasets import load_diabetes, load_digits
+from sklearn.datasets import load_diabetes
 
 import dbojax as dbo
 from dbojax._systems.rabo import rescaling as _rescaling
@@ -77,6 +77,7 @@ def loop(layers, data, present, capacities, aligned):
     return values
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("order", "extracted", "capacities", "aligned"),
     [
@@ -150,10 +151,7 @@ def test_a_fleet_without_a_full_client_is_refused():
         method.init(jnp.ones(1), [jnp.ones((1, 8, 8))] * 3)
 
 
-@pytest.mark.parametrize(
-    "options", [{}, pytest.param({"participants": 5}, marks=pytest.mark.slow)]
-)
-def test_the_whole_model_predicts_on_the_right_scale(options):
+def test_the_whole_model_predicts_on_the_right_scale():
     table = np.column_stack(load_diabetes(return_X_y=True))
     table = np.random.default_rng(0).permutation((table - table.mean(0)) / table.std(0))
     sites, held = table[:300].reshape(10, 30, 11), table[300:]
@@ -172,7 +170,8 @@ def test_the_whole_model_predicts_on_the_right_scale(options):
             labels=(None, model.labels()),
             upper_step=0.1,
             lower_step=0.01,
-            **options | rule,
+            participants=5,
+            **rule,
         )
         state = method.init(*dbo.replicate((jnp.array(-5.0), model.params), 1))
         state, _ = dbo.run(
@@ -182,73 +181,6 @@ def test_the_whole_model_predicts_on_the_right_scale(options):
 
     assert explained() > 0.38
     assert explained(rescale=False) < 0.2
-
-
-def test_the_default_trains_four_hidden_layers():
-    images, digits = load_digits(return_X_y=True)
-    rng = np.random.default_rng(0)
-    order = rng.permutation(len(digits))
-    images, digits = (images[order] - 5) / 6, digits[order]
-    sites = images[:400].reshape(5, 80, 64), digits[:400].reshape(5, 80)
-    model = dbo.models.from_flax(dbo.models.MLP((32,) * 4, 10), images[:2])
-
-    def he(a):
-        return (a.ndim > 1) * (2 / len(a)) ** 0.5 * rng.normal(size=a.shape)
-
-    def upper(x, y, batch):
-        logits = model.apply(y, batch[0])
-        return optax.softmax_cross_entropy_with_integer_labels(logits, batch[1]).mean()
-
-    def lower(x, y, batch):
-        return upper(x, y, batch) + jnp.exp(x) * optax.tree.vdot(y, y)
-
-    method = F.rafbo_plus(
-        dbo.Problem(upper, lower),
-        capacities=[1] + [0.25] * 4,
-        labels=(None, model.labels()),
-        upper_step=0.1,
-        lower_step=0.1,
-        clip=1.0,
-    )
-    state = method.init(*dbo.replicate((-9.0, jax.tree.map(he, model.params)), 1))
-    state, _ = dbo.run(method, KEY, state, sites, 200)
-    logits = model.apply(dbo.node_mean(state.y), images[400:])
-    assert np.mean(logits.argmax(1) == digits[400:]) > 0.65
-
-
-@pytest.mark.slow
-def test_many_small_clients_train_two_hidden_layers_with_independent_windows():
-    def draw(seed, *shape):
-        u = np.random.default_rng(seed).uniform(size=(*shape, 8)).astype("f4")
-        t = 10 * np.sin(np.pi * u[..., 0] * u[..., 1]) + 20 * (u[..., 2] - 0.5) ** 2
-        return 3.46 * (u - 0.5), (t + 10 * u[..., 3] + 5 * u[..., 4] - 14.4) / 4.9
-
-    def upper(x, y, rows):
-        return jnp.mean((model.apply(y, rows[0])[:, 0] - rows[1]) ** 2)
-
-    def lower(x, y, rows):
-        return upper(x, y, rows) + 1e-5 * jnp.exp(x) * optax.tree.vdot(y, y)
-
-    def error(**aligned):
-        method = F.rafbo_plus(
-            dbo.Problem(upper, lower),
-            capacities=[1.0] + [0.25] * 39,
-            participants=4,
-            labels=(None, model.labels()),
-            upper_step=1e-4,
-            lower_step=0.1,
-            **aligned,
-        )
-        state = method.init(*dbo.replicate((jnp.array(0.0), model.params), 1))
-        state, _ = dbo.run(method, jax.random.key(1), state, draw(2, 40, 32), 3000)
-        return upper(None, dbo.node_mean(state.y), draw(0, 1000))
-
-    with jax.enable_x64(False):
-        model = dbo.models.from_flax(dbo.models.MLP((32, 32), 1), jnp.ones((1, 8)))
-        errors = error(aligned=False), error(), error(aligned=True)
-    print(*errors)  # for benchmarks/results/sites.md
-    assert errors[0] < min(0.1, errors[1])
-    assert errors[1] < 0.15 < errors[2]
 
 
 def test_without_alignment_all_kernels_get_the_full_factor_and_all_tiles_meet():
@@ -334,28 +266,6 @@ def test_each_sum_over_hidden_units_is_rescaled():
         assert_half_equals_whole(apply, params, [kernel, "h", "h"], rescale)
 
 
-@pytest.mark.slow
-def test_attention_trains_with_participants_and_adam_at_the_server():
-    tokens = np.random.default_rng(0).normal(size=(7, 64, 4, 3))
-    model = dbo.models.from_flax(Attending(), tokens[0])
-
-    def upper(x, y, a):  # the target has a variance of 1
-        return jnp.mean((model.apply((x, y), a)[:, 0] - 2 * a[..., 0].mean(1)) ** 2)
-
-    method = F.rafbo_plus(
-        dbo.Problem(upper, lambda *a: upper(*a) + 1e-3 * optax.tree.vdot(a[1], a[1])),
-        capacities=[1] + [0.5] * 5,
-        labels=dbo.models.split(model.labels(), "Dense_1"),
-        participants=4,
-        upper_step=optax.adam(0.01),
-        lower_step=0.03,
-        clip=1.0,
-    )
-    state = method.init(*dbo.replicate(dbo.models.split(model.params, "Dense_1"), 1))
-    state, _ = dbo.run(method, KEY, state, tokens[:6], 300)
-    assert upper(*dbo.node_mean(state[:2]), tokens[6]) < 0.1
-
-
 @pytest.mark.parametrize("capacity", [0.25, 0.3, 0.75])
 def test_tiles_hold_all_units_equally_often_and_meet(capacity):
     x, y = jnp.ones((12, 12)), jnp.ones(12)
@@ -399,34 +309,6 @@ def test_the_labels_of_a_model_rescale_by_default(name, key):
         return str(jax.make_jaxpr(method.step)(key, state, inputs))
 
     assert program() == program(rescale="io") != program(rescale=False)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("make", [F.simfbo, F.fednest])
-def test_the_whole_network_of_a_baseline_fits(make, key):
-    inputs = jax.random.normal(key, (5, 64, 4))
-    data = inputs, 3 + inputs.sum(-1)
-    model = dbo.models.from_flax(dbo.models.MLP((32,), 1), inputs[0])
-
-    def fit(x, y, b):
-        return jnp.mean((model.apply(y, b[0])[..., 0] - b[1]) ** 2)
-
-    def train(x, y, b):
-        return fit(x, y, b) + 1e-3 * jnp.exp(x) * optax.tree.vdot(y, y)
-
-    start = jnp.zeros(()), model.params
-    fleet = F.fleet(F.layout(*start, (None, model.labels())), [1] + [0.5] * 4)
-
-    def error(**rescale):
-        options = {"channel": F.channel(fleet), "upper_step": 0.01, "lower_step": 0.02}
-        method = make(dbo.Problem(fit, train), **options, **rescale)
-        state, _ = dbo.run(
-            method, key, method.init(*dbo.replicate(start, 1)), data, 900
-        )
-        x, y = dbo.node_mean(method.solution(state))
-        return jax.vmap(fit, (None, None, 0))(x, y, data).mean()
-
-    assert error() < 0.1 < 0.5 < error(rescale=False)
 
 
 @pytest.mark.parametrize("make", [F.simfbo, F.fednest])

@@ -130,7 +130,6 @@ def start(oracle):
     return jnp.zeros((3, D)), dbo.replicate(oracle.init(zero, zero)[1], NODES)
 
 
-@pytest.mark.slow
 def test_saba_is_linear_where_soba_with_the_same_steps_and_draws_stops():
     sampler = samplers.paired(*(samplers.indexed(level, 1) for level in DATA))
     every, chunks = 100, 80

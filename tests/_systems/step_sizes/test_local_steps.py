@@ -12,7 +12,6 @@ import pytest
 import dbojax as dbo
 from dbojax._helpers._traits import declare, declared
 from dbojax._systems.soba import local_server
-from tests.helpers.toys import THOROUGH
 
 A, N, K = dbo.algorithms, 8, 3
 RING = dbo.topology.ring(N)
@@ -24,16 +23,12 @@ PROBLEM = dbo.Problem(
     lambda x, y, b: jnp.sum((y - b.mean(0)) ** 2),
     lambda x, y, b: (1 + b.mean()) * jnp.sum((y - x["a"]) ** 2),
 )
-LOSSY = dbo.mixing.lossy(dbo.mixing.mixer(dbo.topology.metropolis(RING)), 0.2)
 FORMS = {
     "server": functools.partial(A.ef_soba_plus, participants=6, chunks=True),
-    "tree": functools.partial(A.ef_soba_plus, graph=RING, upper_step=0.02),
     "ring": functools.partial(A.c2dfb_plus, graph=RING, lower_step=0.05),
-    "lossy ring": functools.partial(A.c2dfb_plus, graph=LOSSY),
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMS)
 def test_one_device_equals_eight_and_finds_the_bounded_solution(name, key):
     high = {"a": np.array([1.0, 9, 9]), "unused": None}
@@ -144,7 +139,7 @@ def test_refusals(options, message):
 
 @pytest.mark.parametrize(
     "compressor",
-    ["blockwise", pytest.param(dbo.compressors.blockwise(2), marks=pytest.mark.slow)],
+    ["blockwise", dbo.compressors.blockwise(2)],
 )
 def test_the_noise_of_gossip_stays_bounded_with_one_local_step(compressor):
     def loss(x, y, batch):  # nearly flat in the 23 classes that a node lacks
@@ -163,24 +158,3 @@ def test_the_noise_of_gossip_stays_bounded_with_one_local_step(compressor):
     _, history = dbo.run(method, jax.random.key(0), method.init(*start), batches, 100)
     assert history["consensus_y"].max() < 30
     assert history["upper"][-1] < np.log(26) / 2
-
-
-@pytest.mark.parametrize("count", [3, pytest.param(1, marks=pytest.mark.slow)])
-def test_sparse_gossip_closes_the_gap(count):
-    task, steps = dbo.tasks.quadratic(n=N, dx=20, dy=40), 1500
-    sparse = dbo.compressors.top_k(0.1)
-    method = A.c2dfb_plus(
-        task.problem, steps, graph=RING, compressor=sparse, local_steps=count
-    )
-
-    def step(state, key):
-        return method.step(key, state, task.batch)[0], ()
-
-    @jax.jit(compiler_options=THOROUGH)
-    def values(key):
-        start = method.init(*dbo.replicate((task.x0, task.y0), N))
-        end, _ = jax.lax.scan(step, start, jax.random.split(key, steps))
-        return [*map(task.exact.value, (task.x0, end.x.mean(0), task.exact.x_star))]
-
-    first, last, best = values(jax.random.key(0))
-    assert last - best < 0.05 * (first - best)

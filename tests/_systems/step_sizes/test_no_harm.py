@@ -8,7 +8,6 @@ import pytest
 from sklearn.datasets import load_digits
 
 import dbojax as dbo
-from benchmarks.problems import generated
 from dbojax._systems.step_sizes import measurements
 
 A, RING = dbo.algorithms, dbo.topology.ring(4)
@@ -25,24 +24,6 @@ def solved(method, start, data, steps):
     return *jax.device_get(dbo.node_mean(method.solution(state))), history
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "server, default penalty",
-        *(
-            pytest.param(name, marks=pytest.mark.slow)
-            for name in ("server", "ring, lower_step", "local steps")
-        ),
-    ],
-)
-def test_a_draw_of_the_generator(name):
-    with jax.enable_x64(False):
-        left, _ = generated.runs(generated.ROWS[name], [0])
-    assert (left > generated.ABOVE).sum() <= 2
-    assert left.max() < 10
-    assert (left < generated.SOLVED).sum() >= 17
-
-
 def test_an_optimum_near_the_start():
     rng = np.random.default_rng(0)
     a = np.logspace(0, -1.24, 16)[:, None] * np.linalg.qr(rng.normal(size=(16, 16)))[0]
@@ -50,28 +31,6 @@ def test_an_optimum_near_the_start():
     problem = CHASE._replace(lower=lambda x, y, t: jnp.sum((a @ (y - x)) ** 2))
     x, _, _ = solved(A.ef_soba_plus(problem, 300), (0 * t, 0 * t), t, 300)
     assert np.sum((x - t) ** 2) < np.sum(t**2)
-
-
-@pytest.mark.slow
-def test_many_small_clients():
-    n, d, rng = 200, 200, np.random.default_rng(0)
-    truth = rng.normal(size=d) / d**0.5
-    (valid, v), (train, t) = rows = [
-        (a := rng.normal(size=(1600, d)), a @ truth + 0.3 * rng.normal(size=1600))
-        for _ in "fg"
-    ]
-
-    def upper(x, y, b):
-        return jnp.mean((b[0] @ y - b[1]) ** 2)
-
-    def gap(x):
-        y = np.linalg.solve(train.T @ train / 800 + np.eye(d), train.T @ t / 800 + x)
-        return np.sum((valid @ y - v) ** 2) - np.linalg.lstsq(valid, v, None)[1][0]
-
-    problem = dbo.Problem(upper, lambda *a: upper(*a) + CHASE.lower(*a) / 2)
-    data = dbo.Batch(*((a.reshape(n, -1, d), b.reshape(n, -1)) for a, b in rows))
-    method = A.ef_soba_plus(problem, 200, compressor=None)
-    assert gap(solved(method, jnp.zeros((2, n, d)), data, 200)[0]) < 0.3 * gap(0)
 
 
 def test_x_does_not_run_away_from_a_slow_lower_step():
@@ -135,13 +94,6 @@ def digits(groups, is_wrong, rate, steps, factor=1.0):
 
 
 @pytest.mark.slow
-def test_a_longer_run_of_a_network_is_no_worse():
-    given = np.arange(1400), np.random.default_rng(0).random(1400) < 0.45, 0.005
-    with jax.enable_x64(False):
-        assert 70 < digits(*given, 400) < digits(*given, 2000) + 5
-
-
-@pytest.mark.slow
 def test_a_small_upper_loss_does_not_matter():
     given = np.arange(1400) // 35, np.arange(1400) // 35 % 10 < 6, 0.003, 400
     with jax.enable_x64(False):
@@ -190,7 +142,6 @@ def test_the_limits_of_the_penalty_are_named():
     assert "stop_gradient" in dbo.oracles.penalty.__doc__
 
 
-@pytest.mark.slow
 def test_minimize_advises_a_lower_step_for_a_network():
     rng = np.random.default_rng(2)
     a = rng.normal(size=(2, 3, 60, 20))

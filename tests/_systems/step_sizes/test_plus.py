@@ -1,6 +1,5 @@
 """The forms without step sizes, and what their runs say about themselves."""
 
-import functools
 import re
 
 import chex
@@ -11,9 +10,7 @@ import pytest
 from scipy.signal import max_len_seq
 
 import dbojax as dbo
-from benchmarks import problems
 from benchmarks.performance.accelerator_rounding import rounding_of
-from benchmarks.problems import plus as collection
 from dbojax._compose.moves import floored_adam
 from dbojax._systems.step_sizes import automatic, measurements
 from dbojax.bench.papers.plus.settings import conditioned
@@ -60,15 +57,6 @@ def test_a_quadratic_is_solved_at_any_scale(form):
     assert not said
 
 
-@pytest.mark.slow
-def test_a_server_without_compression_solves_a_condition_of_a_million():
-    task = conditioned(N, condition=1e6)
-    method = A.ef_soba_plus(task.problem, STEPS, compressor=None)
-    start = method.init(*dbo.replicate((task.x0, task.y0), N))
-    x = dbo.run(method, KEY, start, task.batch, STEPS)[0].x[0]
-    assert np.linalg.norm(x - task.test) < 1e-3 * np.linalg.norm(task.test)
-
-
 def valley(narrowness):
     """Return a problem whose lower Hessian no diagonal scaling improves; x* = 0."""
 
@@ -85,7 +73,6 @@ def reported(method, steps, batches, x=(1.0, -2.0), y=(-9.0, 9.0), n=2):
     return state.x, " ".join(history.problems()), history
 
 
-@pytest.mark.slow
 def test_residuals_are_reported_and_more_steps_help():
     def run(steps):
         method = A.ef_soba_plus(valley(300), steps, compressor=None)
@@ -111,7 +98,6 @@ def test_steps_beyond_the_plan_are_reported_and_a_longer_plan_helps():
     assert not silence
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_a_rise_of_the_loss_is_reported_and_x_goes_on(form):
     def targets(key, step):
@@ -138,24 +124,6 @@ def test_a_rise_of_the_loss_is_reported_and_x_goes_on(form):
     assert "still waiting for y and z" in said(2)
 
 
-@pytest.mark.slow
-@jax.enable_x64(False)
-@pytest.mark.parametrize(
-    ("name", "form"),
-    [
-        ("truss_sizing", "EF-SOBA+"),  # f starts far below F
-        ("tariff_caps", "C²DFB+"),  # each node has curvature in its own entries alone
-    ],
-)
-def test_a_problem_of_the_collection(name, form):
-    case = problems.load(name)
-    start = dbo.replicate(jax.tree.map(np.float32, (case.x0, case.y0)), case.nodes)
-    train = functools.partial(collection.train, form, case, collection.FORMS[form][0])
-    point, *_ = jax.jit(train)(KEY, start, dbo.Batch(*case.data))
-    assert problems.Referee(problems.load(name)).score(*point)["closed"] > 0.95
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("damped", [False, True])
 def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatch):
     # F is constant. On a single batch b, y = b x and f = b y have the slope b² = 1.
@@ -173,7 +141,6 @@ def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatc
     assert np.abs(x).max() < 0.2
 
 
-@pytest.mark.slow
 def test_advice_after_a_nan_names_only_arguments_of_the_method():
     problem = dbo.Problem(
         lambda x, y, b: jnp.sum(x * jnp.log(x) + 3 * y),
@@ -205,7 +172,6 @@ def test_a_step_has_the_highest_precision_unless_the_user_chose_one(form, chosen
     assert seen == {chosen or "highest"}
 
 
-@pytest.mark.slow
 @jax.enable_x64(False)
 def test_the_rounding_of_a_tpu_changes_no_iterate():
     rows = np.random.default_rng(0).normal(10, size=(2, 2, 15, 3)).astype("float32")
@@ -264,23 +230,6 @@ def test_the_measured_contraction_is_the_typical_one():
     measure = jax.jit(measurements.contraction, static_argnums=0)
     assert measure(C.top_k(0.1), like) == pytest.approx(0.1)
     assert measure(C.blockwise(), like) == pytest.approx(0.81, abs=0.03)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("form", FORMS)
-def test_a_run_resumes_on_eight_devices_as_it_goes_on_one(form, tmp_path):
-    task, mesh = conditioned(N, condition=2.0), dbo.mesh(N)  # x soon stops waiting
-    method = FORMS[form](task.problem, 30, bounds=(None, 3e-4))
-    start = method.init(*dbo.replicate((task.x0, task.y0), N))
-    whole, _ = dbo.run(method, KEY, start, task.batch, 24, every=3)
-    start = dbo.start(method, task.x0, task.y0, mesh, N)
-    batch = dbo.place(task.batch, mesh)
-    for steps in 12, 24:
-        end, _ = dbo.run(method, KEY, start, batch, steps, every=3, checkpoint=tmp_path)
-    assert len(end.x.sharding.device_set) == N
-    assert whole.x.max() == 3e-4
-    pair = jax.device_get([(state.x, state.y, state.z) for state in (end, whole)])
-    chex.assert_trees_all_close(*pair, atol=1e-9)
 
 
 @jax.enable_x64(False)

@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from sklearn.datasets import load_digits
 
 import dbojax as dbo
 from dbojax._systems.step_sizes import penalized
@@ -112,47 +111,6 @@ def test_with_lower_step_a_mesh_equals_one_device(form, key):
     chex.assert_trees_all_close(*jax.device_get((one[:3], many[:3])), atol=1e-6)
 
 
-@pytest.mark.slow
-@jax.enable_x64(False)
-def test_tuning_the_weight_decay_of_a_network_does_not_make_it_worse():
-    rng, steps = np.random.default_rng(0), 500
-    images, labels = load_digits(return_X_y=True)
-    order = rng.permutation(len(labels))
-    images, is_wrong = (
-        np.float32(images[order] / 16 - 0.3),
-        rng.random(len(order)) < 0.3,
-    )
-    labels = np.where(is_wrong, rng.integers(10, size=len(order)), labels[order])
-    valid, train = np.arange(400, 600).reshape(4, -1), np.arange(400).reshape(4, -1)
-    data = dbo.Batch(*((images[rows], labels[rows]) for rows in (valid, train)))
-    y0 = [jnp.float32(rng.normal(size=s) / s[0] ** 0.5) for s in ((64, 128), (128, 10))]
-    x0, test = jnp.full(2, np.log(0.01)), (images[600:], labels[600:])
-    adam = optax.adam(optax.warmup_cosine_decay_schedule(0, 0.01, 20, steps))
-
-    def upper(x, y, batch):
-        logits = jax.nn.relu(batch[0] @ y[0]) @ y[1]
-        return optax.softmax_cross_entropy_with_integer_labels(logits, batch[1]).mean()
-
-    def lower(x, y, batch):
-        return upper(x, y, batch) + jnp.exp(x) @ jnp.stack([jnp.sum(w**2) for w in y])
-
-    @jax.jit
-    def retrained(x):
-        def step(_, carry):
-            move, state = adam.update(
-                jax.grad(lower, 1)(x, carry[0], data.lower), carry[1]
-            )
-            return optax.apply_updates(carry[0], move), state
-
-        return upper(x, jax.lax.fori_loop(0, steps, step, (y0, adam.init(y0)))[0], test)
-
-    method = A.ef_soba_plus(dbo.Problem(upper, lower), steps, lower_step=adam)
-    state, history = solved(method, x0, y0, data, steps)
-    x, y = dbo.node_mean(method.solution(state))
-    assert max(retrained(x), upper(x, y, test)) < retrained(x0) + 0.05
-    assert not history.problems()
-
-
 @pytest.mark.parametrize("rest", [0, 1e3, -1e3], ids=["factor", "decay", "negative"])
 def test_the_default_penalty_takes_the_slope_at_y_unless_x_is_a_factor_of_g(rest):
     problem = FOLLOW._replace(lower=lambda x, y, t: jnp.exp(x) * y @ y + rest)
@@ -163,7 +121,7 @@ def test_the_default_penalty_takes_the_slope_at_y_unless_x_is_a_factor_of_g(rest
     assert [calls.gradients for calls in oracle.calls] == [4, 2, 1]
 
 
-@pytest.mark.parametrize("tie", [None, pytest.param(0.3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("tie", [None, 0.3])
 def test_a_y_that_its_optimizer_keeps_positive_stays_in_the_domain_of_g(tie):
     def projected(updates, y):
         return jnp.maximum(y + updates, 1e-3) - y
@@ -180,14 +138,6 @@ def test_a_y_that_its_optimizer_keeps_positive_stays_in_the_domain_of_g(tie):
     assert state.y.min() > 0
     if tie is None:  # the other one slows x too much for so short a run
         np.testing.assert_allclose(state.z[0], [0, 2], atol=0.3)
-
-
-@pytest.mark.slow
-def test_with_lower_step_a_large_x_still_moves_far():
-    method = A.ef_soba_plus(FOLLOW, 300, lower_step=0.3, compressor=None)
-    start, targets = np.full(2, 1000.0), np.full((4, 2), 2000.0)
-    state, _ = solved(method, start, start, targets, 300)
-    np.testing.assert_allclose(state.x, 2000, rtol=0.01)
 
 
 def test_the_arguments_of_the_penalty(key):

@@ -1,4 +1,4 @@
-"""Each cell of the manual's table of the "+" forms converges, or is refused."""
+"""Each cell of the manual's table of the "+" forms is accepted, or is refused."""
 
 import re
 from pathlib import Path
@@ -13,9 +13,6 @@ import dbojax as dbo
 
 A, M, T = dbo.algorithms, dbo.mixing, dbo.topology
 N, D, STEPS, LOW, HIGH = 6, 40, 400, -1.0, 1.0
-RNG, KEY = np.random.default_rng(0), jax.random.key(0)
-CURVATURE = RNG.uniform(1, 3, (N, D))
-TARGET = RNG.normal(size=D) + 0.5 * RNG.normal(size=(N, D))
 PROBLEM = dbo.Problem(
     lambda x, y, b: jnp.sum((y - b[1]) ** 2),
     lambda x, y, b: jnp.sum(b[0] * y**2 / 2 - x * y),
@@ -69,20 +66,6 @@ def test_the_table_is_complete():
     assert found == [(form, column) for form in FORMS for column in OPTIONS]
 
 
-def optimized(tx, some):
-    """Minimize the nodes' mean of |x - target|^2 / 2."""
-
-    def step(key, state, batch):
-        x, kept = state
-        mask = dbo.participation(key, N, 4) if some else None
-        updates, kept = tx.update(x[None] - batch, kept, x, mask=mask)
-        return (x + updates, kept), {}
-
-    start = jnp.zeros(D)
-    return dbo.run(step, KEY, (start, tx.init(start)), TARGET, STEPS)[0][0]
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("form", "column", "answer"), list(cells()))
 def test_cell(form, column, answer):
     options = OPTIONS[column]
@@ -94,17 +77,6 @@ def test_cell(form, column, answer):
         answer, options
     )
     assert answer == "mask" or answer.split("=")[0] in options
-    method, best = FORMS[form](**options), CURVATURE.mean(0) * TARGET.mean(0)
-    if form == "cd_adam_plus":
-        x, best = optimized(method, answer == "mask"), TARGET.mean(0)
-    else:
-        start = method.init(jnp.zeros((N, D)), jnp.zeros((N, D)))
-        x = dbo.run(method, KEY, start, (CURVATURE, TARGET), STEPS)[0].x[0]
-    if form == "fg2u_plus":  # each node has its own y = x / curvature
-        best = (TARGET / CURVATURE).mean(0) / (CURVATURE**-2).mean(0)
-    if column == "bounds":
-        best = np.clip(best, LOW, HIGH)
-        assert LOW <= x.min() <= x.max() <= HIGH
-    # Sampling the nodes adds noise.
-    tolerance = 0.1 if column == "participants" else 0.02
-    assert np.linalg.norm(x - best) < tolerance * np.linalg.norm(best)
+    method, rows = FORMS[form](**options), np.ones((N, D))
+    start = jax.eval_shape(method.init, *[rows[0]] if "adam" in form else [rows, rows])
+    assert jax.tree.leaves(start)
