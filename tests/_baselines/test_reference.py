@@ -162,6 +162,7 @@ def test_low_rank_updates_keep_the_mean_and_count_their_bytes():
         np.testing.assert_allclose(left[others], wanted[others], atol=1e-12)
 
 
+@pytest.mark.slow
 def test_low_rank_updates_recover_from_a_gradient_of_zero(key):
     """A warm start of zeros would stay there: nothing would ever arrive."""
     left, right, noise = (

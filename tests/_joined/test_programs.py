@@ -116,6 +116,7 @@ def our_equations(jaxpr):
                 yield from our_equations(inner)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_our_part_of_a_step_is_the_same_for_4_and_40_leaves(name):
     def counted(leaves):

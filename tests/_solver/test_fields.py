@@ -363,6 +363,7 @@ def test_the_manuals_recipe_with_a_g_and_a_node_without_a_field():
     np.testing.assert_allclose(project(result.x, result.y), [0.8, 0, 1], atol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [100.0, 1000.0])
 def test_large_multipliers_hide_no_wrong_y(delay):
     times, tolled = jnp.array([1.0, 1.3, 1.6]), jnp.array([1.0, 0, 0])

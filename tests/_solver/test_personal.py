@@ -58,6 +58,7 @@ def assert_solves(result):
     np.testing.assert_allclose(result.y, [[1.2, 1.2], [0.4, 0.4]], atol=0.02)
 
 
+@pytest.mark.slow
 def test_newtons_method_sends_nothing_of_the_size_of_y():
     assert_solves(run(personal=True))
     large = run(np.zeros(1000), personal=True)
@@ -66,6 +67,7 @@ def test_newtons_method_sends_nothing_of_the_size_of_y():
         assert 0 < traffic.message + traffic.down <= 8 * 15 * traffic.rounds
 
 
+@pytest.mark.slow
 def test_on_a_mesh_y_stays_at_its_node_and_a_checkpoint_resumes(tmp_path):
     on_mesh = partial(run, data=dbo.place(CURVATURES, dbo.mesh(2)), personal=True)
     assert_solves(whole := on_mesh())
@@ -77,6 +79,7 @@ def test_on_a_mesh_y_stays_at_its_node_and_a_checkpoint_resumes(tmp_path):
         on_mesh(resume=whole, personal=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_a_method_says_that_its_y_is_personal(name):
     assert_solves(run(method=METHODS[name], steps=150))

@@ -63,6 +63,7 @@ def test_a_bad_start_does_not_excuse_the_floor_of_a_narrow_valley():
     assert not minimize(rosenbrock, x=ZERO + 1e3, **jumping_to([30.0, 900.0])).success
 
 
+@pytest.mark.slow
 def test_random_starts_give_no_false_verdict():
     outcomes = [draws.outcome(seed) for seed in (*range(11), 20, 21, 35, 63)]
     assert not any(each.false_success for each in outcomes)

@@ -196,6 +196,7 @@ def test_other_solvers():
     assert np.isnan(found).all()
 
 
+@pytest.mark.slow
 def test_optimality_with_a_personal_y():
     for x, gain in (1.2, 0), (3.0, 1.8):
         found = dbo.optimality(PROBLEM, x, 0.0, DATA, personal=True)

@@ -140,6 +140,7 @@ def test_the_bias_of_diffusion_is_proportional_to_its_step():
         assert long / short == pytest.approx(2, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DUAL[:2])
 def test_compressed_channels_and_changing_graphs_need_a_small_dual_gain(name):
     """The published half diverges; 0.1, the default over them, and 0.02 converge."""
@@ -162,6 +163,7 @@ def test_compressed_channels_and_changing_graphs_need_a_small_dual_gain(name):
         assert small < 1e-6
 
 
+@pytest.mark.slow
 def test_memories_remove_the_error_of_compression():
     """It vanishes with every kind of memory; without one, it stays."""
     mix, target = M.mixer(W), jnp.asarray(TARGET)

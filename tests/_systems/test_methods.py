@@ -108,6 +108,7 @@ def penalised_solution(penalty):
     return x, float(jnp.linalg.norm(TASK.exact.hypergradient(x)))
 
 
+@pytest.mark.slow
 def test_compressed_c2dfb_over_lossy_links_has_the_bias_of_its_penalty_alone():
     lossy = M.absent(M.lossy(RING, 0.2), [1, 4], 30, 60)
     method = A.c2dfb(
@@ -125,6 +126,7 @@ def test_compressed_c2dfb_over_lossy_links_has_the_bias_of_its_penalty_alone():
     assert floor / penalised_solution(20.0)[1] == pytest.approx(2, rel=0.1)
 
 
+@pytest.mark.slow
 def test_half_of_the_workers_still_reach_the_solution():
     """Memories follow unbiased differences, so sampling leaves no floor."""
     task = dbo.tasks.worker_quadratic(n=4, d=6, heterogeneity=0.3, seed=3)
@@ -209,6 +211,7 @@ def test_every_inner_round_gets_its_own_batch():
     assert not np.allclose(other.y, inner.y)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:y is shared, but")  # the nodes have equal data
 def test_estimators_keep_their_samples_and_doubts_inside_of_other_oracles():
     """With rate 1, `storm` gives the directions of the oracle inside."""

@@ -263,6 +263,7 @@ def test_a_second_run_of_a_rebuilt_method_compiles_nothing(compilations):
     assert not compilations
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 def test_a_second_trace_of_each_method_is_the_same_program():
     task, key = toys.task(), jax.random.key(0)

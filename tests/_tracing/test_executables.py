@@ -39,6 +39,7 @@ def jitted(rate):
     return cache.initializer(lambda w: w - rate * w)(jnp.ones(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [run, jitted])
 def test_the_oldest_programs_make_room(program, monkeypatch, compilations):
     monkeypatch.setattr(executables, "_kept", {})

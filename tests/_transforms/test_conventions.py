@@ -153,6 +153,7 @@ def test_shapes_dtypes_and_arguments(name):
         )
 
 
+@pytest.mark.slow
 @each
 def test_it_converges_with_an_injected_schedule_in_one_compilation(name):
     case = CASES[name]

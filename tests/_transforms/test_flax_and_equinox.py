@@ -341,6 +341,7 @@ def test_specs_name_the_memories_of_workers():
     assert (state.mu, state.channel) == (same, (workers, (), same))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 2])
 def test_powersgd_trains_on_after_a_gradient_of_zero(rank):
     x = jnp.zeros((4, 3))
@@ -359,6 +360,7 @@ def test_powersgd_trains_on_after_a_gradient_of_zero(rank):
     np.testing.assert_allclose([total(0 * x), total(gradient)], [300, 306], rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_short_floats_do_not_overflow_inside():
     """Values near the largest float16, 65504, on one device and on eight."""
     ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(N)))
@@ -442,6 +444,7 @@ def test_optimisers_survive_failures_and_new_learning_rates(name):
     assert still or name == "ef_sgd"  # its residual is in units of earlier steps
 
 
+@pytest.mark.slow
 def test_loops_of_flax():
     """`TrainState` and `nnx.Optimizer` take gradients of all workers."""
     tx = optax.chain(dbo.communicate(EF21, **HERE), optax.adam(0.1))

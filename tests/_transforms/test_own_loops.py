@@ -123,6 +123,7 @@ def with_pmap(graph):
     return w if graph else w[0], sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("graph", "kind"), [(True, "Explicit"), (False, "Auto")])
 def test_they_equal_one_device_and_send_only_payloads(graph, kind):
     start = np.tile(START, (N, 1)) if graph else START

@@ -239,6 +239,7 @@ def test_a_validation_loss_without_y_is_not_replaced_by_f():
         assert job.trainers.problems.instance(0).task.tuning_score == score
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rafbo_plus", "rabo"])
 def test_federated_rows_compress(name):
     rows = [name, f"{name}+qsgd:127"]
@@ -251,6 +252,7 @@ def test_federated_rows_compress(name):
     assert 80 > loss == pytest.approx(compressed.mean("validation_loss"), 0.05)
 
 
+@pytest.mark.slow
 def test_a_plateau_does_not_win_by_its_norm():
     def mse(x, y, b):
         return jnp.mean((b[0] @ y - b[1]) ** 2) / 2

@@ -189,6 +189,7 @@ def test_the_tuning_of_a_server_names_no_graph():
     assert ["ring" in each or "star" in each for each in titles] == [True, False, True]
 
 
+@pytest.mark.slow
 def test_the_captions_say_what_was_tuned_and_rows_stand_once():
     results = run(
         methods=["d_soba", "d_soba:linear_step=0.05"],

@@ -241,6 +241,7 @@ def test_a_jitted_function_arrives_whole():
     assert jax.eval_shape(tanh, np.ones(3)).shape == (3,)
 
 
+@pytest.mark.slow
 def test_executables_are_freed_before_the_mappings_run_out(monkeypatch):
     monkeypatch.setattr(guard, "_kept", {})
     client, argument = jax.devices()[0].client, jnp.ones(3)

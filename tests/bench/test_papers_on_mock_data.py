@@ -103,6 +103,7 @@ def test_the_tasks_fit_the_methods_of_the_benchmark(task, name, methods, key):
     assert 11 * totals[0] == 4 * totals[1]  # four clients have full capacity
 
 
+@pytest.mark.slow
 def test_a_client_of_a_quarter_of_the_width_costs_about_a_quarter():
     part = changed(rabo.PAPER.parts("short")["client_costs"], side=4, model="mlp:32")
     full, small, *_ = part.function(**part.arguments)

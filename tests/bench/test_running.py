@@ -159,6 +159,7 @@ def test_objects_stand_for_names():
         Experiment(methods=[dbo.Algorithm(id, id)])
 
 
+@pytest.mark.slow
 def test_a_task_takes_a_model_and_names_its_score():
     def task(model, seed):
         own = toys.ridge(seed)

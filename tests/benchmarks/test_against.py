@@ -59,6 +59,7 @@ def test_each_program_has_its_own_name():
     assert len({program.name for program in PROGRAMS}) == len(PROGRAMS)
 
 
+@pytest.mark.slow
 def test_each_version_runs_its_own_package_and_only_once(tmp_path, monkeypatch, capfd):
     bodies = {"idle": "optax.set_to_zero()", "raising": "1 / 0"}
 

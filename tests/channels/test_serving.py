@@ -56,6 +56,7 @@ CHANNELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "devices"), [("ef14", 8), ("ef21", 4), ("stateless", 8)]
 )
@@ -285,6 +286,7 @@ RING = SIZES | {"graph": dbo.topology.ring(N), "compressor": K.sign()}
 HALF = K.cast(jnp.bfloat16)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options", "count"),
     [

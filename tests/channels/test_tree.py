@@ -83,6 +83,7 @@ def test_absent_nodes_forward_and_count_as_with_a_server(n):
     assert np.isfinite(ours[3]).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", [T.ring(8), T.erdos_renyi(16, 0.15, 1)])
 def test_on_a_mesh_only_neighbors_exchange(graph):
     n, channel = len(graph), C.spanning_tree(graph, RULES["both"][0])

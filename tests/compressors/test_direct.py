@@ -66,6 +66,7 @@ CHANNELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", CHANNELS.values(), ids=CHANNELS)
 def test_channels_give_the_same_values_states_and_traffic(make):
     """The vectors are so long that a CPU takes one node after the other."""

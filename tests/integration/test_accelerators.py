@@ -108,6 +108,7 @@ def test_the_search_finds_what_lowering_accepts(f, dtype, lowered_for, platform,
         assert found == [f"{platform} refuses {fault}"] * bool(fault)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if "_plus" in name])
 def test_our_forms_lower_for_accelerators_with_billions_of_entries(name):
     params = [jax.ShapeDtypeStruct((35_000, 35_000), jnp.float32)] * 2

@@ -65,6 +65,7 @@ def test_a_run_names_the_site(name):
     assert "step sizes" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batches", "options"),
     [

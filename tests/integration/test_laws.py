@@ -204,6 +204,7 @@ def penalized_x(law, state):
     return sites.penalized(law, weight, tie=0.15 / (0.84 * 0.2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ROWS)
 def test_a_method(name, key):
     row = ROWS[name]

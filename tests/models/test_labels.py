@@ -55,6 +55,7 @@ def test_residual_sums_share_units_and_a_narrow_model_computes_less(kind):
     assert zoo.conv(kind, train=False).labels()["up"]["kernel"] == "_ _ down:6 _"
 
 
+@pytest.mark.slow
 @KINDS
 def test_attention_is_cut_by_whole_heads(kind):
     model = zoo.attention(kind)
@@ -69,6 +70,7 @@ def test_attention_is_cut_by_whole_heads(kind):
     assert jax.eval_shape(model.apply, part, zoo.TOKENS).shape == (3, 3)
 
 
+@pytest.mark.slow
 @KINDS
 def test_group_normalization_keeps_its_groups_and_channels_may_come_first(kind):
     def channels_first(h):
@@ -109,6 +111,7 @@ BETWEEN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("between", "cut"), BETWEEN.values(), ids=BETWEEN)
 def test_units_stay_whole_if_the_model_needs_them_all(between, cut):
     class Net(nn.Module):

@@ -115,6 +115,7 @@ def test_a_bilevel_system_trains_body_and_head(system, kind):
     assert_learns(kind, jax.tree.map(lambda leaf: leaf[0], state.x | state.y))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["linen", "nnx"])
 def test_cd_adam_trains_the_whole_model(kind):
     model, loss = model_and_loss(kind)

@@ -317,6 +317,7 @@ def test_a_batch_of_two_parts_is_split_by_level():
 STEPS, RUNS = 40, 300
 
 
+@pytest.mark.slow
 def test_storm_is_its_recursion_and_lowers_the_variance():
     """e_t = (1 - rate) e_{t-1} + rate xi_t along any path, from e_0 = xi_0."""
     rate = 0.2

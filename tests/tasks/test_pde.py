@@ -31,6 +31,7 @@ def test_burgers_equals_the_cole_hopf_formula_of_fourth_order():
     assert 3.5 < np.log2(errors[0] / errors[1]) < 4.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [spectral.burgers, spectral.allen_cahn, spectral.kdv])
 def test_a_tpu_gets_single_precision_which_suffices_for_differences(make, code_of):
     equation = make()

@@ -151,6 +151,7 @@ def test_a_fleet_without_a_full_client_is_refused():
         method.init(jnp.ones(1), [jnp.ones((1, 8, 8))] * 3)
 
 
+@pytest.mark.slow
 def test_the_whole_model_predicts_on_the_right_scale():
     table = np.column_stack(load_diabetes(return_X_y=True))
     table = np.random.default_rng(0).permutation((table - table.mean(0)) / table.std(0))
@@ -290,6 +291,7 @@ def test_layers_of_unequal_widths_have_a_few_sub_networks_that_hold_all_units(
     assert last[:count].any(0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rafbo", "rabo", "simfbo", "fedbio", "fednest"])
 def test_the_labels_of_a_model_rescale_by_default(name, key):
     inputs = jax.random.normal(key, (2, 3, 4))

@@ -108,6 +108,7 @@ def test_smaller_networks_give_the_numbers_of_whole_ones_with_zeros(name):
     assert min(moves.values()) > 1e-3
 
 
+@pytest.mark.slow
 def test_names_swap_by_name_alone():
     settings = {"local_steps": 2, "inner_steps": 1, "linear_step": 0.1, "clip": 5.0}
     names = "rabo", "rafbo", "simfbo", "shrofbo", "fedbio", "fednest", "federated"
@@ -128,6 +129,7 @@ def test_a_state_has_buffers_of_its_own():
         assert len({leaf.unsafe_buffer_pointer() for leaf in leaves}) == len(leaves)
 
 
+@pytest.mark.slow
 def test_modules_take_their_width_from_the_parameters():
     def loss(x, y, batch):
         hidden = jnp.tanh(nn.Dense(len(x["bias"])).apply({"params": x}, batch[0]))
@@ -196,6 +198,7 @@ def participants(key, some):
     return np.sort(np.concatenate([part.clients for part in parts]))
 
 
+@pytest.mark.slow
 def test_absent_clients_are_neither_read_nor_written():
     here = participants(jax.random.key(0), fleet())
     absent = np.setdiff1d(np.arange(CLIENTS), here)
@@ -296,6 +299,7 @@ def test_samples_are_drawn_anew_for_each_local_step(name, settings, count):
     assert len(seen) == count
 
 
+@pytest.mark.slow
 def test_server_steps_are_optax_transforms():
     end, _ = run(method(server_steps=(optax.adam(0.01), 1.0, 1.0)), rounds=1)
     moves = np.abs(np.asarray(end.x["kernel"] - start()[0]["kernel"]))

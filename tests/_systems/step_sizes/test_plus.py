@@ -124,6 +124,7 @@ def test_a_rise_of_the_loss_is_reported_and_x_goes_on(form):
     assert "still waiting for y and z" in said(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damped", [False, True])
 def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatch):
     # F is constant. On a single batch b, y = b x and f = b y have the slope b² = 1.
@@ -141,6 +142,7 @@ def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatc
     assert np.abs(x).max() < 0.2
 
 
+@pytest.mark.slow
 def test_advice_after_a_nan_names_only_arguments_of_the_method():
     problem = dbo.Problem(
         lambda x, y, b: jnp.sum(x * jnp.log(x) + 3 * y),
@@ -172,6 +174,7 @@ def test_a_step_has_the_highest_precision_unless_the_user_chose_one(form, chosen
     assert seen == {chosen or "highest"}
 
 
+@pytest.mark.slow
 @jax.enable_x64(False)
 def test_the_rounding_of_a_tpu_changes_no_iterate():
     rows = np.random.default_rng(0).normal(10, size=(2, 2, 15, 3)).astype("float32")
