@@ -28,6 +28,7 @@ PARTLY = {
     *("c2dfb_plus_local", "ef_soba_plus_local", "adam_local"),  # a few dense numbers
     *("fg2u", "one_bit_adam", "memfbo"),  # these take no compressor
 }
+IN_GATE = "c2dfb", "ef_soba", "cd_adam", "ef_sgd", "one_bit_adam"
 
 
 @pytest.fixture
@@ -55,7 +56,13 @@ def notes_without_training(experiment):
 
 
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
-@pytest.mark.parametrize("name", bench.METHODS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name in IN_GATE else pytest.mark.slow)
+        for name in bench.METHODS
+    ],
+)
 def test_every_method_compresses_all_that_it_sends_or_says_so(name):
     experiment = toys.experiment(
         task=toys.pull(1000), methods=[name], messages="blockwise", batch_size=2

@@ -13,8 +13,12 @@ import pytest
 import dbojax as dbo
 from tests.compat import deployed, resumed, serialized
 from tests.compat.serialized import LAST, arrays
-from tests.compat.test_serialized import assert_equal, migrated, unchanged
-from tests.compat.test_stored_data import assert_agrees
+from tests.compat.test_serialized import (
+    assert_equal,
+    assert_goes_on,
+    migrated,
+    unchanged,
+)
 
 protocol_of = functools.cache(deployed.protocol)
 
@@ -55,10 +59,10 @@ def test_gradient_tracking_continues_a_personal_state_unchanged(top, resume):
     directory = top / "own_solver"
     with pytest.warns(dbo.BiasWarning):
         step, like = deployed.own_solver(upper_rule=dbo.strategies.gradient_tracking)
-    half, end = unpickled(directory / "arrays")
+    half, _ = unpickled(directory / "arrays")
     opened = *unchanged(directory, like), *migrated(directory, like)
     assert_equal(half, *map(arrays, opened))
-    assert_agrees(resume(directory, step, like)[0], end, 1e-6, 1e-7)
+    assert_goes_on(half, *resume(directory, step, like))
 
 
 @pytest.mark.parametrize("has_mesh", [False, True])

@@ -83,7 +83,9 @@ def migrated(directory, like):
 
 
 def unchanged(directory, like):
-    yield pickle.loads((directory / "pickle").read_bytes())
+    # Before 0.15, a pickle of CD-Adam+ needs `dbo.migrate`; see `test_optimizers.py`.
+    if directory.parent.name != "cd_adam_plus" or "v0_15" in directory.parts:
+        yield pickle.loads((directory / "pickle").read_bytes())
     yield serialization.from_bytes(like, (directory / "flax").read_bytes())
     yield ocp.StandardCheckpointer().restore(directory / "orbax", like)
     yield eqx.tree_deserialise_leaves(directory / "equinox.eqx", like)
