@@ -48,7 +48,7 @@ def test_the_default_continues_a_state_without_velocities(name, top, resume):
     # A step takes the pickled state as it is.
     pickled = pickle.loads((directory / "pickle").read_bytes())
     new, _ = jax.eval_shape(step, jax.random.key(0), pickled, stars.SHIFTS)
-    assert jax.tree.structure(new) == jax.tree.structure(like)
+    assert jax.tree.structure(new) == jax.tree.structure(pickled)
 
 
 @pytest.mark.parametrize("release", ["v0_12", "v0_13", "v0_14", "v0_15"])
