@@ -65,7 +65,8 @@ def test_a_system_resumes(name, recorded):
     assert history["seconds"][:step].tolist() == table["seconds"][:step].tolist()
     assert history["step"].tolist() == columns["step"].tolist()
     if name.endswith("_plus"):  # our rules and messages change between releases
-        assert history["upper"][-1] <= 1.01 * columns["upper"][-1]
+        loss = "upper" if "upper" in columns else "lower"
+        assert history[loss][-1] <= 1.01 * columns[loss][-1]
         assert (history["total_bytes"][:step] == columns["total_bytes"][:step]).all()
         return
     assert_agrees(systems.arrays(end), without_restarts(whole))

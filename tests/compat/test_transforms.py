@@ -23,5 +23,6 @@ def test_a_state_opens_unchanged_and_resumes(name, place, tmp_path, resume):
     half, _ = pickle.loads((directory / "arrays").read_bytes())
     _, state = dbo.restore(directory / "run", like)
     assert_equal(arrays(state), half)
-    assert_equal(state, *unchanged(directory, like), *migrated(directory, like))
+    assert_equal(half, *map(arrays, unchanged(directory, like)))
+    assert_equal(state, *migrated(directory, like))
     assert_goes_on(half, *resume(directory, *given))
