@@ -47,7 +47,8 @@ def test_the_default_continues_a_state_without_velocities(name, top, resume):
     resume(directory, step, like, mesh, shifts=stars.SHIFTS)
     # A step takes the pickled state as it is.
     pickled = pickle.loads((directory / "pickle").read_bytes())
-    new, _ = jax.eval_shape(step, jax.random.key(0), pickled, stars.SHIFTS)
+    given = [dbo.place(a, mesh) if mesh else a for a in (pickled, stars.SHIFTS)]
+    new, _ = jax.eval_shape(step, jax.random.key(0), *given)
     assert jax.tree.structure(new) == jax.tree.structure(pickled)
 
 
