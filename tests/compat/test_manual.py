@@ -69,7 +69,7 @@ def test_every_name_that_a_program_uses_exists():
 
 def test_each_break_is_in_a_program_and_in_the_changelog():
     changelog = (manual.HERE.parents[1] / "CHANGELOG.md").read_text("utf-8")
-    actions = changelog.split("Action needed")[2].partition("Changed results")[0]
+    actions = changelog.split("# Action needed")[1].partition("Changed results")[0]
     for known in manual.BREAKS:
         assert any(known["old"] in source for source in PIECES[known["file"]])
         assert known["changelog"] in actions
