@@ -13,6 +13,7 @@ from dbojax.base import Batch, Tree
 from dbojax.data.samplers import _mask, _take, _with_mask
 
 LOSS = "held_out_loss"  # its name among scores and in histories
+ACCURACY = "held_out_accuracy"  # a further score of a benchmark's classifier
 
 
 class _AtSome(NamedTuple):

@@ -71,6 +71,41 @@ def test_the_best_iterate_is_reported_also_after_a_kill(tmp_path, monkeypatch):
     assert outcome.curves[0]["total_megabytes"][-1] == 5 * (100 + 2 * 2 * 8) / 1e6
 
 
+@pytest.mark.usefixtures("bench_on_one_device")
+def test_a_lower_loss_with_more_errors_is_passed_over(tmp_path, monkeypatch):
+    margins = jnp.array([[0.1, 0.1], [9, -0.01], [0.2, 0.2]])  # by step and class
+
+    def scripted(setting):
+        def step(key, state, batch):
+            y = state.y.at[:].set(jnp.diag(margins[state.x[0, 0].astype(int)]))
+            return state._replace(x=state.x + 1, y=y), {"traffic": dbo.Traffic(1, 0, 1)}
+
+        return dbo.Algorithm(dbo.base.Variables, step)
+
+    labels = np.arange(400) % 2
+    experiment = bench.Experiment(
+        data=dbo.data.Dataset(np.eye(2)[labels], labels, 2, "two"), nodes=2,
+        methods=[bench.Method("scripted", scripted, "server", tuned=())],
+        steps=3, seeds=1, controls="none",
+    )  # fmt: skip
+    monkeypatch.setattr(bench.report, "write", lambda *_: None)
+    [curve] = bench.run(experiment, out=tmp_path).comparisons[0].outcomes[0].curves
+    assert curve["test_accuracy"] == curve["held_out_accuracy"] == [1, 1, 1]
+    losses = np.logaddexp(0, [-0.1, -0.1, -0.2])
+    np.testing.assert_allclose(curve["held_out_loss"], losses, rtol=1e-6)
+    assert curve["total_megabytes"][-1] == pytest.approx(3 * 2 * 2 * 2 * 8 / 1e6)
+
+
+def test_tuning_has_the_held_out_accuracy_of_all_sites(tmp_path):
+    rows = [
+        f"{i % 7},{label},{site}" for site, label in ("ap", "bq") for i in range(90)
+    ]
+    (file := tmp_path / "rows.csv").write_text("\n".join(["u,label,site", *rows]))
+    experiment = bench.Experiment(data=file, label="label", partition="column:site")
+    scores = Problems(experiment, False).instance(bench.tuning.SEED).scorer.untrained()
+    assert scores["held_out_accuracy"] == 0.5  # each site has one class
+
+
 def test_all_inputs_lose_the_mean_of_the_training_samples():
     plain, centered = (
         Problems(bench.Experiment(center=center), False).instance(0).task

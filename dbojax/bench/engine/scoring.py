@@ -16,6 +16,7 @@ from dbojax.base import Tree
 from dbojax.bench._outcomes import SCORES, usual_score
 from dbojax.bench.engine.programs import Traced
 from dbojax.bench.engine.stacking import Stack, on_one_device
+from dbojax.data import _holdout
 from dbojax.tasks import Task, _dropout
 from dbojax.tasks.task import upper_losses
 
@@ -104,7 +105,8 @@ class Scorer:
             _check.that(name in each, f"The task must score `{name}`; got {[*each]}.")
         means = {name: _mean(each[name][:rows]) for name in each}
         if not self.tested:
-            return {name: means[name] for name in tuned}
+            stopping = [k for k in (_holdout.LOSS, _holdout.ACCURACY) if k in means]
+            return {name: means[name] for name in (*tuned, *stopping)}
         if SCORES in each and rows > 1:  # a node's model on its own test rows
             means[SCORES] = jnp.diagonal(each[SCORES][:rows])
         of_mean = {name: each[name][-1] for name in each} if with_mean else means
