@@ -130,7 +130,7 @@ def test_the_examples_of_the_readme_print_what_it_says(capsys):
     text = " ".join(README.split())
     names = run_example(loop + bilevel)
     first, second = capsys.readouterr().out.splitlines()
-    said = re.search(r"It prints about `(\d+)%(.*?)`\. .*? for (\d+) times fewer", text)
+    said = re.search(r"It prints about `(\d+)%(.*?)`\. .*? with (\d+) times the", text)
     dense = (
         "optax.chain(dbo.communicate(dbo.channels.server(), nodes=6), optax.adam(0.03))"
     )
@@ -146,9 +146,9 @@ def test_the_examples_of_the_readme_print_what_it_says(capsys):
     choco = re.search(r"choco\(.*", bilevel)[0]
     loss, sent = printed(choco, "exact(ring)", both).split(" for ")
     assert second.startswith(loss)
-    assert f"the same validation loss costs {sent}," in text
+    assert f"this validation loss costs {sent}." in text
     frozen = printed("sgd(1.0)", "sgd(0.0)", both).split()[1]
-    assert f"without tuning x, the loss is {frozen}." in text
+    assert f"An untuned x gives {frozen}." in text
     with jax.enable_x64(False):
         result = eval(re.search(r"`(dbo\.minimize\(.*?\))`", README)[1], names)
     assert result.status == "success"
@@ -273,7 +273,7 @@ def test_we_lead_by_a_point_on_one_of_the_seven_natural_sets():
         *leads("Real", 2, "EF-SOBA+ |", "weights by agreement, f"),
     ]
     assert [lead > 1 for lead in found] == [True] + 6 * [False]
-    assert re.search("seven data sets.*? on at most one", " ".join(README.split()))
+    assert "by over a point on only one of [seven" in " ".join(README.split())
 
 
 def test_the_headline_of_the_readme_is_that_of_the_suite():
@@ -286,8 +286,9 @@ def test_the_headline_of_the_readme_is_that_of_the_suite():
         lost[pair.title] = float(largest.split(",")[0])
         ratios += map(int, re.findall(r"\d+", fewer))
     assert f"{min(ratios)} to {max(ratios)} times fewer bytes" in README
-    named = "RAFBO+ {}, and EF-SOBA+ {}.".format(*map(lost.pop, ("RAFBO+", "EF-SOBA+")))
-    assert f"at most {max(lost.values())} points of accuracy, {named}" in text
+    named = "{} points for EF-SOBA+, {} for RAFBO+, and {} for the others."
+    worst = lost.pop("EF-SOBA+"), lost.pop("RAFBO+"), max(lost.values())
+    assert named.format(*worst) in text
     with (DOCS.parent / "benchmarks/results/suite.csv").open(encoding="utf-8") as file:
         rows = [row for row in csv.DictReader(file) if row["part"] == "rafbo"]
     ours, uncompressed = (
@@ -295,7 +296,7 @@ def test_the_headline_of_the_readme_is_that_of_the_suite():
         for method in ("RAFBO+", "without compression")
     )
     (alone,) = set(np.round(uncompressed / ours))
-    assert f"about {alone:.0f} times fewer bytes by compression alone" in text
+    assert f"compression saves a factor of about {alone:.0f}," in text
 
 
 def test_the_readme_names_the_race_that_we_lose():
@@ -310,15 +311,11 @@ def test_the_readme_divides_the_saving_as_the_ranking_does():
     page, text = read("../benchmarks/results/ranking"), " ".join(README.split())
     rows = re.findall(r"^\| (?:coefficients|representation), .*", page, re.M)
     rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in rows]
-    factors = [int(each) for row in rows for each in row[3].split(" to ")]
-    assert f"on digits with {min(factors)} to {max(factors)} times fewer bytes" in text
     rings = [float(row[4]) for row in rows if "ring" in row[0]]
     larger = read("../benchmarks/results/realistic")
     ratio = float(re.search(r"geometric mean of \*\*(\S+)\*\*", larger)[1])
-    assert f"needs about {ratio:.1f} times a tuned SOBA's bytes" in text
-    assert f"needs {min(rings)} to {max(rings)} times fewer" in text
-    least = min(float(row[6]) / float(row[5]) for row in rows)
-    assert f"at least {int(least)} times more bytes" in text
+    assert f"about {ratio:.1f} times the bytes of a tuned SOBA" in text
+    assert f"with {min(rings)} to {max(rings)} times fewer bytes than the best" in text
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)
