@@ -2,9 +2,10 @@
 
     python -m benchmarks.ranking.realistic [--problems NAME ...] [--save]
 
-It downloads its data, and takes about 35 CPU minutes. Most of that is the rival's
-search, whose results are kept in results/ranking/realistic; delete them to repeat it.
-The page of results states the method.
+It downloads its data, and takes 35 to 150 CPU minutes, depending on the processor. Most
+of that is the rival's search, whose results are kept in results/ranking/realistic;
+delete them to repeat it. `--save` writes the table of each group that ran whole. The
+page of results states the method.
 """
 
 import argparse
@@ -119,7 +120,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     names = list(tasks.TASKS)
     parser.add_argument("--problems", nargs="+", choices=names, default=names)
     parser.add_argument("--save", action="store_true", help="write the page")
-    options, curves, lines = parser.parse_args(arguments), {}, []
+    options, curves = parser.parse_args(arguments), {}
     for name in options.problems:
         print(name, file=sys.stderr)
         task = tasks.TASKS[name]()
@@ -127,11 +128,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         jax.clear_caches()
     for title, group in GROUPS.items():
         if own := {name: curves[name] for name in group if name in curves}:
-            lines += [f"**{title.capitalize()}:**", "", *lines_of(own)]
-    lines.append(f"{report.header()}.")
-    print(*lines, sep="\n")
-    if options.save:
-        report.insert(PAGE, "EF-SOBA+ and a tuned rival", lines)
+            lines = [*lines_of(own), f"{report.header()}."]
+            print(f"{title.capitalize()}:", "", *lines, "", sep="\n")
+            if options.save and own.keys() == group.keys():
+                report.insert(PAGE, "EF-SOBA+ and a tuned rival", lines, title)
 
 
 if __name__ == "__main__":
