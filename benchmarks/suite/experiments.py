@@ -3,6 +3,9 @@
 import dataclasses
 from typing import Any
 
+import optax
+
+import dbojax as dbo
 from benchmarks.suite import sets
 from dbojax import bench
 from dbojax.bench import _systems, presets, statistics
@@ -14,12 +17,24 @@ PARTS = *PAIRS, "local_steps"
 SEEDS = dict.fromkeys(PAIRS, 10) | {"fg2u": 20, "local_steps": 3}
 
 
+def _fg2u_plus(s: bench.Setting, inner_steps: int = 10) -> dbo.Algorithm:
+    adam, inner = optax.adam(s.upper_step), s.solver(inner_steps)
+    return dbo.algorithms.fg2u_plus(
+        s.problem, upper_step=adam, inner=inner, compressor="blockwise"
+    )
+
+
+# The README names this option, and the benchmark's own row has another channel.
+_FG2U = bench.Method(
+    "(FG)²U+", _fg2u_plus, "server", None, compresses=False, adam=True, personal=True
+)
+
+
 def of(name: str, part: str, jobs: int | None = None) -> list[bench.Experiment]:
     """Return the experiments of a part on one set; none if its task does not fit.
 
     The rows of a system are its "+" form, that form without compression, and its dense
-    baseline. RAFBO+ also has the smallest client's network for all, and (FG)²U+ has
-    exact gradients with its compression.
+    baseline. RAFBO+ also has the smallest client's network for all.
     """
     given = sets.fields(name) | {"controls": "none", "jobs": jobs, "seeds": SEEDS[part]}
     if part == "local_steps":
@@ -28,16 +43,15 @@ def of(name: str, part: str, jobs: int | None = None) -> list[bench.Experiment]:
         task = {"task": "representation", "model": "mlp:32", "batch_size": 8}
         return [bench.Experiment(methods=methods, steps=330, **task, **given)]
     pair = PAIRS[part]
+    ours = _FG2U if part == "fg2u" else pair.plus
     found = [
-        dataclasses.replace(each, methods=(pair.plus, f"{pair.plus}+none", pair.dense))
+        dataclasses.replace(each, methods=(ours, f"{pair.plus}+none", pair.dense))
         for each in _systems.selected(tune="auto", **given)
         if each.title == pair.title
     ]
     if part == "rafbo":
         smallest = {"model": "mlp:16", "capacities": (1.0,), "methods": (pair.plus,)}
         found.append(dataclasses.replace(found[0], **smallest))
-    if part == "fg2u" and found:
-        found.append(dataclasses.replace(found[0], methods=("unrolled_both",)))
     return found
 
 

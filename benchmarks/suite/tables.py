@@ -34,7 +34,6 @@ def _in_points(numbers: dict[str, Any], scores: np.ndarray) -> np.ndarray:
 def costs(found: Found) -> list[dict[str, str]]:
     """Return the points that a row loses against its reference, seed by seed."""
     compared = [(f"compression, {p.title}", part, 0, 1) for part, p in PAIRS.items()]
-    compared.append(("compression, exact gradients", "fg2u", 3, 2))
     compared.append(("the estimator, (FG)²U+", "fg2u", 1, 2))
     compared.append(("sub-models with compression, RAFBO+", "rafbo", 0, 2))
     compared += [
@@ -64,10 +63,7 @@ def _titles(part: str) -> list[str]:
         forms = [f"C²DFB+, K = {count}" for count in LOCAL_STEPS]
         return [each for form in forms for each in (form, "without compression")]
     own, dense = PAIRS[part].title, f"dense baseline: {PAIRS[part].baseline}"
-    last = "exact gradients with compression"
-    if part == "rafbo":
-        last = "the smallest model for all"
-    return [own, "without compression", dense, last]
+    return [own, "without compression", dense, "the smallest model for all"]
 
 
 def _over_seeds(scores: np.ndarray) -> dict[str, str]:

@@ -15,14 +15,13 @@ def test_only_the_first_row_of_a_system_compresses():
     for part in experiments.PAIRS:
         first, *further = experiments.of("digits", part)
         rows = entries.entries_of(first)
-        assert [row.compressor is None for row in rows] == [False, True, True]
-        assert (rows[0].method, first.tune) == (rows[1].method, "auto")
+        assert [row.compressor for row in rows[1:]] == [None, None]
+        assert first.tune == "auto"
+        if part != "fg2u":  # whose own method compresses
+            assert rows[0].compressor is not None and rows[0].method == rows[1].method
         if part == "rafbo":
             width = int(further[0].model[4:])
             assert width == min(first.capacities) * int(first.model[4:])
-        if part == "fg2u":
-            [exact] = entries.entries_of(further[0])
-            assert repr(exact.compressor) == repr(rows[0].compressor)
 
 
 def test_compression_and_sub_models_have_their_own_costs(tmp_path):
@@ -57,12 +56,11 @@ def test_compression_and_sub_models_have_their_own_costs(tmp_path):
 
 
 def test_the_estimator_has_its_own_cost():
-    ends = [0.70, 0.60], [0.71, 0.61], [0.74, 0.68], [0.90, 0.90]
+    ends = [0.70, 0.60], [0.71, 0.61], [0.74, 0.68]
     rows = [{"scores": scores, "megabytes": 1} for scores in ends]
     numbers = {"score": "test_accuracy", "simple": [0.5, 0.4], "rows": rows}
     found = {"a": {"fg2u": numbers}}
     assert {row["cost of"]: row["a"] for row in tables.costs(found)} == {
         "compression, (FG)²U+": "1.0 ± 0.0",
-        "compression, exact gradients": "-19.0 ± 3.0",
         "the estimator, (FG)²U+": "5.0 ± 2.0",
     }
