@@ -45,35 +45,15 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.floors --save
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.memory --save
-	$(RUN) benchmarks.performance.network.wire results/link
-	$(RUN) benchmarks.performance.network.controls results/link
-	$(RUN) benchmarks.performance.network.race results/link
-	$(RUN) benchmarks.sites --save
-	$(RUN) benchmarks.gallery.groundwater --save
-	$(RUN) benchmarks.gallery.tolls --save
 	$(RUN) benchmarks.suite --sets digits fashion letter clinc satellite diamonds --save
-	$(RUN) benchmarks.below_one_bit --save
-	$(RUN) benchmarks.deployment --save
-	$(RUN) benchmarks.gallery.mri --save
-	$(RUN) benchmarks.gallery.incentives --save
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.ranking.realistic --save
-	$(RUN) benchmarks.problems --save
-	$(RUN) benchmarks.problems.plus --save
 	$(RUN) benchmarks.problems.local_steps --save
-	$(RUN) benchmarks.topologies --save
-	for task in network weights; do $(RUN) benchmarks.topologies --save --task $$task --methods default \
-		--graphs complete star ring barbell tree || exit 1; done
-	$(RUN) benchmarks.performance.hubs --save
-	$(RUN) benchmarks.equilibria --save
-	$(RUN) benchmarks.equilibria --save --harder --seeds 3 4 5
-	for part in newton published conditions; do $(RUN) benchmarks.equilibria --save --$$part || exit 1; done
 	$(RUN) benchmarks.own_loop --save
 	$(RUN) benchmarks.networks --save
 	$(RUN) benchmarks.problems.generated --save
-	$(RUN) benchmarks.black_box --save
 	$(RUN) benchmarks.performance.pretrained --save
-	for paper in c2dfb csoba rabo fg2u cdadam plus; do $(RUN) dbojax reproduce $$paper --long || exit 1; \
+	for paper in c2dfb csoba rabo fg2u cdadam; do $(RUN) dbojax reproduce $$paper --long || exit 1; \
 		{ echo; echo "Commit $$(git rev-parse --short=8 HEAD)."; echo; \
 		sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \
 		find results/$$paper -maxdepth 1 \( -name '*.md' -o -name '*.png' \) -exec cp {} benchmarks/results \; ; done

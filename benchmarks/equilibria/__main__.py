@@ -1,7 +1,10 @@
 """Measure EF-SOBA+ and `dbo.minimize` at their defaults on equilibria.
 
 python -m benchmarks.equilibria [--harder | --newton | --published | --conditions]
-    [--steps 4000] [--seeds 0 1 2] [--save]
+    [--steps 4000] [--seeds 0 1 2]
+
+A share is the part of the possible decrease of F that the last x reaches, by SciPy in
+float64. "Flagged" counts the runs with `history.problems()`. Bytes are those of a step.
 """
 
 import argparse
@@ -15,11 +18,10 @@ import numpy as np
 import optax
 
 import dbojax as dbo
-from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.common.report import header, table
 from benchmarks.equilibria.games import GAMES, HARDER, Game, Reference, linear
 from benchmarks.equilibria.published import PUBLISHED
 
-PAGE = ROOT / "benchmarks" / "results" / "equilibria.md"
 PARTS = {
     "harder": "take the harder games",
     "newton": "solve the games by Newton's method",
@@ -102,7 +104,7 @@ def verdicts(
 
 
 def rows_of(part: str, steps: int, seeds: list[int]) -> list[dict[str, Any]]:
-    """Return the lines of one table of the page."""
+    """Return the lines of one table."""
     newton = {"Jacobian": {}, "products": {"hessian": False}}
     if part == "newton":
         return [
@@ -137,7 +139,6 @@ def main() -> None:
         )
     parser.add_argument("--steps", type=int, default=4000)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--save", action="store_true", help=f"write {PAGE.name}")
     options = parser.parse_args()
     part = options.part or "games"
     rows = rows_of(part, options.steps, options.seeds)
@@ -145,8 +146,6 @@ def main() -> None:
     setting = f"{steps}seeds {', '.join(map(str, options.seeds))}"
     lines = [f"{header()}; {setting}.", "", *table(rows, left=2)]
     print("\n".join(lines))
-    if options.save:
-        insert(PAGE, "Equilibria", lines, part)
 
 
 if __name__ == "__main__":

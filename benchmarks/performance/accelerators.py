@@ -60,7 +60,7 @@ os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
 import jax
 
 import dbojax as dbo
-from benchmarks.common.report import TIMINGS, header, insert, table
+from benchmarks.common.report import table
 from benchmarks.performance import accelerator_bench, accelerator_kernels
 from benchmarks.performance import accelerator_targets as targets
 from benchmarks.performance.accelerator_cases import PROGRAMS, Program, gpt2, shapes
@@ -216,11 +216,8 @@ def main():
     parser.add_argument("--check", action="store_true", help="small programs")
     parser.add_argument("--bench", action="store_true", help="steps of `dbojax bench`")
     parser.add_argument("--gpt2", action="store_true", help="its shapes, not `--size`")
-    parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
     plain = not (options.own or options.only or options.bench or options.check)
-    if options.save and not (plain and options.gpt2 and options.targets == ["h100:4"]):
-        parser.error("the page has the table of `h100:4 --gpt2`")
     if options.check:
         options.size = 2.6e5
     whole = plain and options.size == SIZE and not options.gpt2
@@ -248,23 +245,9 @@ def main():
             report(text, target, name, options)
         lines = table([cells(*each) for each in rows.items()])
         print("", *lines, sep="\n", flush=True)
-        if options.save:
-            save(rows)
         wrong += [f"{target}, {fault}" for fault in faults(rows, options.limits)]
     if wrong:
         raise SystemExit("\n".join(wrong))
-
-
-def save(rows: dict[str, Row]) -> None:
-    """Write the work of each update to the page of timings."""
-    kept = "kernels", "moved, GB", "further memory, GB", "sent, MB"
-    lines = [
-        {"update": name.removeprefix("one update, ")}
-        | {title: cells(name, row)[title] for title in kept}
-        for name, row in rows.items()
-    ]
-    note = f"With `h100:4 --gpt2`. {header()}."
-    insert(TIMINGS, "Timings", [*table(lines), "", note], "gpu")
 
 
 def report(text: str, target: str, name: str, options: argparse.Namespace) -> None:

@@ -1,12 +1,15 @@
 """Run methods on the collection in float32; print a table, and draw profiles.
 
     python -m benchmarks.problems [--methods ...] [--problems ...] [--plot FILE]
-    python -m benchmarks.problems --save    # 20 minutes on two cores
 
 A problem is solved if x closes 95 % of the gap from F(x0) to the referee's optimum.
 "further" is what the referee's descent from x gains, relative to F(x0) - F(x). Methods
 without bounds skip the bounded problems. A performance profile (Dolan and Moré, 2002)
 shows the fraction of problems that a method solves within a factor of the least cost.
+
+A success is false if "further" exceeds 5 %, and a failure if x closes 99 % of the gap.
+The defaults of `dbo.minimize` were tuned on the development problems. SOBA's step sizes
+are poor on purpose, to test the status. All methods take 20 minutes on two cores.
 """
 
 import argparse
@@ -21,11 +24,10 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks import problems
-from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.common.report import table
 from benchmarks.problems import peer
 
 STEPS = 500
-PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 
 
 class Row(NamedTuple):
@@ -145,7 +147,6 @@ def main(arguments=None):
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--problems", nargs="+", choices=names, default=names)
     parser.add_argument("--plot", help="file of the performance profiles")
-    parser.add_argument("--save", action="store_true", help="update the page")
     flags, rows = parser.parse_args(arguments), []
     print(*Row._fields, sep="; ")
     one_core = dict.fromkeys(("PJRT_NPROC", "OPENBLAS_NUM_THREADS"), "1")
@@ -154,33 +155,14 @@ def main(arguments=None):
         for cells in itertools.chain.from_iterable(pool.map(work, flags.problems)):
             rows.append(Row(*cells))
             print(*cells[:3], *(f"{n:.4g}" for n in cells[3:]), sep="; ", flush=True)
-    if flags.save:
-        rows = with_saved(rows)
     lines = []
     parts = {"development": problems.DEVELOPMENT, "held-out": problems.HELD_OUT}
     for title, part in parts.items():
         if own := [row for row in rows if row.problem in part]:
             lines += [f"The {title} problems:", "", *summary(own), ""]
     print("", *lines, sep="\n")
-    if flags.save:
-        insert(PAGE, "A collection of problems", [*lines, f"{header()}."])
-        PAGE.with_suffix(".csv").write_bytes(as_csv(rows))
-        profiles(rows, PAGE.with_suffix(".png"))
     if flags.plot:
         profiles(rows, flags.plot)
-
-
-def with_saved(rows):
-    """Return the saved rows, with new ones in place of those of the same runs."""
-    lines = PAGE.with_suffix(".csv").read_text("utf-8").splitlines()[1:]
-    cells = (line.split(",") for line in lines)
-    saved = [Row(*each[:3], *map(float, each[3:])) for each in cells]
-    return list({row[:2]: row for row in saved + rows}.values())
-
-
-def as_csv(rows):
-    lines = ([*row[:3], *(f"{n:.4g}" for n in row[3:])] for row in rows)
-    return "".join(",".join(line) + "\n" for line in (Row._fields, *lines)).encode()
 
 
 if __name__ == "__main__":

@@ -206,7 +206,7 @@ def main() -> None:
             lines += [*table([_cells(name, *own) for name, own in found.items()]), ""]
     print(*lines, sep="\n")
     if flags.save:
-        insert(PAGE, "A collection of problems", [*lines, f"{header()}."], "generated")
+        insert(PAGE, "Generated problems", [*lines, f"{header()}."], "generated")
 
 
 if __name__ == "__main__":

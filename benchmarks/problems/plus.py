@@ -1,9 +1,10 @@
 """Run EF-SOBA+ and C²DFB+ on the collection with three keys, and remove their parts.
 
-    python -m benchmarks.problems.plus [--problems ...] [--without ...] [--save]
+    python -m benchmarks.problems.plus [--problems ...] [--without ...]
 
 A pass takes 25 CPU minutes, and each part of `--without` two more.
 The constants of the rule are arguments of one program for each problem and form.
+The rule was tuned on all problems but the held-out ones, and on `heat_control`.
 """
 
 import argparse
@@ -16,7 +17,7 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks import problems
-from benchmarks.common.report import ROOT, header, insert, table
+from benchmarks.common.report import table
 from dbojax._runner._chunks import take_step
 from dbojax._systems.c2dfb import step as gossip
 from dbojax._systems.c2dfb.published import mix_of
@@ -27,7 +28,6 @@ from dbojax._systems.step_sizes.options import compressors_of
 from dbojax.channels.relay import flooding
 from dbojax.nodes._spanning import SpanningTree
 
-PAGE = ROOT / "benchmarks" / "results" / "problems.md"
 LINKS = {"shift": server.SHIFT, "dual": gossip.DUAL}
 FORMS = {
     "EF-SOBA+": (upper.BRISK._asdict() | automatic.SERVER._asdict() | LINKS, 1000),
@@ -165,7 +165,6 @@ def main(arguments=None):
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--problems", nargs="+", choices=names, default=names)
     parser.add_argument("--without", nargs="+", choices=[*REMOVED][1:], default=[])
-    parser.add_argument("--save", action="store_true", help="write the page")
     flags, results = parser.parse_args(arguments), {}
     one_core = dict.fromkeys(("PJRT_NPROC", "OPENBLAS_NUM_THREADS"), "1")
     with loky.ProcessPoolExecutor(loky.cpu_count(), env=one_core) as pool:
@@ -176,9 +175,7 @@ def main(arguments=None):
                 shares = (f"{run[0]:.3f}" for run in runs)
                 said = {text for run in runs for text in run[1] if part == WHOLE}
                 print(name, form, part, *shares, *said, sep="; ", flush=True)
-    print("", *(lines := report(results)), sep="\n")
-    if flags.save:
-        insert(PAGE, "A collection of problems", [*lines, f"{header()}."], "plus")
+    print("", *report(results), sep="\n")
 
 
 if __name__ == "__main__":

@@ -18,7 +18,8 @@ def test_only_the_first_row_of_a_system_compresses():
         assert [row.compressor for row in rows[1:]] == [None, None]
         assert first.tune == "auto"
         if part != "fg2u":  # whose own method compresses
-            assert rows[0].compressor is not None and rows[0].method == rows[1].method
+            assert rows[0].compressor is not None
+            assert rows[0].method == rows[1].method
         if part == "rafbo":
             width = int(further[0].model[4:])
             assert width == min(first.capacities) * int(first.model[4:])

@@ -11,11 +11,10 @@ import optax
 import pytest
 
 import dbojax as dbo
-from benchmarks.common.clients import in_memory
 from dbojax._helpers._trees import nbytes
 from dbojax.distributed import rounds
 from dbojax.nodes import _participants
-from tests.helpers.clients import exchanged
+from tests.helpers.clients import exchanged, in_memory
 
 A, C, CH, F = dbo.algorithms, dbo.compressors, dbo.channels, dbo.federated
 KEY, ROUNDS, CLIENTS = jax.random.key(3), 50, range(3)

@@ -17,9 +17,9 @@ import optax
 import pytest
 
 import dbojax as dbo
-from benchmarks.common import rows
 from benchmarks.common.report import ROOT
 from dbojax.distributed import rounds
+from tests.distributed import bench_rows
 from tests.helpers import clients
 
 A, C, F = dbo.algorithms, dbo.compressors, dbo.federated
@@ -43,7 +43,7 @@ def load(site, t, directory):
 
 
 def row(name, **fields):
-    return rows.method(
+    return bench_rows.method(
         name, PROBLEM, START, [1, 0.5, 0.5], labels=("_ h", "h _"), **fields
     )
 

@@ -10,9 +10,8 @@ import optax
 import pytest
 
 import dbojax as dbo
-from benchmarks.common.clients import in_memory, size
 from dbojax.distributed import _identity, _ledger, rounds
-from tests.helpers.clients import exchanged, one_round
+from tests.helpers.clients import exchanged, in_memory, one_round, size
 
 A, C, CH, F = dbo.algorithms, dbo.compressors, dbo.channels, dbo.federated
 BLOCKS, ADAM = C.blockwise(unbiased=True), optax.adam(0.01)

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from benchmarks.common.clients import in_memory
 from dbojax.distributed import flower, rounds
+from tests.helpers.clients import in_memory
 
 FLWR = SimpleNamespace(
     ServerApp=lambda: (

@@ -1,5 +1,7 @@
 """Between processes, compressed payloads cross, with the results of one device."""
 
+from unittest import mock
+
 import chex
 import jax
 import numpy as np
@@ -7,9 +9,14 @@ import optax
 import pytest
 
 import dbojax as dbo
-from benchmarks.common.processes import as_processes
+from dbojax.nodes import routes
 
 C, CH, KEY = dbo.compressors, dbo.channels, jax.random.key(0)
+
+
+def as_processes():
+    """Return a context in which the devices of this process count as processes."""
+    return mock.patch.object(routes, "spans_processes", return_value=True)
 
 
 def test_gathered_submodels_equal_one_device():

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.performance.network import hosts
+from tests.distributed import hosts
 
 LAUNCH = [sys.executable, "-m", "dbojax", "launch", "-n", "2", "--devices", "1"]
 LISTENS = """

@@ -15,10 +15,9 @@ import pytest
 from etils import epath
 
 import dbojax as dbo
-from benchmarks.common.clients import in_memory
 from dbojax._checkpoint import _pool, listing, store
 from dbojax.distributed import rounds
-from tests.helpers.clients import one_round
+from tests.helpers.clients import in_memory, one_round
 
 N, SIZE = 30, 2000
 TARGETS = np.random.default_rng(0).normal(size=(N, SIZE))

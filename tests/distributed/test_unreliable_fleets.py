@@ -11,9 +11,8 @@ import optax
 import pytest
 
 import dbojax as dbo
-from benchmarks.common.clients import in_memory
 from dbojax.distributed import rounds
-from tests.helpers.clients import one_round
+from tests.helpers.clients import in_memory, one_round
 
 C, CLIENTS = dbo.compressors, range(3)
 PROBLEM = dbo.Problem(

@@ -7,19 +7,25 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks.performance.network import hosts
+from tests.distributed import hosts
 
 PROCESS = """
 import json, os, runpy, signal, sys
 import jax, numpy as np, pytest, dbojax as dbo
-from benchmarks.performance.network.worker import example, sent
+from jax.experimental.multihost_utils import sync_global_devices
 from dbojax._runner.callbacks import Watcher
+from examples.slow_link import train as example
+from tests.distributed import hosts
 
 _, root, how = sys.argv
 opened = set()
 sys.addaudithook(lambda event, args: event == "open" and opened.add(str(args[0])))
 dbo.processes.start()
 me = jax.process_index()
+
+def sent():
+    sync_global_devices("counting")
+    return hosts.loopback()
 
 def die(state, history):
     if me == 2 and len(history) == 150:

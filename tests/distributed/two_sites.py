@@ -14,9 +14,9 @@ import pytest
 from jax.experimental.multihost_utils import process_allgather, sync_global_devices
 
 import dbojax as dbo
-from benchmarks.performance.network import hosts
 from dbojax._runner import _chunks
 from dbojax.nodes import _sites
+from tests.distributed import hosts
 
 if __name__ == "__main__":  # pytest imports this file, too
     dbo.processes.start()

@@ -1,6 +1,9 @@
 """The driver of all tests of rounds: a server and its clients in one process."""
 
-from dbojax.distributed import rounds
+import json
+from unittest import mock
+
+from dbojax.distributed import _tagged, rounds
 
 
 def replies_to(requests, protocol, load, home, own=None):
@@ -33,3 +36,21 @@ def exchanged(server, load, connected=None, *, home=None, late=(), own=None):
 def one_round(*arguments, **options):
     """Return the report of `exchanged`."""
     return exchanged(*arguments, **options)[0]
+
+
+def size(packets):
+    """Return the bytes of packets whose headers travel as JSON."""
+    return sum(len(json.dumps(p.header)) + len(p.data) for p in packets)
+
+
+def in_memory():
+    """Return a context in which clients use no disk, which takes most of their time."""
+    kept = {}
+
+    def add(place, before, after, needed):
+        kept[place] = dict([before[:2], after[:2]])
+
+    def find(place, like, tags):
+        return _tagged.Tagged(tags[0], kept[place][tags[0]])
+
+    return mock.patch.multiple(_tagged, add=add, find=find)

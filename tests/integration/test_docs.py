@@ -240,42 +240,6 @@ def measured(page, heading, row):
     return cells(re.search(rf"^\| {re.escape(row)}.*", rest, re.M)[0])
 
 
-def test_the_table_of_applications_names_its_ties_and_losses():
-    def is_matched(page, heading, score, ours, simple):
-        found = (measured(page, heading, label)[score] for label in (ours, simple))
-        ours, simple = (float(cell.split()[0]) for cell in found)
-        return simple >= ours
-
-    sources = "EF-SOBA+ |", "the filter"
-    wanted = [
-        is_matched("sites", "Alphabets", 0, "`personal`", "prototypical"),
-        is_matched("sites", "Small tables", 3, "the recipe", "Ditto"),
-        is_matched("sites", "Real", 1, "EF-SOBA+", "weights by agreement, f"),
-        is_matched("networks", "Adapters", 1, *sources),
-        is_matched("networks", "A convolutional", 1, *sources),
-    ]
-    table = read("../benchmarks/results/README").partition("## What learning x")[2]
-    rows = re.findall(r"^\| \[.*", table, re.M)
-    assert [" ties " in row or " loses " in row for row in rows] == wanted
-
-
-def test_we_lead_by_a_point_on_one_of_the_seven_natural_sets():
-    def leads(heading, columns, ours, *baselines):
-        def scores(row):
-            found = measured("sites", heading, row)[:columns]
-            return np.array([float(cell.split()[0]) for cell in found])
-
-        return scores(ours) - np.max([*map(scores, baselines)], 0)
-
-    found = [
-        *leads("Alphabets", 1, "`personal`", "prototypical", "FedRep"),
-        *leads("Small tables", 4, "the recipe", "each site", "Ditto", "diagonal"),
-        *leads("Real", 2, "EF-SOBA+ |", "weights by agreement, f"),
-    ]
-    assert [lead > 1 for lead in found] == [True] + 6 * [False]
-    assert "by over a point on only one of [seven" in " ".join(README.split())
-
-
 def test_the_headline_of_the_readme_is_that_of_the_suite():
     text, lost, ratios = " ".join(README.split()), {}, []
     for pair in presets.PAIRS:
@@ -297,14 +261,6 @@ def test_the_headline_of_the_readme_is_that_of_the_suite():
     )
     (alone,) = set(np.round(uncompressed / ours))
     assert f"compression saves a factor of about {alone:.0f}," in text
-
-
-def test_the_readme_names_the_race_that_we_lose():
-    claim = "[another compressed method can beat ours](benchmarks/results/link.md)"
-    assert claim in README
-    row = "EF-SOBA+, local steps / FedBiO, compressed"
-    ratios = [float(measured("link", race, row)[0]) for race in ("Race 1", "Race 2")]
-    assert 0.9 < ratios[0] < 1.1 < ratios[1]  # a tie and a loss, within a tenth
 
 
 def test_the_readme_divides_the_saving_as_the_ranking_does():

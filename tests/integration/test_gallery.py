@@ -55,23 +55,18 @@ def assert_gradient(function, x):
 
 
 def test_the_sites_add_up_to_the_pooled_aquifer(survey):
-    benchmark = import_module("benchmarks.gallery.groundwater")
-    example, x, sites = benchmark.example, survey.truth, survey.sites()
-    u = benchmark.solver(x)(survey.training.pumps)
+    example, aquifer = map(import_module, ("examples.groundwater.run", "aquifer"))
+    x, sites, tests = survey.truth, survey.sites(), survey.training
+    u = aquifer.solver(x)(tests.pumps)
     np.testing.assert_allclose(total(example.energy, x, u, sites)[1], 0, atol=1e-12)
-    pooled, _ = benchmark.objective(x.ravel(), survey.training)
+    errors = (tests.weights * (u - tests.readings))[:, aquifer.SENSORS]
+    roughness = sum(np.sum(np.diff(x, axis=axis) ** 2) for axis in (0, 1))
+    pooled = np.sum(errors**2) + example.PRIOR * (roughness + 0.1 * np.sum(x**2))
     assert total(example.misfit, x, u, sites)[0] / 4 == pytest.approx(pooled)
     # Whitened, the Hessian for uniform ground is the identity.
     idle = sites._replace(pumps=0 * sites.pumps)
     _, image = total(example.problem.lower, 0 * x, u, idle)
     np.testing.assert_allclose(image, u, atol=1e-12)
-
-
-@pytest.mark.parametrize("penalty", [100, np.inf])
-def test_the_baselines_of_the_aquifer_have_exact_gradients(survey, penalty):
-    objective = import_module("benchmarks.gallery.groundwater").objective
-    x = survey.truth.ravel() / 2
-    assert_gradient(lambda x: objective(x, survey.training, penalty), x)
 
 
 def test_the_districts_add_up_to_the_pooled_equilibrium():

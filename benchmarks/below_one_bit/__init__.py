@@ -1,1 +1,0 @@
-"""Compression below one bit per entry, beside local steps."""

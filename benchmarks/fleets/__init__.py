@@ -1,1 +1,0 @@
-"""Real clients that come and go: the parts of `benchmarks.deployment` on fleets."""

@@ -1,1 +1,0 @@
-"""Real sites and sources, and fleets with skewed labels."""
