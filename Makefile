@@ -46,6 +46,7 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.performance.speed --save
 	$(RUN) benchmarks.performance.memory --save
 	$(RUN) benchmarks.suite --sets digits fashion letter clinc satellite diamonds --save
+	$(RUN) benchmarks.three_tasks --save
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.ranking.realistic --save
 	$(RUN) benchmarks.problems.local_steps --save
