@@ -136,6 +136,20 @@ def test_the_examples_cnn_gets_images_keys_and_a_start_for_each_seed(
     assert "random_bits" not in str(parts.score.program.jaxpr)
 
 
+def test_a_model_in_a_file_need_not_take_the_shape(tmp_path):
+    (tmp_path / "mine.py").write_text("""
+from flax import nnx
+class Net(nnx.Module):
+    def __init__(self, rngs, width=3):
+        self.linear = nnx.Linear(64, width, rngs=rngs)
+    def __call__(self, images):
+        return self.linear(images.reshape(len(images), -1))
+""")
+    model = f"{tmp_path}/mine.py:Net:width=5"
+    task = problems(task="representation", model=model, samples=100).instance(0).task
+    assert task.y0["kernel"].shape == (5, 10)
+
+
 def test_a_linen_cnn_gets_images():
     model = nn.Sequential([nn.Conv(2, (3, 3)), lambda h: h.reshape(len(h), -1)])
     task = problems(task="representation", model=model, samples=100).instance(0).task
@@ -161,7 +175,8 @@ def test_the_record_repeats_a_table_after_the_defaults_have_changed(
     table, record = (
         (tmp_path / n).read_text() for n in ("summary.tex", "experiment.toml")
     )
-    assert "corruption 0.5, ridge 0.002" in " ".join(table.split())
+    setting = "corruption 0.5, ridge 0.002, no unregularized intercept"
+    assert setting in " ".join(table.split())
     assert (
         "{} training, {} validation and {} test".format(*first.comparisons[0]._sizes)
         in record

@@ -80,7 +80,8 @@ VALIDATION_ROWS = Baseline(
     functools.partial(_linear_model, trusts_training=False),
 )
 ALL_ROWS = Baseline(
-    "linear model of all rows", functools.partial(_linear_model, trusts_training=True)
+    "linear model of the training and validation rows",
+    functools.partial(_linear_model, trusts_training=True),
 )
 EXAMPLES = Baseline("set of class means or classifier weights", _simple_examples)
 TRAINED_EXAMPLES = EXAMPLES._replace(score=_trained_examples)

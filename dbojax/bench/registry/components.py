@@ -95,7 +95,8 @@ def make(kind: str, known: Mapping[str, Callable], given: Any, *first: Any) -> A
     """Call the function that a text names, with ``first`` and the text's arguments.
 
     An object is returned as it is. A model's function that takes ``rngs`` is returned
-    with its other arguments, so that each seed can call it.
+    with its other arguments, so that each seed can call it. If ``rngs`` is its first
+    parameter, it does not get ``first``.
     """
     name, function, numbers, keywords, _ = look_up(kind, known, given)
     if not isinstance(given, str):
@@ -107,10 +108,12 @@ def make(kind: str, known: Mapping[str, Callable], given: Any, *first: Any) -> A
         if inspect.isclass(function)
         else function
     )
-    if keywords:
-        check_keywords(f"The {kind} {name}", keywords, keywords_of(shown, len(first)))
     signature = inspect.signature(shown)
     later = {"rngs": None} if kind == "model" and "rngs" in signature.parameters else {}
+    if later and next(iter(signature.parameters)) == "rngs":
+        first = ()
+    if keywords:
+        check_keywords(f"The {kind} {name}", keywords, keywords_of(shown, len(first)))
     try:
         signature.bind(*first, *numbers, **keywords | later)
     except TypeError as error:
