@@ -49,8 +49,6 @@ results: $(ENVIRONMENT)
 	$(RUN) benchmarks.three_tasks --save
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.ranking.realistic --save
-	$(RUN) benchmarks.problems.local_steps --save
-	$(RUN) benchmarks.own_loop --save
 	$(RUN) benchmarks.networks --save
 	$(RUN) benchmarks.problems.generated --save
 	$(RUN) benchmarks.performance.pretrained --save

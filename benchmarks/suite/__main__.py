@@ -28,10 +28,7 @@ def run(name: str, part: str, out: Path, jobs: int | None) -> None:
     """Run one part on one set, and store its numbers beside its report."""
     if own := experiments.of(name, part, jobs):
         print(f"Running {part} on {name}.", flush=True)
-        is_system = part in experiments.PAIRS
-        results = bench.running.compare(
-            own, out / name / part, with_reference=is_system
-        )
+        results = bench.running.compare(own, out / name / part, with_reference=True)
         text = json.dumps(experiments.numbers(results.comparisons))
         directory.replace(out / name / f"{part}.json", text.encode())
         jax.clear_caches()
@@ -40,7 +37,7 @@ def run(name: str, part: str, out: Path, jobs: int | None) -> None:
 def stored(names: tuple[str, ...], out: Path) -> tables.Found:
     """Return the numbers of the finished parts."""
     found: tables.Found = {}
-    for name, part in itertools.product(names, experiments.PARTS):
+    for name, part in itertools.product(names, experiments.PAIRS):
         if (file := out / name / f"{part}.json").exists():
             found.setdefault(name, {})[part] = json.loads(file.read_text("utf-8"))
     return found
@@ -48,7 +45,7 @@ def stored(names: tuple[str, ...], out: Path) -> tables.Found:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    names, parts = sum(GROUPS.values(), ()), experiments.PARTS
+    names, parts = sum(GROUPS.values(), ()), experiments.NAMES
     parser.add_argument("--sets", nargs="*", choices=names, default=sets.DEVELOPMENT)
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--out", type=Path, default=Path("results/suite"))

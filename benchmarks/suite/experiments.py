@@ -10,11 +10,9 @@ from benchmarks.suite import sets
 from dbojax import bench
 from dbojax.bench import _systems, presets, statistics
 
-LOCAL_STEPS = 1, 3, 10
 NAMES = "c2dfb", "ef_soba", "rafbo", "fg2u", "cd_adam"
 PAIRS = dict(zip(NAMES, presets.PAIRS, strict=True))
-PARTS = *PAIRS, "local_steps"
-SEEDS = dict.fromkeys(PAIRS, 10) | {"fg2u": 20, "local_steps": 3}
+SEEDS = dict.fromkeys(PAIRS, 10) | {"fg2u": 20}
 
 
 def _fg2u_plus(s: bench.Setting, inner_steps: int = 10) -> dbo.Algorithm:
@@ -37,11 +35,6 @@ def of(name: str, part: str, jobs: int | None = None) -> list[bench.Experiment]:
     baseline. RAFBO+ also has the smallest client's network for all.
     """
     given = sets.fields(name) | {"controls": "none", "jobs": jobs, "seeds": SEEDS[part]}
-    if part == "local_steps":
-        rows = (f"c2dfb_plus:local_steps={count}" for count in LOCAL_STEPS)
-        methods = [each for row in rows for each in (row, f"{row}+none")]
-        task = {"task": "representation", "model": "mlp:32", "batch_size": 8}
-        return [bench.Experiment(methods=methods, steps=330, **task, **given)]
     pair = PAIRS[part]
     ours = _FG2U if part == "fg2u" else pair.plus
     found = [

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.report import spread, write_csv
-from benchmarks.suite.experiments import LOCAL_STEPS, PAIRS
+from benchmarks.suite.experiments import PAIRS
 from dbojax.bench import statistics
 
 Found = dict[str, dict[str, Any]]  # set -> part -> `experiments.numbers`
@@ -36,10 +36,6 @@ def costs(found: Found) -> list[dict[str, str]]:
     compared = [(f"compression, {p.title}", part, 0, 1) for part, p in PAIRS.items()]
     compared.append(("the estimator, (FG)²U+", "fg2u", 1, 2))
     compared.append(("sub-models with compression, RAFBO+", "rafbo", 0, 2))
-    compared += [
-        (f"compression, C²DFB+ with K = {count}", "local_steps", 2 * i, 2 * i + 1)
-        for i, count in enumerate(LOCAL_STEPS)
-    ]
     rows = []
     for title, part, own, reference in compared:
         lost = {
@@ -59,9 +55,6 @@ def _with_error(values: np.ndarray) -> str:
 
 
 def _titles(part: str) -> list[str]:
-    if part not in PAIRS:
-        forms = [f"C²DFB+, K = {count}" for count in LOCAL_STEPS]
-        return [each for form in forms for each in (form, "without compression")]
     own, dense = PAIRS[part].title, f"dense baseline: {PAIRS[part].baseline}"
     return [own, "without compression", dense, "the smallest model for all"]
 
