@@ -3,7 +3,7 @@
     python -m benchmarks.ranking [--jobs N] [--save] [--only METHOD ...]
 
 It runs `experiment.toml` from the root of the checkout, and resumes in results/ranking.
-It takes about 40 CPU minutes. The page of results states the method.
+It takes 40 to 70 CPU minutes. The page of results states the method.
 """
 
 import argparse

@@ -250,8 +250,8 @@ def test_the_headline_of_the_readme_is_that_of_the_suite():
         lost[pair.title] = float(largest.split(",")[0])
         ratios += map(int, re.findall(r"\d+", fewer))
     assert f"{min(ratios)} to {max(ratios)} times fewer bytes" in README
-    named = "{} points for EF-SOBA+, {} for RAFBO+, and {} for the others."
-    worst = lost.pop("EF-SOBA+"), lost.pop("RAFBO+"), max(lost.values())
+    named = "{} points for RAFBO+, and {} for the others."
+    worst = lost.pop("RAFBO+"), max(lost.values())
     assert named.format(*worst) in text
     with (DOCS.parent / "benchmarks/results/suite.csv").open(encoding="utf-8") as file:
         rows = [row for row in csv.DictReader(file) if row["part"] == "rafbo"]
@@ -271,7 +271,8 @@ def test_the_readme_divides_the_saving_as_the_ranking_does():
     larger = read("../benchmarks/results/realistic")
     ratio = float(re.search(r"geometric mean of \*\*(\S+)\*\*", larger)[1])
     assert f"about {ratio:.1f} times the bytes of a tuned SOBA" in text
-    assert f"with {min(rings)} to {max(rings)} times fewer bytes than the best" in text
+    ours = f"{1 / max(rings):.1f} to {1 / min(rings):.1f}"
+    assert f"needs {ours} times the bytes of the best tuned" in text
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.stem)
