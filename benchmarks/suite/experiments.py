@@ -22,7 +22,7 @@ def _fg2u_plus(s: bench.Setting, inner_steps: int = 10) -> dbo.Algorithm:
     )
 
 
-# The README names this option, and the benchmark's own row has another channel.
+# Users pass `compressor`, whereas the benchmark's own row has the channel `ef14`.
 _FG2U = bench.Method(
     "(FG)²U+", _fg2u_plus, "server", None, compresses=False, adam=True, personal=True
 )

@@ -2,6 +2,7 @@
 
 import csv
 import types
+from unittest import mock
 
 import pytest
 
@@ -17,7 +18,11 @@ def test_only_the_first_row_of_a_system_compresses():
         rows = entries.entries_of(first)
         assert [row.compressor for row in rows[1:]] == [None, None]
         assert first.tune == "auto"
-        if part != "fg2u":  # whose own method compresses
+        if part == "fg2u":  # whose own method compresses
+            with mock.patch("dbojax.algorithms.fg2u_plus", autospec=True) as factory:
+                rows[0].method.build(mock.Mock(upper_step=0.1))
+            assert factory.call_args.kwargs["compressor"] == "blockwise"
+        else:
             assert rows[0].compressor is not None
             assert rows[0].method == rows[1].method
         if part == "rafbo":
