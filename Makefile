@@ -42,16 +42,12 @@ bench: $(ENVIRONMENT)
 
 # The pages in benchmarks/results; each keeps its section "Our interpretation".
 results: $(ENVIRONMENT)
-	$(RUN) benchmarks.performance.floors --save
 	$(RUN) benchmarks.performance.speed --save
-	$(RUN) benchmarks.performance.memory --save
 	$(RUN) benchmarks.suite --sets digits fashion letter clinc satellite diamonds --save
 	$(RUN) benchmarks.three_tasks --save
 	$(RUN) benchmarks.ranking --save
 	$(RUN) benchmarks.ranking.realistic --save
-	$(RUN) benchmarks.networks --save
 	$(RUN) benchmarks.problems.generated --save
-	$(RUN) benchmarks.performance.pretrained --save
 	for paper in c2dfb csoba rabo fg2u cdadam; do $(RUN) dbojax reproduce $$paper --long || exit 1; \
 		{ echo; echo "Commit $$(git rev-parse --short=8 HEAD)."; echo; \
 		sed -n '/^## Our interpretation/,$$p' benchmarks/results/$$paper.md; } >>results/$$paper/$$paper.md; \

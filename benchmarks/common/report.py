@@ -15,7 +15,6 @@ import optax
 import dbojax as dbo
 
 ROOT = Path(__file__).resolve().parents[2]
-TIMINGS = ROOT / "benchmarks" / "results" / "speed.md"
 
 
 def command():

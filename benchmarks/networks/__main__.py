@@ -1,6 +1,11 @@
-"""Train networks as x and as y, and write the tables of `results/networks.md`.
+"""Train networks as x and as y, and compare the "+" forms with simpler remedies.
 
-    python -m benchmarks.networks [--parts ...] [--out DIRECTORY] [--save]
+    python -m benchmarks.networks [--parts ...] [--out DIRECTORY]
+
+Four sites hold non-IID data. In `adapters` and `convolutions`, x weights 40 sources, of
+which 24 give every row a wrong class, and the gap is that between plain training and
+the good sources alone. In `encoder`, x is a small BERT. Baselines send float32, and
+their rates are chosen on another seed. Our defaults were tuned on these tasks.
 
 Finished runs are kept in the directory, so an interrupted command continues. Take a new
 one after a change of the code. All parts take an hour on one core.
@@ -19,10 +24,9 @@ import numpy as np
 
 import dbojax as dbo
 from benchmarks.common.rates import climbed
-from benchmarks.common.report import ROOT, header, insert, spread, table
+from benchmarks.common.report import header, spread, table
 from benchmarks.networks import methods, tasks
 
-PAGE = ROOT / "benchmarks" / "results" / "networks.md"
 TUNING, SEEDS = 100, (0, 1, 2)
 
 
@@ -165,13 +169,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--out", type=Path, default=Path("results/networks"))
-    parser.add_argument("--save", action="store_true", help="write the page")
     flags = parser.parse_args()
     for name in flags.parts:
         lines = [*PARTS[name](flags.out / name), "", f"{header()}."]
         print(*lines, sep="\n", flush=True)
-        if flags.save:
-            insert(PAGE, "Networks as x and as y", lines, name)
 
 
 if __name__ == "__main__":

@@ -9,8 +9,9 @@ from dbojax.bench import _earlier
 from dbojax.bench.experiment import Experiment
 from dbojax.bench.registry.tasks import TASKS
 
-# For the rows of the default benchmark, `dbojax bench --tune auto` finds these
-# `step_sizes`. They hold only for this protocol, so it does not follow the defaults.
+# These `step_sizes` are from `dbojax bench --tune auto`. Near the limit of stability,
+# a search depends on rounding, so another one can end elsewhere. They hold only for
+# this protocol, which therefore does not follow the defaults.
 _tuned = functools.partial(Experiment, tune="auto", center="none", hold_out=0)
 _TUNED_SYSTEMS = (
     _tuned(

@@ -3,6 +3,7 @@
     python -m benchmarks.performance.floors   # 100 000 parameters
     python -m benchmarks.performance.floors --hidden 1280   # a million
 
+The floor of a step is its gradients, and one read and write of each array of its state.
 The programs of a row take turns on one core, and ratios are taken within a turn. The
 column of PyTorch needs `pip install torch`, and is measured on a CPU only;
 `benchmarks.performance.gpu` has these rows for a GPU.
@@ -16,7 +17,7 @@ import jax
 import numpy as np
 
 import dbojax as dbo
-from benchmarks.common.report import TIMINGS, header, insert, quartiles, table
+from benchmarks.common.report import header, quartiles, table
 from benchmarks.common.timing import Loop, called, in_turns, prepare
 from benchmarks.performance.floors import ours, plain
 from benchmarks.performance.floors import work as w
@@ -100,18 +101,13 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--hidden", type=int, default=128, help="units of the MLP")
     parser.add_argument("--turns", type=int, default=7)
-    parser.add_argument("--save", action="store_true", help="write the page")
     options = parser.parse_args()
-    if options.save and options.hidden != 128:
-        parser.error("the page has no table for another --hidden")
     prepare()
     work = w.work(options.hidden)
     rows = [step_row(label, work, options.turns) for label in ROWS]
     size = sum(leaf.size for leaf in work.y)
     stamp = f"{size} parameters, one core, median and quartiles. {header()}."
-    print(*(lines := [*table(rows), "", stamp]), sep="\n")
-    if options.save:
-        insert(TIMINGS, "Timings", lines, "128 units")
+    print(*table(rows), "", stamp, sep="\n")
 
 
 if __name__ == "__main__":
