@@ -13,7 +13,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from dbojax._helpers import _check, _hashing, _trees, _warnings
-from dbojax._helpers._traits import facts
+from dbojax._helpers._traits import declare, facts
 from dbojax._tracing import cache as programs
 from dbojax.base import Algorithm, InnerBatches, Participation, State, Tree
 from dbojax.nodes import _departures, _sites
@@ -85,9 +85,11 @@ def participation(key: jax.Array, n: int, count: int) -> Participation:
     _check.count(count, "count", "workers")
     _check.that(count <= n, f"Of {n} workers at most {n} take part; got {count}.")
     if (rows := _hashing.subset(_trees.threefry(key), n, count)) is not None:
-        return Participation(jnp.zeros(n, bool).at[rows].set(True), int(count))
-    order = jax.random.permutation(_trees.threefry(key), n)
-    return Participation(order < count, int(count))
+        present = jnp.zeros(n, bool).at[rows].set(True)
+    else:
+        present = jax.random.permutation(_trees.threefry(key), n) < count
+    declare(mask := Participation(present, int(count)), is_counted=True)
+    return mask
 
 
 def mesh(

@@ -4,6 +4,7 @@ A small network trains with frozen weights. One worker fails in one step, and th
 saved and restored in the middle. The result is that of a plain loop over the workers.
 """
 
+import collections
 import functools
 import re
 import types
@@ -223,6 +224,10 @@ def test_loops_end_where_the_plain_loop_does(setup, channel, tmp_path):
     lines = [line for line in program if not WITHIN.search(line)]
     sent = wire(types.SimpleNamespace(as_text=lambda: "\n".join(lines)))
     devices, parts = mesh.shape["nodes"], mesh.size // mesh.shape["nodes"]
+    if setup is apart:  # two flags tell all devices whether the step is void
+        sent = collections.Counter(sent)
+        sent["all-reduce"] -= 2 * (devices - 1) * 8
+        sent = {kind: size for kind, size in sent.items() if size}
     if channel == "compressed":
         assert sent == {"all-gather": parts * (devices - 1) * N * traffic.message}
     else:  # and the number of workers that are present
