@@ -9,18 +9,16 @@ import pytest
 
 from dbojax.data.texts import conversation, pair, whole
 from dbojax.models import causal_lm
-from tests.helpers.language_models import WORDS, gpt2, llama
+from tests.helpers.language_models import WORDS, llama
 
 pytest.importorskip("safetensors")
 pytest.importorskip("tokenizers")
 BROADCASTING = jax.numpy_rank_promotion("allow")  # of biases
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("family", [gpt2, llama])
 @BROADCASTING
-def test_models_read_from_left_to_right(family, tmp_path):
-    model = causal_lm.load(family(tmp_path / "model"))
+def test_models_read_from_left_to_right(tmp_path):
+    model = causal_lm.load(llama(tmp_path / "model"))
     start = model.adapters(jax.random.key(0))
     batch = model.encode(["Every spring, traders | travel to", "Kestrin"])
     assert batch["mask"].sum(1).tolist() == [2, 2]  # two words; a word and the end

@@ -35,7 +35,7 @@ def test_images_of_another_data_set_are_refused(tmp_path):
                 which_images.clothes(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_command_on_digits(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(which_images, "FASHION", tmp_path / "absent")
     with jax.numpy_rank_promotion("allow"):

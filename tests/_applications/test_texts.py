@@ -33,7 +33,7 @@ def test_the_command_says_what_is_wrong_with_a_file(tmp_path, capsys):
         assert message in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @BROADCASTING
 def test_the_command_on_a_tiny_model(tmp_path, capsys, monkeypatch):
     """A second run reads what the first one has stored."""
@@ -54,7 +54,7 @@ def test_the_command_on_a_tiny_model(tmp_path, capsys, monkeypatch):
     assert {file.name for file in (tmp_path / "found").iterdir()} >= {"texts.png"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @BROADCASTING
 def test_the_lines_of_the_page(tmp_path, capsys, monkeypatch):
     page = Path(__file__).parents[2] / "docs" / "applications.md"
@@ -69,7 +69,6 @@ def test_the_lines_of_the_page(tmp_path, capsys, monkeypatch):
     assert set(shown) < set(reading.read(texts.TOWNS))
 
 
-@pytest.mark.slow
 @BROADCASTING
 def test_texts_stay_text_and_scores_belong_to_the_weights(tmp_path, capsys):
     answers = ["=1+1 is glass", "a \x1b[31mred word", "US$ 5 is 50% off, was US$ 10"]

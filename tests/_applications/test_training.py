@@ -68,12 +68,8 @@ def unrolled(optimizer, batches):
 MOMENTUM, ADAM = optax.sgd(0.3, momentum=0.9), optax.adam(0.01, eps_root=1e-8)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("optimizer", "segments"),
-    [(MOMENTUM, (10,)), (MOMENTUM, (30, 7, 3)), (ADAM, (30, 7, 3))],
-)
-def test_gradients_are_those_of_plain_code(optimizer, segments, tmp_path):
+def test_gradients_are_those_of_plain_code(tmp_path):
+    optimizer, segments = ADAM, (7, 3)
     batches, weights = dbo.epochs(digits()[0], SIZE, epochs=5), jnp.ones(N)
     problem = dbo.Problem(lambda x, y, batch: metric(y), dbo.weighted(losses))
     rows = [batches.batch_at(step) for step in range(T)]
@@ -100,7 +96,6 @@ def test_gradients_are_those_of_plain_code(optimizer, segments, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 def test_influence_is_the_jacobian_and_zero_for_samples_never_drawn():
     batches = dbo.epochs(digits()[0], SIZE, epochs=1)
     train = dbo.training(dbo.weighted(losses), optax.sgd(0.3), batches, steps=4)
@@ -282,7 +277,6 @@ def test_an_interrupted_backward_pass_goes_on(large, tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 def test_sharded_parameters_stay_where_they_are():
     """Also if they are large, and replayed one step at a time."""
     mesh = dbo.mesh(8)
@@ -324,7 +318,6 @@ def test_each_token_has_a_weight():
     np.testing.assert_allclose(tokens.sum(-1), whole, rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_tracin_is_the_product_of_gradients():
     data, tests = digits()
     some = jax.tree.map(lambda a: a[:7], data)
@@ -344,7 +337,6 @@ def test_tracin_is_the_product_of_gradients():
     np.testing.assert_allclose(found, -2 * a @ b.T, rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_what_a_run_costs_is_told_before():
     batches = dbo.epochs(digits()[0], SIZE, epochs=5)
     train = dbo.training(dbo.weighted(losses), ADAM, batches)

@@ -162,7 +162,6 @@ def test_low_rank_updates_keep_the_mean_and_count_their_bytes():
         np.testing.assert_allclose(left[others], wanted[others], atol=1e-12)
 
 
-@pytest.mark.slow
 def test_low_rank_updates_recover_from_a_gradient_of_zero(key):
     """A warm start of zeros would stay there: nothing would ever arrive."""
     left, right, noise = (
@@ -219,7 +218,6 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.slow
 def test_stacked_matrices_are_those_of_separate_leaves():
     rng = np.random.default_rng(0)
     gradients = {

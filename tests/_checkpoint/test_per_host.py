@@ -29,7 +29,6 @@ def local(n, channel):
     return tx, params, tx.init(params)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", [3, 6])
 def test_another_number_of_workers_continues(n, tmp_path):
     """Unsent changes count once, and memories keep the mean that the server knows."""

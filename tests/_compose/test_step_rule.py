@@ -43,7 +43,6 @@ def test_y_stays_stable_while_the_smoothness_outruns_its_exchange():
     assert metrics.traffic.message == plain.traffic.message + start.dtype.itemsize
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [A.ma_dsbo, A.mdbo])
 @pytest.mark.filterwarnings("ignore:`diffusion_cta` gives")  # MA-DSBO has no tracker
 def test_the_scale_of_the_lower_objective_changes_nothing(make):

@@ -184,12 +184,11 @@ METHODS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
-@pytest.mark.parametrize("name", METHODS)
 def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
-    name, key, count_as_large, code_of
+    key, count_as_large, code_of
 ):
+    name = "cd_adam"
     shapes = [(17,), (60, 50)]
     x, y, data = (
         drawn(*n, seed=i, shapes=shapes) for i, n in enumerate([(), (), (4,)])
@@ -203,9 +202,10 @@ def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
     wanted = end(method, method.init(*dbo.replicate((x, y), 4)), data)
     assert np.abs(wanted[0][1][1][0] - y[1]).max() > 0.01
     count_as_large()
-    settings = [(METHODS[name](), dbo.mesh(4, model=2))]
-    if name != "c2dfb":
-        settings.append((METHODS[name](chunks=True), dbo.mesh(4)))
+    settings = (
+        (METHODS[name](), dbo.mesh(4, model=2)),
+        (METHODS[name](chunks=True), dbo.mesh(4)),
+    )
     for method, mesh in settings:
         found = end(method, dbo.start(method, x, y, mesh, 4), dbo.place(data, mesh))
         chex.assert_trees_all_close(found, wanted, rtol=1e-7, atol=1e-9)

@@ -39,7 +39,6 @@ def test_each_call_gets_its_warning_under_the_default_filter():
     assert places == [(__file__, i) for i in (1, 2, 3, 4)]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_a_benchmark_names_each_biased_row(jobs):

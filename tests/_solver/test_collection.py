@@ -17,7 +17,6 @@ def test_the_referee_finds_a_published_optimum():
     assert referee.further(60.0, 0.0) > 1
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`minimize` ended")
 def test_a_plateau_is_no_success():
     with jax.enable_x64(False):

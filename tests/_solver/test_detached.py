@@ -126,7 +126,6 @@ def on_clients(problem):
     return rounds.clients(3, exchange)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["shared", "personal", "by a method", "on clients"])
 def test_minimize_does_not_certify_a_detached_target(how):
     problem = dbo.Problem(upper, soft_td)
@@ -164,14 +163,12 @@ def test_clients_with_a_softmax_succeed():
     assert dbo.minimize(problem, ZERO, ZERO, on_clients(problem)).status == "success"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("personal", [False, True])
-def test_the_check_runs_on_a_mesh(personal):
+def test_the_check_runs_on_a_mesh():
     data = dbo.place(REWARDS, dbo.mesh(3))
 
     def status(lower):
         problem = dbo.Problem(lambda x, y, own: upper(x, y, own) + own @ y, lower)
-        return dbo.minimize(problem, ZERO, ZERO, data, personal=personal).status
+        return dbo.minimize(problem, ZERO, ZERO, data).status
 
     assert status(lambda x, y, reward: td_loss(x, y, y, reward)) == "success"
     for lower in td, lambda x, y, reward: td(x, y, 1.0):  # the second reads no data

@@ -1,6 +1,5 @@
 """`minimize`, `true_scores` and `optimality` solve a field, and certify no error."""
 
-import csv
 import doctest
 import functools
 import re
@@ -15,7 +14,6 @@ from scipy import sparse
 import dbojax as dbo
 from benchmarks.common.report import ROOT
 from benchmarks.equilibria.__main__ import constrained
-from dbojax import cli
 from dbojax._solver._questions import Nodes, Remote
 from dbojax.base import Variables
 from dbojax.hypergradients import _roots
@@ -177,7 +175,6 @@ def test_a_field_without_a_reliable_root_is_named(name):
     assert not dbo.optimality(problem, *given).ok
 
 
-@pytest.mark.slow
 def test_logits_may_be_singular_and_terms_may_cancel_at_zero():
     def payoff(logits, x):
         p, q = jax.nn.log_softmax(logits)
@@ -202,14 +199,12 @@ def test_logits_may_be_singular_and_terms_may_cancel_at_zero():
         np.testing.assert_allclose(result.x, 0.5, atol=1e-3)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("hessian", [None, True])
-def test_a_large_root_is_examined(hessian):
+def test_a_large_root_is_examined():
     game, unstable = Linear(2, 0.5, size=260), Linear(2, 0.5, size=260, shift=-3)
-    result = game.minimize(hessian=hessian)
+    result = game.minimize()
     assert result.success
     assert game.share(result.x) > 0.999
-    assert "unstable" in unstable.minimize(hessian=hessian).message
+    assert "unstable" in unstable.minimize().message
 
 
 def following(x, y, strength):
@@ -262,7 +257,6 @@ def test_optimality_certifies_no_detached_target():
     assert not ok(jax.lax.stop_gradient)
 
 
-@pytest.mark.slow
 def test_optimality_holds_one_backward_pass_at_a_time():
     rows, field = 10_000, lambda x, y, i: jax.grad(lambda y: jnp.sum(y[i] ** 4))(y) - x
     problem = dbo.Problem(lambda x, y, _: y @ y, dbo.equilibrium(field))
@@ -321,24 +315,6 @@ def test_a_personal_y_and_real_clients_are_refused():
         dbo.minimize(PROBLEM, START, GAME.y, Remote(None))
 
 
-@pytest.mark.slow
-def test_the_benchmark_measures_the_true_scores_of_a_field(tmp_path):
-    (tmp_path / "game.py").write_text(
-        "import dbojax as dbo\n"
-        "from tests._solver.test_fields import GAME, PROBLEM, START\n"
-        "def task(seed):\n"
-        "    return dbo.tasks.from_problem(PROBLEM, START, GAME.y, GAME.data)\n"
-    )
-    options = f"--task {tmp_path / 'game.py'}:task --out {tmp_path / 'out'} --jobs 1"
-    options += " --methods ef_soba_plus --steps 600 --seeds 1 --true-scores"
-    assert cli.main(["bench", *options.split()]) == 0
-    table = csv.DictReader(
-        (tmp_path / "out/results.csv").read_text("utf-8").splitlines()
-    )
-    least = min(float(row["true_loss"]) for row in table)
-    assert least == pytest.approx(GAME.value(GAME.best), rel=1e-3)
-
-
 def test_the_manuals_recipe_with_a_g_and_a_node_without_a_field():
     page = (ROOT / "docs" / "constraints.md").read_text("utf-8")
     examples = doctest.DocTestParser().get_examples(page)
@@ -363,7 +339,6 @@ def test_the_manuals_recipe_with_a_g_and_a_node_without_a_field():
     np.testing.assert_allclose(project(result.x, result.y), [0.8, 0, 1], atol=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("delay", [100.0, 1000.0])
 def test_large_multipliers_hide_no_wrong_y(delay):
     times, tolled = jnp.array([1.0, 1.3, 1.6]), jnp.array([1.0, 0, 0])

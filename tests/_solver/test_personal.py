@@ -58,7 +58,6 @@ def assert_solves(result):
     np.testing.assert_allclose(result.y, [[1.2, 1.2], [0.4, 0.4]], atol=0.02)
 
 
-@pytest.mark.slow
 def test_newtons_method_sends_nothing_of_the_size_of_y():
     assert_solves(run(personal=True))
     large = run(np.zeros(1000), personal=True)
@@ -67,7 +66,6 @@ def test_newtons_method_sends_nothing_of_the_size_of_y():
         assert 0 < traffic.message + traffic.down <= 8 * 15 * traffic.rounds
 
 
-@pytest.mark.slow
 def test_on_a_mesh_y_stays_at_its_node_and_a_checkpoint_resumes(tmp_path):
     on_mesh = partial(run, data=dbo.place(CURVATURES, dbo.mesh(2)), personal=True)
     assert_solves(whole := on_mesh())
@@ -79,7 +77,6 @@ def test_on_a_mesh_y_stays_at_its_node_and_a_checkpoint_resumes(tmp_path):
         on_mesh(resume=whole, personal=False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_a_method_says_that_its_y_is_personal(name):
     assert_solves(run(method=METHODS[name], steps=150))
@@ -93,7 +90,6 @@ def test_rafbo_shares_y():
     np.testing.assert_allclose([result.x, result.y], [[2, 2], [1, 1]], atol=0.01)
 
 
-@pytest.mark.slow
 def test_an_inner_solver_that_starts_afresh_is_judged_on_its_own_iterate():
     def maml(problem):  # y_i = (1.4 - 0.4 a_i) x, which is x and x / 5
         return with_inner(problem, 1, start=lambda key, x, y: x)

@@ -26,7 +26,6 @@ def ragged(by_size=False, value=3.0):
     return dbo.shards(parts, [value * part for part in parts], by_size)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, {"hold_out": 0.2}, {"method": FG2U, "steps": 200}]
 )
@@ -50,7 +49,6 @@ def test_equal_bounds_give_y_for_new_data(personal, y):
     np.testing.assert_allclose(result.y, y)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(2, 2, 2, 20), (10, 11, 12, 13), (0, 1, 7, 20)])
 def test_the_held_out_loss_is_a_mean_over_the_nodes_that_have_one(sizes):
     parts = [np.ones(m) for m in sizes]

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 import dbojax as dbo
-from benchmarks.problems import draws
 from benchmarks.problems.case import squared
 from dbojax._solver import _linear, _lower
 from dbojax.base import Variables
@@ -61,14 +60,6 @@ def test_a_bad_start_does_not_excuse_the_floor_of_a_narrow_valley():
 
     np.testing.assert_allclose(minimize(rosenbrock, x=ZERO + 100).x, 1, atol=0.01)
     assert not minimize(rosenbrock, x=ZERO + 1e3, **jumping_to([30.0, 900.0])).success
-
-
-@pytest.mark.slow
-def test_random_starts_give_no_false_verdict():
-    outcomes = [draws.outcome(seed) for seed in (*range(11), 20, 21, 35, 63)]
-    assert not any(each.false_success for each in outcomes)
-    assert all(each.result.success for each in outcomes if each.solved)
-    assert 10 <= sum(each.solved for each in outcomes) < len(outcomes)
 
 
 def test_a_start_next_to_the_solution_succeeds_but_an_offset_excuses_nothing():

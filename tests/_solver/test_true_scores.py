@@ -169,7 +169,6 @@ def test_the_solver_of_an_oracle_defines_f_with_federated_clients():
         assert [*scores.values()][:2] == pytest.approx([4.25, 2])
 
 
-@pytest.mark.slow
 def test_other_solvers():
     assert with_solver(descent()) == pytest.approx([0, 0], abs=1e-6)
     estimator = dbo.hypergradients.zeroth_order
@@ -196,7 +195,6 @@ def test_other_solvers():
     assert np.isnan(found).all()
 
 
-@pytest.mark.slow
 def test_optimality_with_a_personal_y():
     for x, gain in (1.2, 0), (3.0, 1.8):
         found = dbo.optimality(PROBLEM, x, 0.0, DATA, personal=True)

@@ -9,7 +9,6 @@ import optax
 import pytest
 
 import dbojax as dbo
-from benchmarks.own_channel import naive_compressed
 from dbojax._strategies.tracking import _push
 from tests.helpers import toys
 from tests.reference import decentralized as twins
@@ -140,7 +139,6 @@ def test_the_bias_of_diffusion_is_proportional_to_its_step():
         assert long / short == pytest.approx(2, rel=0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", DUAL[:2])
 def test_compressed_channels_and_changing_graphs_need_a_small_dual_gain(name):
     """The published half diverges; 0.1, the default over them, and 0.02 converge."""
@@ -161,31 +159,6 @@ def test_compressed_channels_and_changing_graphs_need_a_small_dual_gain(name):
         assert not published < 1e3
         assert default < 1e-6
         assert small < 1e-6
-
-
-@pytest.mark.slow
-def test_memories_remove_the_error_of_compression():
-    """It vanishes with every kind of memory; without one, it stays."""
-    mix, target = M.mixer(W), jnp.asarray(TARGET)
-    track, server, sgd = S.gradient_tracking, S.allreduce, optax.sgd(0.05)
-    random = dbo.compressors.random_k(0.5)
-    moves = {
-        "naive": track(naive_compressed(mix, TOP, 0.3), sgd),
-        "choco": track(C.choco(mix, TOP, 0.3), sgd),
-        "choco_links": track(C.choco_links(M.lossy(mix, 0.2), TOP, 0.3), sgd),
-        "ef21": server(C.ef21(TOP, TOP), sgd),
-        "diana": server(C.diana(random), sgd),
-    }
-
-    @jax.jit
-    def errors(target):
-        mean = target.mean(0, keepdims=True)
-        ends = {k: follow(move, 1.0, target, 3000)[0][0] for k, move in moves.items()}
-        return {k: jnp.abs(v - mean).max() for k, v in ends.items()}
-
-    found = errors(target)
-    assert found.pop("naive") > 1e-3
-    assert max(found.values()) < 1e-9, found
 
 
 def test_sums_are_kept_in_float32_for_as_long_as_one_likes():

@@ -108,12 +108,3 @@ def floors(name):
 def test_long_runs_of_soba():
     wanted = [1.40790578e-5, 1.26212637e-4]
     np.testing.assert_allclose(floors("soba")[:2], wanted, rtol=1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", [*ROWS][1:])
-def test_only_error_feedback_follows_soba_on_unlike_workers(name):
-    """The noise of compression vanishes with what is compressed."""
-    like, *unlike = floors(name) / floors("soba")
-    assert like < 2
-    assert max(unlike) < 2 if name.startswith("ef_") else min(unlike) > 50

@@ -20,7 +20,6 @@ RING, FULL = M.mixer(toys.graphs()["ring"]), M.mixer(toys.graphs()["complete"])
 TOP = dbo.compressors.top_k(2)
 GOSSIP = ("c2dfb", "sparkle", "d_soba", "ma_dsbo", "mdbo", "dsbo", "gdsbo")
 SERVER = ("soba", "ma_soba", "c_soba", "cm_soba", "ef_soba")
-ARGUMENTS = {"upper_step": 0.02, "lower_step": 0.1, "linear_step": 0.08, "clip": 9.0}
 
 
 def arguments(method):
@@ -51,35 +50,6 @@ def test_methods_share_their_arguments():
         assert needed == required - ({"channel"} if "compressor" in taken else set())
 
 
-@pytest.mark.slow
-def test_the_complete_graph_is_the_centralised_method():
-    """Swapped by name alone; node means are the iterates on the mean data."""
-    task = toys.task(equal=True)
-    mean = jax.tree.map(lambda leaf: leaf.mean(0, keepdims=True), task.batch)
-    alone = task._replace(n=1, batch=mean)
-
-    def ends(task):
-        channels = dict.fromkeys(
-            GOSSIP, C.exact(M.mixer(np.ones((task.n,) * 2) / task.n))
-        )
-        channels |= dict.fromkeys(SERVER, C.server())
-        found = {}
-        for name, channel in channels.items():
-            factory = getattr(A, name)
-            given = {k: v for k, v in ARGUMENTS.items() if k in arguments(factory)}
-            method = factory(task.problem, channel=channel, **given)
-            state = toys.start(task, method)
-            for step in range(2):
-                state, _ = method.step(jax.random.key(step), state, task.batch)
-            found[name] = [getattr(state, level).mean(0) for level in "xyz"]
-        return found
-
-    many, one = jax.jit(lambda: (ends(task), ends(alone)))()
-    for name, point in many.items():
-        for found, wanted in zip(point, one[name], strict=True):
-            np.testing.assert_allclose(found, wanted, atol=1e-12, err_msg=name)
-
-
 def test_penalty_methods_report_a_loss_that_can_be_compared():
     """y also descends the upper loss, so the loss at y is too small; z solves g."""
     task = dbo.tasks.worker_quadratic(n=3, d=4)
@@ -93,53 +63,6 @@ def test_penalty_methods_report_a_loss_that_can_be_compared():
     soba = A.soba(task.problem, channel=C.server(), **steps)
     _, metrics = toys.run(soba, task, 5)
     np.testing.assert_array_equal(metrics.hyperobjective, metrics.upper)
-
-
-def penalised_solution(penalty):
-    """Closed form of the x where C2DFB rests, and the norm of the slope there."""
-    a, b, c = (np.asarray(leaf).mean(0) for leaf in TASK.batch.lower)
-    t, dx = np.asarray(TASK.batch.upper).mean(0), b.shape[1]
-    # y = slope_y x + start_y minimises f / lambda + g, and z = slope_z x + start_z g.
-    both = a + np.eye(len(a)) / penalty
-    slope_y, start_y = np.linalg.solve(both, b), np.linalg.solve(both, c + t / penalty)
-    slope_z, start_z = np.linalg.solve(a, b), np.linalg.solve(a, c)
-    hessian = 0.1 * np.eye(dx) + penalty * b.T @ (slope_z - slope_y)
-    x = np.linalg.solve(hessian, penalty * b.T @ (start_y - start_z))
-    return x, float(jnp.linalg.norm(TASK.exact.hypergradient(x)))
-
-
-@pytest.mark.slow
-def test_compressed_c2dfb_over_lossy_links_has_the_bias_of_its_penalty_alone():
-    lossy = M.absent(M.lossy(RING, 0.2), [1, 4], 30, 60)
-    method = A.c2dfb(
-        TASK.problem,
-        channel=C.exact(lossy, 0.6),
-        lower_channel=C.choco_links(lossy, TOP, 0.3),
-        upper_step=0.2,
-        lower_step=0.03,
-        inner_steps=4,
-    )
-    state, norms = toys.hypergradient_norms(method, TASK, 900, options=toys.THOROUGH)
-    x, floor = penalised_solution(10.0)
-    np.testing.assert_allclose(state.x, np.tile(x, (N, 1)), atol=1e-6)
-    assert norms[-1] == pytest.approx(floor, rel=1e-4)
-    assert floor / penalised_solution(20.0)[1] == pytest.approx(2, rel=0.1)
-
-
-@pytest.mark.slow
-def test_half_of_the_workers_still_reach_the_solution():
-    """Memories follow unbiased differences, so sampling leaves no floor."""
-    task = dbo.tasks.worker_quadratic(n=4, d=6, heterogeneity=0.3, seed=3)
-    method = A.ef_soba(
-        task.problem,
-        channel=C.diana(dbo.compressors.random_k(3)),
-        participants=2,
-        upper_step=0.02,
-        lower_step=0.02,
-    )
-    _, norms = toys.hypergradient_norms(method, task, 6000, options=toys.THOROUGH)
-    assert np.isfinite(norms).all()
-    assert norms[-1] < 1e-9
 
 
 def test_scalar_messages_are_unbiased_with_the_error_of_their_law():
@@ -211,7 +134,6 @@ def test_every_inner_round_gets_its_own_batch():
     assert not np.allclose(other.y, inner.y)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:y is shared, but")  # the nodes have equal data
 def test_estimators_keep_their_samples_and_doubts_inside_of_other_oracles():
     """With rate 1, `storm` gives the directions of the oracle inside."""

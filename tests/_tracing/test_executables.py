@@ -39,7 +39,6 @@ def jitted(rate):
     return cache.initializer(lambda w: w - rate * w)(jnp.ones(3))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("program", [run, jitted])
 def test_the_oldest_programs_make_room(program, monkeypatch, compilations):
     monkeypatch.setattr(executables, "_kept", {})
@@ -68,7 +67,6 @@ def test_the_oldest_programs_make_room(program, monkeypatch, compilations):
     assert len(client.live_executables()) <= alive
 
 
-@pytest.mark.slow
 def test_a_search_survives_a_process_that_is_nearly_full():
     limit = Path("/proc/sys/vm/max_map_count")
     if not limit.exists() or int(limit.read_text()) > 300_000:

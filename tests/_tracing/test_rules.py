@@ -56,7 +56,6 @@ def test_a_custom_vjp_is_found_wherever_it_is():
     assert not rules.smooth(lambda v: v * jax.lax.stop_gradient(v), v)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_flags")
 @pytest.mark.parametrize("rule", [square, in_a_jvp_rule])
 def test_implicit_hypergradients_through_custom_rules(rule, key):

@@ -72,7 +72,6 @@ def _methods(gradients, **place):
     return found
 
 
-@pytest.mark.slow
 def test_methods_do_the_same_wherever_the_workers_are():
     def steps_first(tree):
         return jax.tree.map(lambda leaf: jnp.moveaxis(leaf, 1, 0), tree)
@@ -112,7 +111,6 @@ LOSSES = {
 }
 
 
-@pytest.mark.slow
 def test_only_messages_cross_in_a_plain_program():
     """Gradients that users compute themselves, with parameters placed or not."""
     channel = dbo.channels.ef21(dbo.compressors.top_k(0.1))
@@ -215,7 +213,6 @@ def test_a_node_of_a_graph_sends_zeros_in_place_of_what_is_not_finite():
     assert state.skipped.tolist() == [0, 0, 0, 1, 0, 0, 0, 0]
 
 
-@pytest.mark.slow
 def test_states_survive_serialisation_and_donation():
     transforms = {name: method(**HERE) for name, method in METHODS.items()}
     params, gradient = _params(), jax.tree.map(lambda a: a[:, 0], _gradients())

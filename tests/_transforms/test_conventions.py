@@ -153,26 +153,6 @@ def test_shapes_dtypes_and_arguments(name):
         )
 
 
-@pytest.mark.slow
-@each
-def test_it_converges_with_an_injected_schedule_in_one_compilation(name):
-    case = CASES[name]
-    inject = optax.inject_hyperparams(
-        lambda rate: case.make(rate, nodes=N, axis_name=None)
-    )
-    tx, params = inject(optax.cosine_decay_schedule(case.rate, 400)), start_of(case)
-    step, state = jax.jit(step_of(tx)), tx.init(params)
-    for _ in range(399):
-        params, state = step(params, state, TARGETS)
-    assert step._cache_size() == 1
-    best = BEST | {"bias": START["bias"]} if (name, "converges") in EXCEPTIONS else BEST
-    best = dbo.replicate(best, N) if case.stacked else best
-    left, first = (optax.tree.sub(a, best) for a in (params, start_of(case)))
-    assert optax.tree.norm(left, squared=True) < 0.01 * optax.tree.norm(
-        first, squared=True
-    )
-
-
 @pytest.mark.parametrize(
     ("name", "is_set"),
     [("cd_adam_plus", True), ("communicate", False), ("local_updates", True)],

@@ -164,7 +164,6 @@ UNDER_PMAP = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", UNDER_PMAP)
 def test_copies_of_device_0_resume_under_pmap(name):
     tx = UNDER_PMAP[name]()
@@ -196,7 +195,6 @@ def two_rates():
     return {"weights": jnp.zeros(50), "decay": jnp.array(0.01)}, adam, loss, data
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_local", [False, True])
 def test_a_leaf_with_small_steps_gets_small_noise(is_local):
     (start, adam, loss, data), axis = two_rates(), 0 if is_local else None
@@ -212,7 +210,6 @@ def test_a_leaf_with_small_steps_gets_small_noise(is_local):
     assert jax.vmap(loss, (axis, 0))(params, data).mean() < 0.01  # the noise's variance
 
 
-@pytest.mark.slow
 def test_personal_gives_a_leaf_with_small_gradients_small_noise():
     def upper(x, y, target):
         return jnp.sum((x["large"] - 1e4 * target) ** 2 + (x["small"] - 1) ** 2)

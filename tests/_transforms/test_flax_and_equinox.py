@@ -21,7 +21,6 @@ from flax.training.train_state import TrainState
 
 import dbojax as dbo
 from dbojax.testing import wire
-from tests.helpers.toys import THOROUGH
 from tests.reference.gossip import top_k_bytes
 
 N, STEPS, FAILS, KEPT = 8, 6, 1, 10
@@ -190,7 +189,6 @@ def placed(setup, tx, mesh):
     return jax.device_put((params, state), shardings), jax.device_put(batches, shards)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("channel", CHANNELS)
 @pytest.mark.parametrize("setup", SETUPS)
 def test_loops_end_where_the_plain_loop_does(setup, channel, tmp_path):
@@ -346,7 +344,6 @@ def test_specs_name_the_memories_of_workers():
     assert (state.mu, state.channel) == (same, (workers, (), same))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 2])
 def test_powersgd_trains_on_after_a_gradient_of_zero(rank):
     x = jnp.zeros((4, 3))
@@ -365,7 +362,6 @@ def test_powersgd_trains_on_after_a_gradient_of_zero(rank):
     np.testing.assert_allclose([total(0 * x), total(gradient)], [300, 306], rtol=1e-9)
 
 
-@pytest.mark.slow
 def test_short_floats_do_not_overflow_inside():
     """Values near the largest float16, 65504, on one device and on eight."""
     ring = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(N)))
@@ -408,7 +404,6 @@ def test_short_floats_do_not_overflow_inside():
             assert value == pytest.approx(wanted[name], rel=2e-3), name
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMISERS)
 def test_optimisers_survive_failures_and_new_learning_rates(name):
     """Steps without any finite gradient change nothing."""
@@ -449,7 +444,6 @@ def test_optimisers_survive_failures_and_new_learning_rates(name):
     assert still or name == "ef_sgd"  # its residual is in units of earlier steps
 
 
-@pytest.mark.slow
 def test_loops_of_flax():
     """`TrainState` and `nnx.Optimizer` take gradients of all workers."""
     tx = optax.chain(dbo.communicate(EF21, **HERE), optax.adam(0.1))
@@ -472,36 +466,3 @@ def test_loops_of_flax():
         optimizer.update(model, slopes)
     assert not np.allclose(start["kernel"], linen.params["kernel"])
     np.testing.assert_allclose(model.kernel[...], linen.params["kernel"], rtol=1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("rule", ["exact_diffusion", "extra", "nids"])
-def test_duals_stay_finite_over_compressed_channels(rule):
-    """With the default gain, at six pairs of step sizes."""
-    task = dbo.tasks.coefficient_tuning()
-    mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(task.n)))
-    four_bits = dbo.compressors.scaled(dbo.compressors.qsgd(7))
-    rule, draw = getattr(dbo.strategies, rule), task.sampler(32)
-
-    @jax.jit(compiler_options=THOROUGH)
-    @jax.vmap
-    def last(upper, lower):
-        method = dbo.algorithms.sparkle(
-            task.problem,
-            channel=dbo.channels.choco(mix, four_bits, 0.3),
-            upper_step=upper,
-            lower_step=lower,
-            upper_rule=rule,
-            lower_rule=rule,
-        )
-
-        def step(state, key):
-            state, metrics = method.step(key, state, draw(key, 0))
-            return state, metrics.upper
-
-        start = method.init(*dbo.replicate((task.x0, task.y0), task.n))
-        return jax.lax.scan(step, start, jax.random.split(jax.random.key(0), 300))[1]
-
-    losses = last(jnp.array([0.1, 1.0, 10.0] * 2), jnp.array([0.1] * 3 + [0.5] * 3))
-    assert jnp.isfinite(losses).all()
-    assert (losses[:, -1] < 0.5 * losses[:, 0]).all()

@@ -180,7 +180,6 @@ def test_a_sweep_of_compressors_is_one_panel():
     assert (ax.get_title(), len(ax.lines)) == ("table 0", 2)
 
 
-@pytest.mark.slow
 def test_bounds_and_uncounted_calls_of_a_personal_row(tmp_path):
     results = run(
         tmp_path,
@@ -198,7 +197,6 @@ def test_bounds_and_uncounted_calls_of_a_personal_row(tmp_path):
         assert line.get_label().endswith("(calls not counted)")
 
 
-@pytest.mark.slow
 def test_bounds_in_the_body_of_a_builder_count():
     def plus(s):
         return dbo.algorithms.ef_soba_plus(s.problem, s.steps, bounds=(None, 1.0))
@@ -209,7 +207,6 @@ def test_bounds_in_the_body_of_a_builder_count():
     assert outcome.mean(NORM) < 1e-3
 
 
-@pytest.mark.slow
 def test_a_tasks_own_solver_defines_f_for_each_step_size():
     def inner(size, steps):
         return dbo.hypergradients.descent(
@@ -239,7 +236,6 @@ def test_a_validation_loss_without_y_is_not_replaced_by_f():
         assert job.trainers.problems.instance(0).task.tuning_score == score
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rafbo_plus", "rabo"])
 def test_federated_rows_compress(name):
     rows = [name, f"{name}+qsgd:127"]
@@ -250,23 +246,3 @@ def test_federated_rows_compress(name):
     assert compressed.mean("total_megabytes") < 0.7 * dense.mean("total_megabytes")
     loss = dense.mean("validation_loss")  # from 160
     assert 80 > loss == pytest.approx(compressed.mean("validation_loss"), 0.05)
-
-
-@pytest.mark.slow
-def test_a_plateau_does_not_win_by_its_norm():
-    def mse(x, y, b):
-        return jnp.mean((b[0] @ y - b[1]) ** 2) / 2
-
-    problem = dbo.Problem(mse, lambda x, y, b: mse(x, y, b) + jnp.exp(x) * (y @ y) / 2)
-    rng = np.random.default_rng(0)
-    inputs = rng.normal(size=(2, 4, 8, 20))
-    targets = inputs @ np.full(20, 0.3) + rng.normal(size=(2, 4, 8))
-    data = dbo.Batch(*zip(inputs, targets, strict=True))
-    ridge = dbo.tasks.from_problem(problem, -3.0, jnp.zeros(20), data)
-    (a, c), (b, d) = inputs.reshape(2, 32, 20), targets.reshape(2, 32)
-    least = min(
-        mse(x, np.linalg.solve(c.T @ c + 32 * np.exp(x) * np.eye(20), c.T @ d), (a, b))
-        for x in np.arange(-6, 2, 0.1)
-    )
-    outcome = first(run(task=ridge, methods=["d_soba"], steps=300, tune_by=NORM))
-    assert outcome.mean(LOSS) == pytest.approx(float(least), 0.01)

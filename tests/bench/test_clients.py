@@ -20,7 +20,6 @@ def file(tmp_path):
     return str(tmp_path / "t.csv")
 
 
-@pytest.mark.slow
 def test_each_node_is_scored_by_its_own_model_on_its_own_rows(file, tmp_path):
     def scores(**options):
         e = Experiment(data=file, label="y", partition="column:site", **options)

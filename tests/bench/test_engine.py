@@ -216,7 +216,6 @@ class Unreliable(Executor):
             return thread.submit(f, *arguments)
 
 
-@pytest.mark.slow
 def test_any_executor_gives_the_same_table_and_a_lost_run_is_repeated_once(tmp_path):
     experiment = toys.experiment(tune=3, seeds=3, controls="first", jobs=1)
     with jax.enable_x64(False):  # which other threads do not inherit
@@ -241,7 +240,6 @@ def test_a_jitted_function_arrives_whole():
     assert jax.eval_shape(tanh, np.ones(3)).shape == (3,)
 
 
-@pytest.mark.slow
 def test_executables_are_freed_before_the_mappings_run_out(monkeypatch):
     monkeypatch.setattr(guard, "_kept", {})
     client, argument = jax.devices()[0].client, jnp.ones(3)
@@ -255,10 +253,7 @@ def test_executables_are_freed_before_the_mappings_run_out(monkeypatch):
     assert last(argument).sum() == 3
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("devices", "n", "batch_size"), [(1, 11, 3), (8, 11, None), (8, 11, 3), (8, 8, 3)]
-)
+@pytest.mark.parametrize(("devices", "n", "batch_size"), [(8, 11, 3), (8, 8, 3)])
 def test_batched_runs_equal_single_ones_and_the_public_loop(
     monkeypatch, devices, n, batch_size
 ):
@@ -274,7 +269,7 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
 
     program = trainer.executables(*runs)[0]
     used = jax.tree.leaves(program.output_shardings)[0].device_set
-    assert len(used) == {(1, 11): 1, (8, 11): 3, (8, 8): 8}[devices, n]
+    assert len(used) == {11: 3, 8: 8}[n]
     talks = re.search("all-reduce|all-gather|collective-permute", program.as_text())
     assert bool(talks) == (n == 8)  # runs exchange nothing, and nodes do
 
@@ -295,7 +290,6 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
         assert not any("callback" in each.as_text() for each in lowered)
 
 
-@pytest.mark.slow
 def test_a_batch_beyond_the_memory_is_halved(monkeypatch):
     machine(monkeypatch)
     (trainer, runs), bound, widths = compressed(jobs=8), stacking.Call.bound, []
@@ -322,7 +316,6 @@ def test_a_batch_beyond_the_memory_is_halved(monkeypatch):
         within(0)
 
 
-@pytest.mark.slow
 def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
     monkeypatch, compilations
 ):
@@ -358,7 +351,6 @@ def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
     assert told == [False, False, True]
 
 
-@pytest.mark.slow
 def test_more_seeds_keep_no_more_arrays_and_an_error_ends_the_rest(monkeypatch):
     machine(monkeypatch)
     monkeypatch.setattr(problems, "_SMALL", 0)

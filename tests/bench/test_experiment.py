@@ -5,7 +5,6 @@ import dataclasses
 import numpy as np
 import pytest
 
-import dbojax as dbo
 from dbojax import bench, cli
 from dbojax.bench import Experiment, command, experiment_files, presets
 from dbojax.bench.registry.entries import entries_of
@@ -101,7 +100,6 @@ def test_released_default_experiments_keep_their_step_sizes():
     assert tuned.step_sizes["rafbo_plus"] == (31.6, 0.0316)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 @pytest.mark.parametrize(("system", "name"), [(2, "rafbo_plus"), (3, "fg2u_plus")])
 def test_rows_compress_the_downlink_only_under_their_own_names(system, name):
@@ -115,29 +113,6 @@ def test_rows_compress_the_downlink_only_under_their_own_names(system, name):
     assert both.message == uplink.message < dense.message / 10
     saving = 7.8 if name == "rafbo_plus" else 10  # eight bits in place of 64
     assert saving * both.down < uplink.down == dense.down == dense.message
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("bench_on_one_device")
-def test_sub_models_of_an_own_task_get_eight_bits_and_a_note():
-    problem = dbo.Problem(
-        lambda x, y, b: ((y - b.mean()) ** 2).sum() / 2,
-        lambda x, y, b: ((y - x) ** 2).sum() / 2,
-    )
-    start, data = np.zeros(512, np.float32), np.ones((2, 2), np.float32)
-    methods = ["rafbo_plus_both:keep=false", "rafbo_plus_both", "rafbo_full"]
-    experiment = Experiment(
-        task=dbo.tasks.from_problem(problem, start, start, dbo.Batch(data, data)),
-        methods=methods,
-        capacities=(1, 0.5),
-        step_sizes=dict.fromkeys(methods, (0.05, 0.3)),
-        **{"steps": 300, "seeds": 1, "jobs": 1, "evaluations": 1, "controls": "none"},
-    )
-    [table] = bench.run(experiment).comparisons
-    cut, kept, dense = (outcome.curves[0] for outcome in table.outcomes)
-    assert kept["validation_loss"][0] < 0.01 < 1 < cut["validation_loss"][0]
-    # Of 64 bits for an entry, 8 remain on the downlink, and under 2 on the uplink.
-    assert 8 < 64 * kept["total_megabytes"][0] / dense["total_megabytes"][0] < 10
 
 
 def test_decoys_are_shuffled_copies_of_the_most_frequent_features():

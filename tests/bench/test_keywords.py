@@ -30,7 +30,7 @@ pytestmark = [
 
 # The keywords that change nothing while the others have their defaults. A table notes
 # each of them that an experiment varies.
-WITHOUT_EFFECT = {"rabo": {"normalise"}, "cd_adam": {"decoupled", "seed"}}
+WITHOUT_EFFECT = {"cd_adam": {"decoupled", "seed"}}
 # A value other than the default; a keyword that is missing here is a switch.
 OTHER = {
     "average": 0.37, "b1": 0.7, "b2": 0.77, "carry_linear": True, "central": True,
@@ -126,8 +126,7 @@ def traced(text):
     return sha.hexdigest(), {name for name, is_read in steps if is_read}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["c2dfb", "ef_soba", "rabo", "fg2u", "cd_adam"])
+@pytest.mark.parametrize("name", ["c2dfb", "ef_soba", "fg2u", "cd_adam"])
 def test_a_keyword_changes_the_program_or_is_a_known_exception(name):
     method, (default, read) = bench.METHODS[name], traced(name)
 

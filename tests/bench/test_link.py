@@ -45,7 +45,6 @@ def test_the_busiest_node_of_a_directed_graph_may_send_or_receive():
         assert gossip_share(mix) == 3 / 6
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 @pytest.mark.parametrize(
     ("method", "options", "share"),
@@ -87,7 +86,6 @@ def test_a_wrong_link_is_refused_before_any_run(text, tmp_path, capsys):
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 def test_stored_runs_get_estimated_seconds(tmp_path):
     sizes = {"step_sizes": {"cd_adam": (0, 0.1)}, "methods": ["cd_adam"], "steps": 40}

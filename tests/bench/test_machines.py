@@ -163,7 +163,6 @@ def pickled():
     return pickle.loads(subprocess.check_output([sys.executable, "-c", CLASSES]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

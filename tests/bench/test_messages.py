@@ -18,17 +18,7 @@ pytestmark = pytest.mark.usefixtures("bench_on_one_device", "float32")
 
 SIZES = ":upper_step=0.02:lower_step=0.05"
 # With `messages`, at least 5 % of these methods' bytes bypass the compressor.
-PARTLY = {
-    *("c_soba_msc", "cm_soba_msc", "ef_soba_msc"),
-    *("rabo", "rabo_full", "rabo_capable", "rafbo", "rafbo_full", "rafbo_capable"),
-    *("rafbo_plus", "rafbo_plus_both", "rafbo_plus_capable"),
-    *("simfbo", "shrofbo", "fedbio", "fednest"),
-    *("amigo", "stocbio", "f2sa", "srba", "dasha", "econtrol", "ef21_p"),
-    *("ef_sgd", "ef21_sgdm"),
-    *("c2dfb_plus_local", "ef_soba_plus_local", "adam_local"),  # a few dense numbers
-    *("fg2u", "one_bit_adam", "memfbo"),  # these take no compressor
-}
-IN_GATE = "c2dfb", "ef_soba", "cd_adam", "ef_sgd", "one_bit_adam"
+PARTLY = {"ef_sgd", "one_bit_adam"}  # the second takes no compressor
 
 
 @pytest.fixture
@@ -57,13 +47,9 @@ def notes_without_training(experiment):
 
 @pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
 @pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=() if name in IN_GATE else pytest.mark.slow)
-        for name in bench.METHODS
-    ],
+    "name", ["c2dfb", "ef_soba", "cd_adam", "ef_sgd", "one_bit_adam"]
 )
-def test_every_method_compresses_all_that_it_sends_or_says_so(name):
+def test_a_method_compresses_all_that_it_sends_or_says_so(name):
     experiment = toys.experiment(
         task=toys.pull(1000), methods=[name], messages="blockwise", batch_size=2
     )

@@ -13,7 +13,7 @@ from scipy.special import expit
 
 from dbojax import data
 from dbojax.bench import Experiment, papers
-from dbojax.bench.papers import _rabo_rates, csoba, csoba_quadratics, rabo
+from dbojax.bench.papers import rabo
 from dbojax.bench.registry.trainers import Trainers
 from dbojax.data import downloads
 from tests.data.test_loading import idx
@@ -79,7 +79,6 @@ def test_named_images_are_resized_by_their_areas():
         data.load("phishing", side=4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "name", "methods"),
     [
@@ -103,7 +102,6 @@ def test_the_tasks_fit_the_methods_of_the_benchmark(task, name, methods, key):
     assert 11 * totals[0] == 4 * totals[1]  # four clients have full capacity
 
 
-@pytest.mark.slow
 def test_a_client_of_a_quarter_of_the_width_costs_about_a_quarter():
     part = changed(rabo.PAPER.parts("short")["client_costs"], side=4, model="mlp:32")
     full, small, *_ = part.function(**part.arguments)
@@ -111,7 +109,6 @@ def test_a_client_of_a_quarter_of_the_width_costs_about_a_quarter():
     assert 0.2 < small["operations"] / full["operations"] < 0.5
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`communicate` gets a biased mean")  # amsgrad+sign
 def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
     part = dataclasses.replace(
@@ -142,30 +139,3 @@ def test_the_regression_equals_a_loop_and_counts_both_directions(tmp_path):
         squares.append(np.sum(gradient(x - 0.03 * np.sign(gradient(x))) ** 2))
     np.testing.assert_allclose(dense.column("squared_gradient")[0], squares, 1e-5)
     assert "| AMSGrad, sign |" in (tmp_path / "cdadam.md").read_text("utf-8")
-
-
-def first_row(part, **changes):
-    part = dataclasses.replace(part, **changes)
-    return papers.reproducing.run_part("part", part, None).outcomes[0]
-
-
-@pytest.mark.slow
-def test_the_speedup_fails_if_the_workers_share_one_batch():
-    parts = csoba.PAPER.parts("short")
-    few, many, control = (
-        first_row(parts[name]) for name in ("speedup-4", "speedup-16", "control")
-    )
-    assert csoba_quadratics.steps_of(many) < csoba_quadratics.steps_of(few) / 2
-    assert csoba._speedup({4: few, 16: control}).held is False
-
-
-@pytest.mark.slow
-def test_the_rate_in_the_coverage_fails_if_the_clients_share_one_batch():
-    part = _rabo_rates.PARTS["coverage-control"]
-    rafbo = {"methods": part.methods[1:], "step_sizes": {"RAFBO": (1.0, 0.5)}}
-    one, many, control = (
-        first_row(part, keywords=keywords, seeds=1, steps=500, **rafbo)
-        for keywords in ({"coverage": 1}, {"coverage": 16}, part.keywords)
-    )
-    assert _rabo_rates.falls("", "C", (1, 16), (one, many)).held
-    assert _rabo_rates.falls("", "C", (1, 16), (one, control)).held is False

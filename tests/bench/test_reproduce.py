@@ -76,7 +76,6 @@ def reproduce(monkeypatch, tmp_path, capsys):
     return main
 
 
-@pytest.mark.slow
 def test_verdicts_follow_the_results_and_finished_parts_resume(reproduce, tmp_path):
     status, text = reproduce("--short")
     assert status == 0
@@ -140,7 +139,6 @@ def test_the_full_size_says_what_it_lacks_and_costs_before_it_starts(
     assert "\\n" not in text
 
 
-@pytest.mark.slow
 def test_stored_step_sizes_stand_for_the_whole_search():
     stored = {"soba": (1.0, 0.1, {"linear_step": 0.123})}
     grid = {"upper_step": [2.0], "lower_step": [0.05], "clip": [8.0, 9.0]}

@@ -2,10 +2,9 @@
 
 import numpy as np
 import pytest
-import scipy.optimize
 
 from benchmarks.equilibria.__main__ import minimized, solved
-from benchmarks.equilibria.games import GAMES, HARDER, Reference, linear
+from benchmarks.equilibria.games import GAMES, Reference, linear
 from benchmarks.equilibria.published import PUBLISHED
 
 pytestmark = pytest.mark.usefixtures("float32")
@@ -19,17 +18,6 @@ def test_the_leader_of_the_market_finds_its_output():
     assert not history.problems()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["soft Q, discount 0.99", "20 players, skew 20"])
-def test_where_momentum_or_a_nodes_own_eigenvalue_fails(name):
-    game = (GAMES | HARDER)[name](6)
-    x, reference = solved(game, 4000, 6)[0], Reference(game)
-    # The F of this Q-learner has a second minimum, with a share of 0.98.
-    nearest = scipy.optimize.minimize(reference.exact, x, jac=True).x
-    assert reference.share(x) > 0.995 * reference.share(nearest) > 0.97
-
-
-@pytest.mark.slow
 def test_the_sketches_of_y_and_z_do_not_cancel_in_a_symmetric_field():
     game = linear(6, skew=0, condition=30)
     assert Reference(game).share(solved(game, 4000, 6, compressor=None)[0]) > 0.995

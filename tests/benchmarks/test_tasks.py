@@ -3,13 +3,11 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
-import pytest
 
 import dbojax as dbo
 from benchmarks.common import tasks
 
 
-@pytest.mark.slow
 def test_gradient_noise_has_the_promised_place_and_size(key):
     task = dbo.tasks.quadratic(n=2, dx=3, dy=4)
     noisy = tasks.with_gradient_noise(task, 3.0)

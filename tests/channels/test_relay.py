@@ -73,7 +73,6 @@ def test_it_is_error_feedback_and_takes_a_mix():
     assert traffic.rounds == 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "uplink", "masked"),
     [
@@ -99,7 +98,6 @@ def test_on_a_mesh_only_neighbors_exchange(graph, uplink, masked, key):
     assert linked[receivers, senders].all()
 
 
-@pytest.mark.slow
 def test_it_replaces_a_server_in_methods_and_optimizers(key):
     task = dbo.tasks.quadratic(n=8, dx=3, dy=5)
 

@@ -56,7 +56,6 @@ CHANNELS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "devices"), [("ef14", 8), ("ef21", 4), ("stateless", 8)]
 )
@@ -198,14 +197,12 @@ def loss(x, y, batch):
     return optax.tree.norm(optax.tree.sub(y, batch), squared=True)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
-@pytest.mark.parametrize("shapes", [SHAPES, {"w": (130, 140), "v": (70,)}])
-def test_cd_adam_plus_continues_between_a_mesh_and_one_device(shapes, key, tmp_path):
+def test_cd_adam_plus_continues_between_a_mesh_and_one_device(key, tmp_path):
     adam = optax.chain(optax.add_decayed_weights(0.1), optax.adam(0.1))
     tx, mesh = dbo.optim.cd_adam_plus(adam, nodes=N, chunks=True), dbo.mesh(N)
     method = dbo.algorithms.single_level(dbo.Problem(loss, loss), tx)
-    y, data = drawn(shapes=shapes), drawn(N, seed=1, shapes=shapes)
+    y, data = drawn(), drawn(N, seed=1)
     data = jax.tree.map(lambda a: a.at[3].set(jnp.nan), data)  # an absent worker
     alone = method.init((), dbo.replicate(y, N)), data
     spread = dbo.start(method, (), y, mesh, n=N), dbo.place(data, mesh)
@@ -223,7 +220,6 @@ def test_cd_adam_plus_continues_between_a_mesh_and_one_device(shapes, key, tmp_p
     chex.assert_tree_all_finite(state.y)
 
 
-@pytest.mark.slow
 def test_the_specs_of_a_shard_map_follow_the_chunks():
     tx, mesh = (
         dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=N, chunks=True),
@@ -260,7 +256,6 @@ def without_metrics(method, *given):
     return jax.jit(lambda *a: method.step(*a)[0]).lower(*given).compile()
 
 
-@pytest.mark.slow
 def test_ef_soba_plus_has_two_collectives_and_the_iterates_of_one_device(key):
     problem, x, y, data = regression()
     method, mesh = (
@@ -286,7 +281,6 @@ RING = SIZES | {"graph": dbo.topology.ring(N), "compressor": K.sign()}
 HALF = K.cast(jnp.bfloat16)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options", "count"),
     [

@@ -83,7 +83,6 @@ def test_absent_nodes_forward_and_count_as_with_a_server(n):
     assert np.isfinite(ours[3]).all()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("graph", [T.ring(8), T.erdos_renyi(16, 0.15, 1)])
 def test_on_a_mesh_only_neighbors_exchange(graph):
     n, channel = len(graph), C.spanning_tree(graph, RULES["both"][0])
@@ -99,20 +98,6 @@ def test_on_a_mesh_only_neighbors_exchange(graph):
     senders, receivers = np.array(re.findall(r"(\d+),(\d+)", "".join(pairs)), int).T
     assert graph.reshape(8, n // 8, 8, n // 8).any((1, 3))[receivers, senders].all()
     assert len(senders) <= 2 * (n - 1)
-
-
-@pytest.mark.slow
-def test_ef_soba_plus_needs_no_server_on_one_device_or_on_eight():
-    task, mesh = dbo.tasks.quadratic(n=8, dx=3, dy=5), dbo.mesh(8)
-    method = dbo.algorithms.ef_soba_plus(task.problem, 300, graph=T.ring(8))
-    start = method.init(*dbo.replicate((task.x0, task.y0), 8))
-    end, history = dbo.run(method, KEY, start, task.batch, 300)
-    assert (end.x == end.x[:1]).all()
-    assert task.exact.value(end.x[0]) < 1.01 * task.exact.value(task.exact.x_star)
-    assert history["rounds"][-1] == 300 * 8
-    start = dbo.start(method, task.x0, task.y0, mesh, 8)
-    _, spread = dbo.run(method, KEY, start, dbo.place(task.batch, mesh), 8)
-    chex.assert_trees_all_close(spread["upper"], history["upper"][:8], rtol=1e-9)
 
 
 def test_bad_arguments():

@@ -35,7 +35,6 @@ def awkward(d):
     return np.stack([*rows, np.full(d, np.nan)]).astype(np.float32)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", EXACT | ROUNDED)
 def test_both_paths_agree(name):
     compressor = (EXACT | ROUNDED)[name]
@@ -66,7 +65,6 @@ CHANNELS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", CHANNELS.values(), ids=CHANNELS)
 def test_channels_give_the_same_values_states_and_traffic(make):
     """The vectors are so long that a CPU takes one node after the other."""

@@ -132,7 +132,6 @@ def test_each_node_gets_the_least_number_of_samples():
         data.split_dirichlet(labels, 20, 0.01, 3, least=16)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("by_size", [False, True])
 def test_means_over_nodes_leave_out_empty_ones_or_weigh_them_by_size(by_size):
     def deal(labels, n, rng):

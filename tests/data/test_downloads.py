@@ -76,7 +76,6 @@ def test_a_set_is_downloaded_once_and_a_local_copy_comes_first(
     assert data.load("a9a")[0].inputs.shape == (4, 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "md5"), [("cut", MD5), ("cut", None), ("a9a", "0" * 32), ("absent", MD5)]
 )

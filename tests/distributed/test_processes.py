@@ -127,7 +127,6 @@ def test_two_processes_give_the_same_as_one(tmp_path):
     same(moved, one, 1e-12)
 
 
-@pytest.mark.slow
 def test_processes_with_a_folder_each_give_the_same_as_one(tmp_path):
     one, two = tmp_path / "one.npz", tmp_path / "two.npz"
     walks.main(tmp_path / "one", one)
@@ -142,7 +141,6 @@ def test_processes_with_a_folder_each_give_the_same_as_one(tmp_path):
         walks.main(tmp_path / "0", two)
 
 
-@pytest.mark.slow
 def test_a_second_start_with_a_compilation_cache_ends(tmp_path, monkeypatch):
     (script := tmp_path / "script.py").write_text(STARTS)
     monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", str(cache := tmp_path / "cache"))
@@ -284,7 +282,6 @@ def test_the_innermost_launcher_gives_the_rank(monkeypatch, variables, expected)
     assert (options.get("process_id"), options.get("local_device_ids")) == expected
 
 
-@pytest.mark.slow
 def test_ranks_under_wrapper_scripts_agree_on_a_port(monkeypatch):
     """MPICH starts each rank in a new session."""
     show = "import dbojax; print(dbojax.processes._shared_port())"

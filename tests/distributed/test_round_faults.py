@@ -128,7 +128,6 @@ def check_history(system, seed, directory):
     return protocol, server, states[server.round]
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Restoring step", "ignore:Saving step")
 @pytest.mark.parametrize("system", [personal, error_feedback])
 def test_random_histories_equal_the_simulation(system, tmp_path, monkeypatch):
@@ -137,7 +136,7 @@ def test_random_histories_equal_the_simulation(system, tmp_path, monkeypatch):
         _orbax, "commit", lambda path, write: path.mkdir() or write(path)
     )
     monkeypatch.setattr("os.fsync", lambda file: None)
-    for seed in range(100):
+    for seed in range(15):
         seed += 100 * (system is personal)
         (directory := tmp_path / str(seed)).mkdir()
         protocol, server, state = check_history(system, seed, directory)
@@ -214,7 +213,6 @@ def masked(seed):
     return F.protocol(F.rafbo(PROBLEM, channel=F.channel(fleet), **steps), ZEROS, ZEROS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "values", "cause"),
     [

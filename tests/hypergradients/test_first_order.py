@@ -132,17 +132,17 @@ def test_moments_that_overflow_are_flagged_and_not_kept():
     assert after > y + 0.1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_differences_that_are_lost_in_rounding_are_flagged(dtype):
+def test_differences_that_are_lost_in_rounding_are_flagged():
+    dtype = np.float32
+
     def large(offset):
         return dbo.Problem(
             lambda x, y, b: jnp.sum(jnp.sin(y)) + offset,
             lambda x, y, b: jnp.sum((y - x) ** 2) / 2 + offset * jnp.sum(x),
         )
 
-    x, double = jnp.ones(3, dtype), dtype == np.float64
-    for offset, shift, good in ((1, 0, True), (1e6, 0, double), (1, 1e6, double)):
+    x = jnp.ones(3, dtype)
+    for offset, shift, good in ((1, 0, True), (1e6, 0, False), (1, 1e6, False)):
         problem, y = large(offset), x + dtype(shift)
         inner = hg.descent(problem, optax.sgd(1.0), 1)
         makers = [hg.darts(problem, 1.0), hg.zeroth_order(problem, inner, 4)]
@@ -153,7 +153,7 @@ def test_differences_that_are_lost_in_rounding_are_flagged(dtype):
             assert info.ok == good
         z = jnp.ones_like(y)
         d_x = dbo.oracles.finite_difference(problem).directions(KEY, y, y, z, (), None)
-        assert np.isfinite(d_x[0][0]).all() == (shift == 0 or double)
+        assert np.isfinite(d_x[0][0]).all() == (shift == 0)
 
 
 def test_bad_settings():

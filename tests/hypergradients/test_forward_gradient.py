@@ -4,7 +4,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-import pytest
 
 import dbojax as dbo
 from dbojax.hypergradients import (
@@ -119,7 +118,6 @@ def test_lemma_of_the_paper_and_that_a_mean_of_scalars_is_enough(key):
     assert within(told, wanted)
 
 
-@pytest.mark.slow
 def test_memory_does_not_grow_with_depth_and_moments_matter(key):
     """Without its tangent, a momentum would change the length of the gradient."""
 
@@ -154,7 +152,6 @@ def mesh(devices):
     return jax.make_mesh((devices,), ("d",), auto, devices=jax.devices()[:devices])
 
 
-@pytest.mark.slow
 def test_devices_do_not_matter_and_exchange_little(key):
     inner = descent(PROBLEM, optax.sgd(0.1, momentum=0.9), T)
     one, scalars, vectors = (
@@ -283,7 +280,6 @@ def test_two_phases_take_turns(key):
     assert hyper.calls.tangents == second.calls.tangents
 
 
-@pytest.mark.slow
 def test_phases_may_report_different_fields():
     inner = descent(PROBLEM, optax.sgd(0.2), T)
     exact, solved = (

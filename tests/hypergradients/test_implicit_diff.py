@@ -55,7 +55,6 @@ def test_both_modes_give_the_derivative_of_the_closed_form_in_batches():
             np.testing.assert_allclose(in_b[i], inverse, rtol=0, atol=1e-10)
 
 
-@pytest.mark.slow
 def test_lineax_solvers_give_the_same():
     lineax = pytest.importorskip("lineax")
     solver = lineax.CG(rtol=1e-12, atol=1e-12)
@@ -147,7 +146,6 @@ CONSTRAINED = {
 }
 
 
-@pytest.mark.slow
 def test_constrained_quadratics_have_the_derivative_of_their_active_set():
     """By projected gradient descent; its map is not symmetric."""
 
@@ -189,7 +187,6 @@ def test_the_prox_has_the_derivatives_of_its_pieces_and_takes_trees():
 # --- values that are closed over, forms of calls, and systems without an answer ---
 
 
-@pytest.mark.slow
 def test_closed_over_values_have_derivatives():
     def solution(t, x=2.0):
         """Return sqrt(t x)."""
@@ -229,7 +226,6 @@ def test_closed_over_values_have_derivatives():
     assert sums.tolist() == [0.0, 1.0]
 
 
-@pytest.mark.slow
 def test_ill_conditioned_systems_are_solved_and_singular_ones_give_nan():
     def derivative(d, dtype):
         d = jnp.asarray(d, dtype)
@@ -259,7 +255,6 @@ def test_derivatives_far_from_a_root_are_nan():
     assert zero == 0
 
 
-@pytest.mark.slow
 def test_defaults_and_keywords_of_the_solver():
     @implicit_diff(lambda x, y, a=1.0, t=1.0: a * y - t * x)
     def solve(x, y0, a=1.0, t=2.0, *, option=None):
@@ -281,7 +276,6 @@ def test_solvers_for_symmetric_systems_are_not_trusted_with_others():
         assert np.isnan(jax.grad(lambda x: solve(x, x)[0])(jnp.ones(2))).all()  # noqa: B023
 
 
-@pytest.mark.slow
 def test_solvers_written_for_jaxopt():
     """The start comes first, options are keywords, and the state comes last."""
     inputs = jnp.asarray(RNG.normal(size=(9, 4)))
@@ -346,7 +340,6 @@ def slopes(f, x, width=1e-4):
     return run(x)
 
 
-@pytest.mark.slow
 def test_a_leaf_whose_equation_does_not_contain_the_value():
     """A ridge that leaves the intercept alone; and a leaf that x does not reach."""
     inputs, targets = RNG.normal(size=(9, 2)), RNG.normal(size=9)
@@ -368,7 +361,6 @@ def test_a_leaf_whose_equation_does_not_contain_the_value():
         np.testing.assert_allclose(found, wanted, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_solutions_that_a_shift_leaves_solutions():
     """The derivative is the one of least norm, if the system has a solution at all."""
     ring = np.eye(6) - np.roll(np.eye(6), 1, 0)  # particles in a periodic box
@@ -425,7 +417,6 @@ def test_solutions_that_a_shift_leaves_solutions():
     assert np.isnan(jax.jit(jax.jacfwd(solve))(1.0, 0.0)).all()
 
 
-@pytest.mark.slow
 def test_equations_that_have_reverse_mode_alone():
     from jax.experimental.ode import odeint
 
@@ -454,7 +445,6 @@ def test_equations_that_have_reverse_mode_alone():
     np.testing.assert_allclose(derivatives(0.5), wanted, rtol=1e-5)
 
 
-@pytest.mark.slow
 def test_complex_solutions():
     def update(x, y):  # a surface Green's function
         return 1 / (x + 0.1j - 0.3 - 0.64 * y)
@@ -498,7 +488,6 @@ def test_the_advised_solver_of_lineax_works_in_float32(advisor, float32):
     assert found == pytest.approx(exact, rel=0.02)
 
 
-@pytest.mark.slow
 def test_an_inexact_equilibrium_layer_has_a_gradient_by_the_advice():
     rng = np.random.default_rng(0)
     w, u = 0.95 * np.linalg.qr(rng.normal(size=(32, 32)))[0], rng.normal(size=32)

@@ -73,7 +73,6 @@ def test_systems_are_solved_or_flagged(name):
     assert found.error[-1] == 0
 
 
-@pytest.mark.slow
 def test_singular_systems_have_the_solution_of_least_norm():
     shift = np.ones(5) / np.sqrt(5)
     plane = np.eye(5) - np.outer(shift, shift)
@@ -197,7 +196,6 @@ def test_numbers_whose_inverse_is_out_of_range():
         np.testing.assert_allclose(np.asarray(found.z, float), 1e38, rtol=1e-6)
 
 
-@pytest.mark.slow
 def test_short_floats_and_trees_of_mixed_dtypes():
     """No digit is lost at either end of the range of float32."""
     sizes = jnp.array([1e-30, 1e25], jnp.float32)

@@ -31,7 +31,6 @@ BOWLS = dbo.Problem(upper, lambda x, y, bowl: jnp.sum((y - x) ** 2))
 optimality = jax.jit(dbo.optimality, static_argnums=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("condition", [1, 10, 100, 1000])
 def test_the_gain_is_the_excess_over_the_optimum(condition):
     """Also where the slope along one step would promise little."""
@@ -106,7 +105,6 @@ ENDS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ENDS)
 def test_methods_that_miss_the_solution_are_found_out(name):
     """Whatever the reason is. Where a method is right, the gain vanishes."""

@@ -59,7 +59,6 @@ def test_runs_share_their_noise_and_are_counted_on_trees(key):
         assert int(info.cost.tangents) == 0
 
 
-@pytest.mark.slow
 def test_long_steps_and_stopped_solvers_are_flagged(key):
     f = dbo.Problem(lambda x, y, b: jnp.exp(y).sum(), lambda x, y, b: (y * x**2).sum())
     stopped = jax.lax.stop_gradient

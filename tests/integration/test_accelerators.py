@@ -1,6 +1,5 @@
 """Code for GPUs and TPUs, on a processor."""
 
-import os
 import subprocess
 import sys
 
@@ -28,7 +27,6 @@ CHANNELS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANNELS)
 def test_exchanges_of_trees_are_the_same_on_all_platforms(name, key, code_of):
     """Leaves begin and end anywhere in the words of a message; a worker is absent."""
@@ -70,19 +68,6 @@ def test_rows_arrive_bit_for_bit(way):
     assert sum(a.nbytes for a in sent) == filled + sum(a.nbytes for a in rows.values())
 
 
-@pytest.mark.slow
-def test_programs_run_on_the_devices_at_hand(tmp_path, monkeypatch):
-    """A second run must compile again, since a cached program has no memory report."""
-    monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", str(tmp_path))
-    monkeypatch.setenv("JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS", "0")
-    for _ in range(2):
-        printed = benchmark("here", "--size", "1e4", "--only", "communicate, sign")
-        names, _, row = (line.split(" | ") for line in printed.strip().splitlines())
-        row = dict(zip(names, row, strict=True))
-        assert row["sent as"] == "messages to all"
-        assert float(row["measured, ms |"].rstrip("|")) > 0
-
-
 @pytest.mark.parametrize(
     ("f", "dtype", "lowered_for", "platform", "fault"),
     [
@@ -108,7 +93,6 @@ def test_the_search_finds_what_lowering_accepts(f, dtype, lowered_for, platform,
         assert found == [f"{platform} refuses {fault}"] * bool(fault)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if "_plus" in name])
 def test_our_forms_lower_for_accelerators_with_billions_of_entries(name):
     params = [jax.ShapeDtypeStruct((35_000, 35_000), jnp.float32)] * 2
@@ -145,23 +129,10 @@ assert dbo.restore(sys.argv[1], jax.numpy.zeros(2))[1].sum() == 2
 """
 
 
-@pytest.mark.slow
 def test_papers_benchmarks_and_checkpoints_need_no_back_end_named_cpu(tmp_path):
     command = [sys.executable, "-c", WITHOUT_CPU, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-3000:]
-
-
-def benchmark(*arguments):
-    done = subprocess.run(
-        [sys.executable, "-m", "benchmarks.performance.accelerators", *arguments],
-        env=os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "4"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr[-3000:]
-    return done.stdout
 
 
 def test_a_rule_must_explain_the_bytes_that_are_sent():

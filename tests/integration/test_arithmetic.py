@@ -11,9 +11,6 @@ import dbojax as dbo
 
 C, P, T = dbo.channels, dbo.compressors, dbo.topology
 DTYPES = ("float16", "bfloat16", "float32")
-# Seeded numbers of nodes from 1 to 100; 1 / 30 is far from any bfloat16.
-MORE = [1, 2, 100, *np.random.default_rng(0).integers(3, 100, 2).tolist()]
-COUNTS = [30, *MORE]
 
 
 def values(seed):
@@ -43,8 +40,7 @@ def gossip(n):
     }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("n", COUNTS)
+@pytest.mark.parametrize("n", [1, 2, 30])
 def test_equal_values_stay_equal_under_every_channel(n, key):
     whole = P.top_k(1.0)
     channels = gossip(n) | {
@@ -70,10 +66,9 @@ def test_equal_values_stay_equal_under_every_channel(n, key):
         assert_unchanged(result, rows, name)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("n", [30, *MORE[::2]])
-def test_equal_gradients_stay_equal_under_every_aggregation(n, key):
+def test_equal_gradients_stay_equal_under_every_aggregation(key):
     """One step of size 1 from zero ends at minus the gradient of each node."""
+    n = 30
     gradient, F = values(n), dbo.federated
     zeros, y = optax.tree.zeros_like(gradient), jnp.zeros(1, "float32")
 

@@ -44,7 +44,6 @@ def test_outsized_and_broken_messages_are_left_out_and_the_norms_count():
     assert traffic == dbo.Traffic(8 * 5, 2 * 8 * 8 * 5, rounds=4, down=8 * 5)
 
 
-@pytest.mark.slow
 def test_screening_keeps_the_solution_on_sound_data_and_the_median_does_not():
     def check(channel):
         steps = {"channel": channel, "upper_step": 0.02, "lower_step": 0.05}

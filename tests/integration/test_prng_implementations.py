@@ -26,7 +26,6 @@ def sampler(key, step):
     return jax.random.uniform(jax.random.fold_in(key, step))
 
 
-@pytest.mark.slow
 @generators
 def test_seeds_and_sweeps_equal_runs_with_keys_of_their_own(name):
     key = jax.random.key(0, impl=name)
@@ -40,7 +39,6 @@ def test_seeds_and_sweeps_equal_runs_with_keys_of_their_own(name):
         np.testing.assert_allclose(sweep[i], draw(own, 0.0, 1.0)[0], rtol=1e-12)
 
 
-@pytest.mark.slow
 @generators
 def test_receivers_find_the_directions_of_the_senders(name):
     """Two nodes with the goals 1 and 5, and an upper loss without a lower level."""
@@ -56,7 +54,6 @@ def test_receivers_find_the_directions_of_the_senders(name):
     np.testing.assert_allclose(state.x, np.full((2, 5), 3), atol=1e-4)
 
 
-@pytest.mark.slow
 @generators
 def test_a_direction_depends_on_its_number_alone(name):
     key = jax.random.key(0, impl=name)

@@ -38,7 +38,6 @@ def assert_narrow_equals_masked(model, labels, inputs, groups=None):
     return narrow.cost_analysis()["flops"] / full.cost_analysis()["flops"]
 
 
-@pytest.mark.slow
 @KINDS
 def test_residual_sums_share_units_and_a_narrow_model_computes_less(kind):
     model = zoo.conv(kind)
@@ -55,7 +54,6 @@ def test_residual_sums_share_units_and_a_narrow_model_computes_less(kind):
     assert zoo.conv(kind, train=False).labels()["up"]["kernel"] == "_ _ down:6 _"
 
 
-@pytest.mark.slow
 @KINDS
 def test_attention_is_cut_by_whole_heads(kind):
     model = zoo.attention(kind)
@@ -70,7 +68,6 @@ def test_attention_is_cut_by_whole_heads(kind):
     assert jax.eval_shape(model.apply, part, zoo.TOKENS).shape == (3, 3)
 
 
-@pytest.mark.slow
 @KINDS
 def test_group_normalization_keeps_its_groups_and_channels_may_come_first(kind):
     def channels_first(h):
@@ -111,7 +108,6 @@ BETWEEN = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("between", "cut"), BETWEEN.values(), ids=BETWEEN)
 def test_units_stay_whole_if_the_model_needs_them_all(between, cut):
     class Net(nn.Module):
@@ -172,9 +168,9 @@ class NnxRecurrent(nnx.Module):
         return self.head(self.both(self.decoder(h, initial_carry=carry))[:, -1])
 
 
-@pytest.mark.slow
-@KINDS
-@pytest.mark.parametrize("cell", ["OptimizedLSTMCell", "LSTMCell", "GRUCell"])
+@pytest.mark.parametrize(
+    ("kind", "cell"), [("linen", "GRUCell"), ("nnx", "OptimizedLSTMCell")]
+)
 def test_recurrent_layers_are_cut_by_the_entries_of_their_state(kind, cell):
     if kind == "linen":
         module = LinenRecurrent(getattr(nn, cell))

@@ -29,7 +29,6 @@ def network(kind):
     return nnx.Sequential(*(nnx.LoRALinear(4, 4, lora_rank=2, rngs=rngs) for _ in "ab"))
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 @pytest.mark.parametrize("kind", ["linen", "nnx"])
 def test_frozen_parameters_are_neither_trained_nor_sent(kind, key):

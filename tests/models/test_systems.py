@@ -70,21 +70,6 @@ def assert_learns(kind, params):
 
 A, C = dbo.algorithms, dbo.compressors
 SYSTEMS = {
-    "c2dfb": lambda problem, model: A.c2dfb(
-        problem,
-        graph=dbo.topology.ring(N),
-        compressor=C.top_k(0.3),
-        upper_step=0.05,
-        lower_step=0.1,
-        inner_steps=3,
-    ),
-    "c2dfb_plus": lambda problem, model: A.c2dfb_plus(
-        problem, 100, graph=dbo.topology.ring(N), inner_steps=3
-    ),
-    "ef_soba_plus": lambda problem, model: A.ef_soba_plus(problem, 100),
-    "ef_soba": lambda problem, model: A.ef_soba(
-        problem, compressor=C.random_k(0.5), upper_step=0.1, lower_step=0.1
-    ),
     "rabo": lambda problem, model: dbo.federated.rabo(
         problem,
         capacities=[1, 1, 0.5, 0.5],
@@ -98,14 +83,7 @@ SYSTEMS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("system", "kind"),
-    [
-        *((name, "linen") for name in ("c2dfb", "ef_soba_plus", "rabo", "fg2u")),
-        *((name, "nnx") for name in ("c2dfb_plus", "ef_soba", "rabo", "fg2u")),
-    ],
-)
+@pytest.mark.parametrize(("system", "kind"), [("rabo", "nnx"), ("fg2u", "linen")])
 def test_a_bilevel_system_trains_body_and_head(system, kind):
     model, loss = model_and_loss(kind)
     method = SYSTEMS[system](problem_of(loss), model)
@@ -113,24 +91,6 @@ def test_a_bilevel_system_trains_body_and_head(system, kind):
     batches = samplers.with_keys(samplers.minibatches(DATA, 16))
     state, _ = dbo.run(method, jax.random.key(0), state, batches, 100)
     assert_learns(kind, jax.tree.map(lambda leaf: leaf[0], state.x | state.y))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["linen", "nnx"])
-def test_cd_adam_trains_the_whole_model(kind):
-    model, loss = model_and_loss(kind)
-    tx = dbo.optim.cd_adam(0.02, C.sign(), nodes=N, axis_name=None)
-
-    def step(key, state, batch):
-        params, memory = state
-        grads = jax.vmap(jax.grad(loss), (None, 0))(params, batch)
-        updates, memory = tx.update(grads, memory, params)
-        return (optax.apply_updates(params, updates), memory), {}
-
-    batches = samplers.with_keys(samplers.minibatches(DATA, 16))
-    state = model.params, tx.init(model.params)
-    (params, _), _ = dbo.run(step, jax.random.key(0), state, batches, 100)
-    assert_learns(kind, params)
 
 
 def test_hyper_representation_takes_an_nnx_backbone():

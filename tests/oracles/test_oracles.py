@@ -317,7 +317,6 @@ def test_a_batch_of_two_parts_is_split_by_level():
 STEPS, RUNS = 40, 300
 
 
-@pytest.mark.slow
 def test_storm_is_its_recursion_and_lowers_the_variance():
     """e_t = (1 - rate) e_{t-1} + rate xi_t along any path, from e_0 = xi_0."""
     rate = 0.2
@@ -369,7 +368,6 @@ def test_storm_is_its_recursion_and_lowers_the_variance():
         assert np.mean(last**2) / share / size == pytest.approx(1, abs=2 * within)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:y is shared, but")
 def test_storm_reports_estimates_that_failed(key):
     problem = dbo.Problem(lambda x, y, b: jnp.sum(y), lambda x, y, b: b * y**2 - x * y)

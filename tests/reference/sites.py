@@ -116,12 +116,3 @@ def exact(law, personal):
     maps = -np.linalg.pinv(g[:, :3, :3]) @ g[:, :3, 3:]
     whole = np.concatenate([maps, [np.eye(3)] * N], 1)
     return (whole.swapaxes(1, 2) @ f @ whole).mean(0), maps
-
-
-def penalized(law, weight, tie):
-    """Return the x at which the directions of a penalty vanish; y is pulled to z."""
-    f, g = (2 * own.mean(0) for own in forms(law, False))
-    at_z = np.c_[np.zeros((6, 3)), np.r_[exact(law, False)[1][0], np.eye(3)]]
-    gap = np.eye(6) - at_z
-    directions = (f / weight + g @ gap + tie * gap)[:5]
-    return np.linalg.solve(directions[:, :5], -directions[:, 5])[3:]

@@ -19,7 +19,6 @@ def test_batches_give_each_row_its_result(rows):
     np.testing.assert_array_equal(found, 2 * inputs)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "build", [dbo.tasks.hyper_representation, dbo.tasks.loss_tuning]
 )

@@ -43,7 +43,6 @@ def solved(task):
     return task.score(task.x0, unravel(y), task.batch, task.test)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "sparse"), [*((name, False) for name in LINEAR), ("coefficients", True)]
 )

@@ -40,7 +40,6 @@ def test_adam_follows_a_noisy_slope_as_fast_as_on_the_mean(key):
     assert ours / wanted == pytest.approx(1, abs=0.25)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"),
     [("z", {"lower_step": 0.1, "penalty": 1.0}), ("x", {"local_steps": 2})],

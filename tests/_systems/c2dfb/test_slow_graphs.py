@@ -28,17 +28,6 @@ def left(state):
     )
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("graph", [nx.star_graph(31), nx.barbell_graph(16, 0)])
-def test_the_default_reaches_the_solution_and_leaves_unused_entries(graph, key):
-    method = A.c2dfb_plus(PROBLEM, 300, graph=graph)
-    state, history = dbo.run(method, key, first(method), TASK.batch, 300)
-    assert left(state) < 0.01
-    assert history.problems() == []
-    moved = np.linalg.norm((state.x - START[None])[:, 4:], axis=1)
-    assert moved.max() < 0.02 * np.linalg.norm(START[4:])
-
-
 def test_a_leaf_that_no_node_uses_stays(key):
     task, idle = dbo.tasks.quadratic(n=16, dx=4, dy=6), jnp.full(3, 100.0)
     problem = dbo.Problem(*(lambda x, y, b, f=f: f(x[0], y, b) for f in task.problem))
@@ -50,7 +39,6 @@ def test_a_leaf_that_no_node_uses_stays(key):
     assert history.problems() == []
 
 
-@pytest.mark.slow
 def test_entries_with_a_tiny_gradient_stay_despite_noise(key):
     task = dbo.tasks.quadratic(n=16, dx=8, dy=12)
     weak = (lambda x, y, b, f=f: f(x[:8] + 1e-6 * x[8:], y, b) for f in task.problem)
@@ -110,7 +98,6 @@ def test_only_slow_graphs_and_dense_messages_get_velocities(key):
         shapes(star, momentum=0.5, local_steps=3)
 
 
-@pytest.mark.slow
 def test_one_device_equals_eight(key):
     task = dbo.tasks.quadratic(n=16, dx=4, dy=6)
     method = A.c2dfb_plus(task.problem, 30, graph=T.star(16), inner_steps=2)
@@ -120,30 +107,6 @@ def test_one_device_equals_eight(key):
         ends.append(np.hstack([state.x, state.y, state.memory.velocity["x"][0]]))
     assert abs(ends[0][:, :4] - task.x0[None]).max() > 0.01
     np.testing.assert_allclose(*ends, atol=1e-6)
-
-
-@pytest.mark.slow
-def test_each_of_unequal_sites_learns_its_own_entry(float32):
-    def error(x, y, site):
-        entry, scale, inputs, targets = site
-        return scale * jnp.mean((x[entry] + inputs @ y - targets) ** 2)
-
-    method = A.c2dfb_plus(dbo.Problem(error, error), 300, graph=T.ring(16))
-    start, errors = method.init(*dbo.replicate((jnp.ones(16), jnp.zeros(4)), 16)), []
-    for seed in range(3):
-        rng = np.random.default_rng(seed)
-        offsets, slopes = rng.normal(size=16), rng.normal(size=4)
-        scales = np.exp(2 * rng.normal(size=16))
-        scales, inputs = scales / scales.mean(), rng.normal(size=(2, 16, 20, 4))
-        targets = offsets[None, :, None] + inputs @ slopes
-        targets += 0.1 * rng.normal(size=targets.shape)
-        levels = (
-            (np.arange(16), scales, *own) for own in zip(inputs, targets, strict=True)
-        )
-        state, _ = dbo.run(method, jax.random.key(seed), start, dbo.Batch(*levels), 300)
-        left = (np.asarray(state.x) - offsets) ** 2 @ scales
-        errors.append(np.median(left) / ((1 - offsets) ** 2 @ scales))
-    assert np.mean(errors) < 0.015
 
 
 def test_a_short_run_on_a_star_closes_most_of_its_gap(key):

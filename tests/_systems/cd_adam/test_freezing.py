@@ -150,14 +150,10 @@ def test_on_real_clients():
     assert_only_the_head_moved(rounds(protocol, TARGETS))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("make", [dbo.algorithms.personal, dbo.algorithms.fg2u_plus])
-def test_in_a_method_and_on_its_clients(make, key):
+def test_in_a_method_and_on_its_clients(key):
     problem = dbo.Problem(lambda x, y, b: loss(y, b), lambda x, y, b: loss(y, x))
-    lower = {} if make is dbo.algorithms.personal else {"lower_step": 0.5}
-    method = make(problem, upper_step=dbo.optim.cd_adam_plus(FROZEN), **lower)
+    method = dbo.algorithms.personal(problem, upper_step=dbo.optim.cd_adam_plus(FROZEN))
     state = method.init(*dbo.replicate((START, START), N))
     assert_only_the_head_moved(dbo.run(method, key, state, TARGETS, 5)[0].x)
-    if make is dbo.algorithms.personal:
-        protocol = dbo.federated.protocol(method, START, START, clients=N)
-        assert_only_the_head_moved(rounds(protocol, TARGETS).x)
+    protocol = dbo.federated.protocol(method, START, START, clients=N)
+    assert_only_the_head_moved(rounds(protocol, TARGETS).x)

@@ -36,7 +36,6 @@ def test_all_options_together_equal_a_numpy_loop(key):
         x, errors = np.clip(x - 0.3 * sent.mean(0), LOW, HIGH), owed - sent
 
 
-@pytest.mark.slow
 def test_minimize_passes_its_bounds():
     found = dbo.minimize(
         PROBLEM, *START, TARGETS, method=build, steps=60, bounds=BOUNDS

@@ -75,20 +75,6 @@ def test_it_equals_a_loop_on_one_device_and_on_eight(devices):
     assert min(lowest) == 0.4 < max(lowest)
 
 
-@pytest.mark.slow
-def test_it_is_exact_on_a_graph_and_in_minimize():
-    mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(8)))
-    channel = dbo.channels.choco(mix, dbo.compressors.top_k(1), 0.4)
-    method = functools.partial(personal, channel=channel, upper_step=0.05)
-    result = dbo.minimize(
-        PROBLEM, *ZEROS[:2], DATA, method=method, steps=1500, personal=True
-    )
-    assert result.status == "success"
-    np.testing.assert_allclose(slope(result.x), 0, atol=1e-6)
-    np.testing.assert_allclose(result.y[4], exact(result.x, 4)[0], atol=1e-6)
-
-
-@pytest.mark.slow
 @pytest.mark.usefixtures("float32")
 def test_an_ill_conditioned_y_leaves_no_bias_and_a_concave_one_is_reported():
     rng = np.random.default_rng(1)

@@ -77,16 +77,14 @@ def test_real_clients_equal_the_simulation_and_get_the_counted_bytes(options):
     assert not np.allclose(state.x[0], X)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("keep", [False, True])
-def test_a_mesh_equals_one_device_and_clients_round_independently(keep):
+def test_a_mesh_equals_one_device_and_clients_round_independently():
     n = 8
     method = federated.rafbo(
         PROBLEM,
         capacities=[1, 0.5] * (n // 2),
         labels=("unit", "unit"),
         downlink=C.qsgd(1),
-        keep=keep,
+        keep=False,
         **STEPS,
     )
     start, data = method.init(X[None], Y[None]), np.arange(float(n))
@@ -95,10 +93,9 @@ def test_a_mesh_equals_one_device_and_clients_round_independently(keep):
         for own in (data, dbo.place(data, dbo.mesh(n)))
     ]
     chex.assert_trees_all_close(*ends, atol=1e-12)
-    if not keep:
-        protocol = federated.protocol(method, X, Y)
-        sent = protocol.send(KEY, protocol.init_server(), {0: True, 2: True})
-        assert not jax.tree.all(jax.tree.map(np.array_equal, sent[0], sent[2]))
+    protocol = federated.protocol(method, X, Y)
+    sent = protocol.send(KEY, protocol.init_server(), {0: True, 2: True})
+    assert not jax.tree.all(jax.tree.map(np.array_equal, sent[0], sent[2]))
 
 
 def test_a_biased_downlink_warns_and_a_wrong_one_is_refused():

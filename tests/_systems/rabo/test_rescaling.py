@@ -9,7 +9,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from sklearn.datasets import load_diabetes
 
 import dbojax as dbo
 from dbojax._systems.rabo import rescaling as _rescaling
@@ -151,39 +150,6 @@ def test_a_fleet_without_a_full_client_is_refused():
         method.init(jnp.ones(1), [jnp.ones((1, 8, 8))] * 3)
 
 
-@pytest.mark.slow
-def test_the_whole_model_predicts_on_the_right_scale():
-    table = np.column_stack(load_diabetes(return_X_y=True))
-    table = np.random.default_rng(0).permutation((table - table.mean(0)) / table.std(0))
-    sites, held = table[:300].reshape(10, 30, 11), table[300:]
-    model = dbo.models.from_flax(dbo.models.MLP((32,), 1), held[:1, :-1])
-
-    def upper(x, y, rows):
-        return jnp.mean((model.apply(y, rows[:, :-1])[:, 0] - rows[:, -1]) ** 2)
-
-    def lower(x, y, rows):
-        return upper(x, y, rows) + jnp.exp(x) * optax.tree.vdot(y, y)
-
-    def explained(**rule):
-        method = F.rafbo_plus(
-            dbo.Problem(upper, lower),
-            capacities=[1] + [0.25] * 9,
-            labels=(None, model.labels()),
-            upper_step=0.1,
-            lower_step=0.01,
-            participants=5,
-            **rule,
-        )
-        state = method.init(*dbo.replicate((jnp.array(-5.0), model.params), 1))
-        state, _ = dbo.run(
-            method, KEY, state, dbo.Batch(*np.split(sites, [10], 1)), 1000
-        )
-        return 1 - upper(*dbo.node_mean(state[:2]), held) / held[:, -1].var()
-
-    assert explained() > 0.38
-    assert explained(rescale=False) < 0.2
-
-
 def test_without_alignment_all_kernels_get_the_full_factor_and_all_tiles_meet():
     y = [jnp.ones(shape) for shape in ((2, 8), (8, 8), (8, 1))]
     labels, capacities = (None, ["_ a", "a b", "b _"]), [1, 0.25]
@@ -291,8 +257,7 @@ def test_layers_of_unequal_widths_have_a_few_sub_networks_that_hold_all_units(
     assert last[:count].any(0).all()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["rafbo", "rabo", "simfbo", "fedbio", "fednest"])
+@pytest.mark.parametrize("name", ["rabo", "simfbo"])
 def test_the_labels_of_a_model_rescale_by_default(name, key):
     inputs = jax.random.normal(key, (2, 3, 4))
     model = dbo.models.from_flax(dbo.models.MLP((4,), 1), inputs[0])

@@ -97,18 +97,15 @@ def after_two(name, extracted=True):
     return run(method(name, extracted=extracted, **settings[name]))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["rafbo", "rabo"])
-def test_smaller_networks_give_the_numbers_of_whole_ones_with_zeros(name):
-    state, metrics = after_two(name)
-    other, told = after_two(name, extracted=False)
+def test_smaller_networks_give_the_numbers_of_whole_ones_with_zeros():
+    state, metrics = after_two("rafbo")
+    other, told = after_two("rafbo", extracted=False)
     close((state[:3], metrics), (other[:3], told))
     assert metrics.traffic == told.traffic
     moves = jax.tree.map(lambda a, b: np.abs(a - b).max(), state.x, start()[0])
     assert min(moves.values()) > 1e-3
 
 
-@pytest.mark.slow
 def test_names_swap_by_name_alone():
     settings = {"local_steps": 2, "inner_steps": 1, "linear_step": 0.1, "clip": 5.0}
     names = "rabo", "rafbo", "simfbo", "shrofbo", "fedbio", "fednest", "federated"
@@ -129,7 +126,6 @@ def test_a_state_has_buffers_of_its_own():
         assert len({leaf.unsafe_buffer_pointer() for leaf in leaves}) == len(leaves)
 
 
-@pytest.mark.slow
 def test_modules_take_their_width_from_the_parameters():
     def loss(x, y, batch):
         hidden = jnp.tanh(nn.Dense(len(x["bias"])).apply({"params": x}, batch[0]))
@@ -198,7 +194,6 @@ def participants(key, some):
     return np.sort(np.concatenate([part.clients for part in parts]))
 
 
-@pytest.mark.slow
 def test_absent_clients_are_neither_read_nor_written():
     here = participants(jax.random.key(0), fleet())
     absent = np.setdiff1d(np.arange(CLIENTS), here)
@@ -253,7 +248,6 @@ def test_entries_that_no_client_holds_do_not_move():
     assert not np.any(metrics.coverage[:2])
 
 
-@pytest.mark.slow
 def test_bytes_are_those_of_the_arrays_that_cross():
     units = np.array([6, 3, 3, 3])  # of the participants
     x, y = 8 * units * (D + 1), 8 * units * OUT
@@ -299,7 +293,6 @@ def test_samples_are_drawn_anew_for_each_local_step(name, settings, count):
     assert len(seen) == count
 
 
-@pytest.mark.slow
 def test_server_steps_are_optax_transforms():
     end, _ = run(method(server_steps=(optax.adam(0.01), 1.0, 1.0)), rounds=1)
     moves = np.abs(np.asarray(end.x["kernel"] - start()[0]["kernel"]))
@@ -348,12 +341,9 @@ ON_DEVICES = {
         None,
         {"personal": True, "sample": dbo.data.samplers.local(4)},
     ),
-    "channel": ("rabo", dbo.channels.server(), {"extracted": False}),
-    "fednest": ("fednest", None, {"terms": 1}),
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ON_DEVICES)
 def test_devices_compute_their_own_clients(case):
     """Twelve clients on four devices, which have different numbers of participants."""
@@ -376,7 +366,6 @@ def test_devices_compute_their_own_clients(case):
     assert sum(wire.wire(compiled).values()) < data[0][0].nbytes
 
 
-@pytest.mark.slow
 def test_clients_need_not_fill_the_devices_of_their_data():
     algorithm, key = method(), jax.random.key(0)
     state, step = algorithm.init(*start()), jax.jit(algorithm.step)

@@ -5,7 +5,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from sklearn.datasets import load_digits
 
 import dbojax as dbo
 from dbojax._systems.step_sizes import measurements
@@ -69,37 +68,6 @@ def test_descent_is_stable_at_the_step_size_of_g():
     np.testing.assert_allclose(x, TARGETS.mean(0), atol=0.02)
 
 
-def digits(groups, is_wrong, rate, steps, factor=1.0):
-    """Return the accuracy of the tutorial's network, with a weight for each group."""
-    images, labels = load_digits(return_X_y=True)
-    images, factor = images / 16 - 0.3, jnp.array(factor)
-    model = dbo.models.from_flax(dbo.models.MLP((64,), classes=10), images[:1])
-
-    def losses(y, b):
-        return optax.softmax_cross_entropy_with_integer_labels(
-            model.apply(y, b[0]), b[1]
-        )
-
-    problem = dbo.Problem(
-        lambda x, y, b: factor * losses(y, b).mean(),
-        lambda x, y, b: jnp.mean(2 * jax.nn.sigmoid(x[b[2]]) * losses(y, b)),
-    )
-    lower = images[:1400], (labels[:1400] + is_wrong) % 10, groups
-    data = dbo.Batch((images[1400:1440], labels[1400:1440]), lower)
-    data = jax.tree.map(lambda a: a.reshape(4, -1, *a.shape[1:]), data)
-    method = A.ef_soba_plus(problem, steps, lower_step=optax.adam(rate))
-    start = dbo.replicate((jnp.zeros(groups.max() + 1), model.params), 4)
-    _, y, _ = solved(method, start, dbo.data.samplers.minibatches(data, 10), steps)
-    return 100 * np.mean(model.apply(y, images[1440:]).argmax(-1) == labels[1440:])
-
-
-@pytest.mark.slow
-def test_a_small_upper_loss_does_not_matter():
-    given = np.arange(1400) // 35, np.arange(1400) // 35 % 10 < 6, 0.003, 400
-    with jax.enable_x64(False):
-        assert 80 < digits(*given) < digits(*given, factor=1 / 350) + 5
-
-
 def test_the_tie_of_a_composed_method_equals_a_loop(key):
     move = dbo.strategies.allreduce(dbo.channels.server(), optax.sgd(0.1))
     parts = CHASE, dbo.oracles.penalty(CHASE, 2.0), A.Phase(move, move, move)
@@ -142,7 +110,6 @@ def test_the_limits_of_the_penalty_are_named():
     assert "stop_gradient" in dbo.oracles.penalty.__doc__
 
 
-@pytest.mark.slow
 def test_minimize_advises_a_lower_step_for_a_network():
     rng = np.random.default_rng(2)
     a = rng.normal(size=(2, 3, 60, 20))

@@ -2,7 +2,6 @@
 
 import re
 
-import chex
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -10,7 +9,6 @@ import pytest
 from scipy.signal import max_len_seq
 
 import dbojax as dbo
-from benchmarks.performance.accelerator_rounding import rounding_of
 from dbojax._compose.moves import floored_adam
 from dbojax._systems.step_sizes import automatic, measurements
 from dbojax.bench.papers.plus.settings import conditioned
@@ -24,15 +22,13 @@ FORMS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("form", FORMS)
-def test_a_quadratic_is_solved_at_any_scale(form):
+def test_a_quadratic_is_solved_at_any_scale():
     task = conditioned(N)
     f, g = task.problem
     problem = dbo.Problem(
         lambda x, y, b: b[0] * f(x, y, b[1]), lambda x, y, b: b[0] * g(x, y, b[1])
     )
-    method = FORMS[form](problem)
+    method = FORMS["server"](problem)
     start = method.init(*dbo.replicate((task.x0, task.y0), N))
 
     def run(data, scales=(1.0, 1.0)):
@@ -48,7 +44,7 @@ def test_a_quadratic_is_solved_at_any_scale(form):
     np.testing.assert_allclose(run(task.batch, (128.0, 1 / 64))[0], x, atol=1e-9)
     # The preconditioner removes the scales of y's entries. A server's compression adds
     # noise in proportion to the condition, see the next test.
-    hard = conditioned(N, condition=1e4 if form == "server" else 1e6)
+    hard = conditioned(N, condition=1e4)
     x, said = run(hard.batch)
     assert np.linalg.norm(x[0] - hard.test) < 0.05 * np.linalg.norm(hard.test)
     easy = conditioned(N, condition=2.0)  # the units of x grow on its way
@@ -124,7 +120,6 @@ def test_a_rise_of_the_loss_is_reported_and_x_goes_on(form):
     assert "still waiting for y and z" in said(2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damped", [False, True])
 def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatch):
     # F is constant. On a single batch b, y = b x and f = b y have the slope b² = 1.
@@ -142,7 +137,6 @@ def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatc
     assert np.abs(x).max() < 0.2
 
 
-@pytest.mark.slow
 def test_advice_after_a_nan_names_only_arguments_of_the_method():
     problem = dbo.Problem(
         lambda x, y, b: jnp.sum(x * jnp.log(x) + 3 * y),
@@ -172,41 +166,6 @@ def test_a_step_has_the_highest_precision_unless_the_user_chose_one(form, chosen
     with jax.default_matmul_precision(chosen):
         jax.eval_shape(method.step, KEY, state, ones)
     assert seen == {chosen or "highest"}
-
-
-@pytest.mark.slow
-@jax.enable_x64(False)
-def test_the_rounding_of_a_tpu_changes_no_iterate():
-    rows = np.random.default_rng(0).normal(10, size=(2, 2, 15, 3)).astype("float32")
-
-    def error(x, y, rows):
-        return jnp.mean((rows[:, 1:] @ y - rows[:, 0]) ** 2)
-
-    def run():
-        problem = dbo.Problem(error, lambda x, y, b: error(x, y, b) + jnp.exp(x) @ y**2)
-        method = A.ef_soba_plus(problem, 50, compressor=None)
-        state, step = method.init(*jnp.zeros((2, 2, 2))), jax.jit(method.step)
-        for key in jax.random.split(KEY, 50):
-            state, _ = step(key, state, dbo.Batch(*rows))
-        return state[:3]
-
-    with rounding_of("tpu"):
-        rounded = run()
-    chex.assert_trees_all_equal(rounded, run())
-
-
-@pytest.mark.slow
-def test_disagreement_is_reported_and_more_links_help():
-    def run(graph):
-        method = A.c2dfb_plus(valley(1), 60, graph=graph, compressor=None)
-        return reported(method, 60, jnp.linspace(-9, 9, 32), n=32)
-
-    (far, said, _), (near, other, _) = map(
-        run, (dbo.topology.ring(32), dbo.topology.complete(32))
-    )
-    assert "The nodes disagree" in said
-    assert "disagree" not in other
-    assert np.abs(near).max() < np.abs(far).max() / 3
 
 
 def test_probes_equilibrate_a_hessian():

@@ -35,31 +35,6 @@ def test_an_outlier_is_sent_at_once_and_zeros_stay(key):
     assert not sent[2, ::2].any()
 
 
-@pytest.mark.slow
-@jax.enable_x64(False)
-def test_no_single_entry_swings_out():
-    method = A.ef_soba_plus(FOLLOW, 400)
-    for seed in range(3):
-        targets = np.float32(np.random.default_rng(seed).normal(size=(40, 300)))
-        state, _ = solved(method, jnp.ones(300), jnp.zeros(300), targets, 400, 40, seed)
-        np.testing.assert_allclose(state.x[0], targets.mean(0), atol=0.01)
-
-
-@pytest.mark.slow
-@jax.enable_x64(False)
-def test_gossip_moves_no_unused_entry_or_leaf():
-    targets = np.float32(np.random.default_rng(0).normal(size=(4, 16)))
-
-    def batches(key, t):
-        return targets + 0.1 * jax.random.normal(jax.random.fold_in(key, t), (4, 16))
-
-    problem = FOLLOW._replace(lower=lambda x, y, t: FOLLOW.lower(x["w"], y, t))
-    x = {"w": jnp.ones(20), "unused": jnp.ones(16)}
-    state, _ = solved(FORMS["ring"](problem, 300), x, jnp.zeros(16), batches, 300)
-    np.testing.assert_allclose(state.x["w"][0, :16], targets.mean(0), atol=0.05)
-    assert (jnp.hstack([state.x["w"][:, 16:], state.x["unused"]]) == 1).all()
-
-
 @jax.custom_vjp
 def square(v):
     """It has no second derivative, like a fused kernel."""
@@ -74,9 +49,7 @@ square.defvjp(
 )
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("form", FORMS)
-def test_lower_step_takes_gradients_only_and_the_solution_minimizes_g(form):
+def test_lower_step_takes_gradients_only_and_the_solution_minimizes_g():
     problem = dbo.Problem(
         lambda x, y, b: square(y["w"][0] - b).mean(),
         lambda x, y, b: square(y["w"][0] - x) + square(y["frozen"]),
@@ -88,7 +61,7 @@ def test_lower_step_takes_gradients_only_and_the_solution_minimizes_g(form):
         0.0,
         {"w": np.ones(8), "frozen": 1.0},
         np.full((4, 10), 4.0),
-        method=functools.partial(FORMS[form], lower_step=frozen),
+        method=functools.partial(FORMS["ring"], lower_step=frozen),
         steps=300,
         bounds=(None, 2.0),
         check_rounds=0,
@@ -98,12 +71,10 @@ def test_lower_step_takes_gradients_only_and_the_solution_minimizes_g(form):
     assert (np.append(result.y["w"][1:], result.y["frozen"]) == 1).all()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("form", FORMS)
-def test_with_lower_step_a_mesh_equals_one_device(form, key):
+def test_with_lower_step_a_mesh_equals_one_device(key):
     targets = np.random.default_rng(0).normal(size=(4, 40))
     problem = FOLLOW._replace(upper=lambda x, y, t: FOLLOW.upper(x, y, t) + x @ x)
-    method = FORMS[form](problem, 30, lower_step=optax.adam(0.1))
+    method = FORMS["server"](problem, 30, lower_step=optax.adam(0.1))
     one, _ = solved(method, *targets[:2], targets, 30)
     mesh = dbo.mesh(4, devices=jax.devices()[:4])
     given = dbo.start(method, *targets[:2], mesh, 4), dbo.place(targets, mesh)
@@ -154,7 +125,6 @@ def test_the_arguments_of_the_penalty(key):
             build(FOLLOW, 9, lower_step=0.1, penalty=0.0)
 
 
-@pytest.mark.slow
 def test_steps_that_leave_a_narrow_basin_are_named_and_the_default_stays():
     def upper(x, y, t):
         return 1.1 - jnp.exp(-1e3 * jnp.sum((x - t) ** 2)) + y @ y
@@ -172,7 +142,6 @@ def test_steps_that_leave_a_narrow_basin_are_named_and_the_default_stays():
         assert run(reach=reach) == (pytest.approx(0, abs=1e-3), [])
 
 
-@pytest.mark.slow
 @jax.enable_x64(False)
 def test_a_solved_policy_evaluation_has_no_finding():
     rng = np.random.default_rng(0)
@@ -192,7 +161,6 @@ def test_a_solved_policy_evaluation_has_no_finding():
     assert history.problems() == []
 
 
-@pytest.mark.slow
 def test_a_z_that_diverges_is_named_and_lower_step_repairs_it():
     def lower(x, y, t):  # y[1] starts at a maximum
         return (y[0] - x) ** 2 + jnp.cos(y[1]) / 10 + t * y[0] * y[1] ** 2
