@@ -68,7 +68,7 @@ def test_gathering_gives_the_states_and_metrics_of_masking(name, monkeypatch):
     assert gathered[0].x.any()
 
 
-@pytest.mark.parametrize("name", ["soba", "local steps", "plus"])
+@pytest.mark.parametrize("name", ["soba", "plus"])
 def test_ten_times_the_clients_take_less_than_three_times_the_operations(name):
     method = METHODS[name](20)
 

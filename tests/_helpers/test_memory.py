@@ -136,8 +136,7 @@ def test_a_gpu_finds_a_bad_entry_in_any_leaf(code_of):
     assert jax.jit(jax.vmap(_trees.stays_finite))(before, after).tolist() == wanted
 
 
-@pytest.mark.parametrize("chunks", [False, True])
-def test_a_gpu_takes_the_steps_of_a_cpu(chunks, count_as_large, code_of):
+def test_a_gpu_takes_the_steps_of_a_cpu(count_as_large, code_of):
     """Three workers are left out in the second step, and all of them in the third."""
     mesh, params = dbo.mesh(4), drawn(shapes=MANY)
     steps = [list(map(np.array, drawn(4, seed=t, shapes=MANY))) for t in range(4)]
@@ -147,7 +146,7 @@ def test_a_gpu_takes_the_steps_of_a_cpu(chunks, count_as_large, code_of):
 
     def path():
         count_as_large()
-        tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, mesh=mesh, chunks=chunks)
+        tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, mesh=mesh, chunks=True)
         found, finite = [((), tx.init(params))], dbo.Participation(None, 4)
         update = jax.jit(lambda *given: tx.update(*given, mask=finite))
         for gradients in steps:

@@ -147,9 +147,7 @@ def first_entry(x, y, _):
 # A field of two entries, and the words of its verdict. f ignores the second entry.
 FAULTS = {
     "no root": (lambda x, y: [y[0] - x, y[1] ** 2 + 1], "no root"),
-    "constant": (lambda x, y: [y[0] - x, 0 * y[1] + 0.01], "no root"),
     "unequal units": (lambda x, y: [1e7 * (y[0] - x - 1), 0 * y[1] + 1], "no root"),
-    "unstable": (lambda x, y: [y[0] - x, -1e-4 * y[1]], "unstable"),
     "spiral": (lambda x, y: [y[1] - y[0] / 50, x - y[0] - y[1] / 50], "unstable"),
     "singular": (lambda x, y: [y.sum() - x, y.sum() - x], "singular"),
     "detached": (

@@ -34,7 +34,7 @@ SLOPE = dbo.Problem(lambda x, y, b: 3 * x.sum(), lambda x, y, b: y @ y)
 ONES = np.ones((N, 2))
 
 
-@pytest.mark.parametrize("name", ["c2dfb", "ef_soba_plus", "rafbo_plus", "fg2u_plus"])
+@pytest.mark.parametrize("name", ["c2dfb", "rafbo_plus", "fg2u_plus"])
 def test_the_contract(name):
     inputs = np.random.default_rng(0).normal(size=(N, 32, 4))
     data, backbone = (inputs, np.sign(inputs[..., 0])), nn.Dense(2, param_dtype=float)

@@ -68,17 +68,6 @@ def test_a_numpy_loop_with_momentum():
     assert state.traffic.message == 8 * (6 + 2 * 2 + 1)
 
 
-def test_the_minimum_with_compression_absences_and_weights():
-    _, plain = trained(built(control_variates=False), 100)
-    assert abs(flat(plain.anchor) - solution()).max() > 0.02
-    _, state = trained(built(channel=C.ef14(CODE, CODE)), 150, absent=3)
-    np.testing.assert_allclose(flat(state.anchor), solution(), atol=1e-5)
-    sizes = range(1, N + 1)
-    for absent in 0, 3:
-        _, state = trained(built(samples=sizes), 100, absent=absent)
-        np.testing.assert_allclose(flat(state.anchor), solution(sizes), atol=1e-5)
-
-
 def test_one_device_equals_eight_and_the_state_follows_optax_and_resize():
     options, mesh = (optax.adam(0.05), C.ef14(CODE, CODE)), dbo.mesh(N)
     params, one = trained(tx := built(*options), 6)

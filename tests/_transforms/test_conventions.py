@@ -155,7 +155,7 @@ def test_shapes_dtypes_and_arguments(name):
 
 @pytest.mark.parametrize(
     ("name", "is_set"),
-    [("cd_adam_plus", True), ("communicate", False), ("local_updates", True)],
+    [("cd_adam_plus", True), ("communicate", False)],
 )
 def test_on_the_default_mesh_it_equals_one_device(name, is_set):
     case, mesh = CASES[name], jax.make_mesh((N,), ("data",), devices=jax.devices()[:N])

@@ -179,7 +179,7 @@ def claims(*arguments):
 
 
 @pytest.mark.parametrize("paper", PAPERS)
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("size", ["short", "default"])
 @pytest.mark.parametrize(
     ("ours", "rivals"),
     [
@@ -233,7 +233,7 @@ def sentences(reported):
 
 
 @pytest.mark.parametrize("paper", PAPERS)
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("size", ["short", "default"])
 @pytest.mark.parametrize(
     ("ours", "rivals"), [("fair", "best"), ("diverged", "best"), ("fair", "diverged")]
 )

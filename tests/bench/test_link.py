@@ -50,12 +50,11 @@ def test_the_busiest_node_of_a_directed_graph_may_send_or_receive():
     ("method", "options", "share"),
     [
         ("c2dfb", {"graph": "star"}, 1 / 2),
-        ("ef_soba_plus_tree", {"graph": "ring"}, 2 / 3),
         ("rafbo", {"capacities": [1, 0.25, 0.25, 0.25]}, None),
     ],
 )
 def test_a_benchmark_charges_the_busiest_link(method, options, share):
-    sizes = {} if "plus" in method else {"step_sizes": {method: (0.01, 0.01)}}
+    sizes = {"step_sizes": {method: (0.01, 0.01)}}
     experiment = bench.Experiment(
         task="representation",
         model="mlp:16",

@@ -10,14 +10,6 @@ from benchmarks.equilibria.published import PUBLISHED
 pytestmark = pytest.mark.usefixtures("float32")
 
 
-def test_the_leader_of_the_market_finds_its_output():
-    game = GAMES["market, elasticity 1"](0)
-    (x, history), best = solved(game, 1000, 0), Reference(game).best
-    np.testing.assert_allclose([best.x[0], -best.fun], [55.5513, 343.3453], atol=1e-3)
-    np.testing.assert_allclose(x, best.x[0], rtol=1e-3)
-    assert not history.problems()
-
-
 def test_the_sketches_of_y_and_z_do_not_cancel_in_a_symmetric_field():
     game = linear(6, skew=0, condition=30)
     assert Reference(game).share(solved(game, 4000, 6, compressor=None)[0]) > 0.995

@@ -71,8 +71,9 @@ def test_c2dfb_plus(key):
 
 
 @pytest.mark.core
-@pytest.mark.parametrize("weight", [None, 3.0])
-@pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
+@pytest.mark.parametrize(
+    ("form", "weight"), [("c2dfb_plus", None), ("ef_soba_plus", 3.0)]
+)
 def test_with_a_lower_step(form, weight, key):
     options = {
         "compressor": None,

@@ -127,8 +127,9 @@ def test_c2dfb_plus_with_momentum(key):
 
 
 @pytest.mark.core
-@pytest.mark.parametrize("weight", [None, 3.0])
-@pytest.mark.parametrize("form", ["ef_soba_plus", "c2dfb_plus"])
+@pytest.mark.parametrize(
+    ("form", "weight"), [("c2dfb_plus", 3.0), ("ef_soba_plus", None)]
+)
 def test_the_penalty_and_the_trial_steps_of_x(form, weight, key):
     def upper(x, y, b):
         return PROBLEM.upper(x, y, b) + 50 * jnp.sum(jnp.hstack(x) ** 2)

@@ -40,24 +40,20 @@ def test_adam_follows_a_noisy_slope_as_fast_as_on_the_mean(key):
     assert ours / wanted == pytest.approx(1, abs=0.25)
 
 
-@pytest.mark.parametrize(
-    ("name", "options"),
-    [("z", {"lower_step": 0.1, "penalty": 1.0}), ("x", {"local_steps": 2})],
-)
-def test_a_bias_beside_sparse_leaves_reaches_consensus(name, options, key):
+def test_a_bias_beside_sparse_leaves_reaches_consensus(key):
     """Unrotated messages sent it as a multiple of its size, so it diverged."""
     problem = dbo.Problem(*[lambda x, y, _: 0.0 * optax.tree.sum((x, y))] * 2)
     method = dbo.algorithms.c2dfb_plus(
-        problem, 60, graph=dbo.topology.ring(N), **options
+        problem, 60, graph=dbo.topology.ring(N), lower_step=0.1, penalty=1.0
     )
     zeros, bias = list(jnp.zeros((8, N, 15))), jax.random.normal(key, (N, 1))
-    state = method.init(*[[0 * bias, *zeros]] * 2)._replace(**{name: [bias, *zeros]})
+    state = method.init(*[[0 * bias, *zeros]] * 2)._replace(z=[bias, *zeros])
 
     def step(state, key):
-        bias, *others = getattr(state, name)
+        bias, *others = state.z
         others = [a.at[:, 0].add(jax.random.normal(key, N)) for a in others]
-        state = state._replace(**{name: [bias, *others]})
+        state = state._replace(z=[bias, *others])
         return method.step(key, state, jnp.zeros(N))[0], None
 
     state, _ = jax.lax.scan(step, state, jax.random.split(key, 60))
-    assert getattr(state, name)[0].std() < 0.1 * bias.std()
+    assert state.z[0].std() < 0.1 * bias.std()

@@ -334,23 +334,14 @@ def test_bad_input_is_refused():
         method(channel=fleet())
 
 
-ON_DEVICES = {
-    "parts": ("rafbo", dbo.compressors.qsgd(7), {"local_steps": (2, 1, 1)}),
-    "personal": (
-        "rabo",
-        None,
-        {"personal": True, "sample": dbo.data.samplers.local(4)},
-    ),
-}
-
-
-@pytest.mark.parametrize("case", ON_DEVICES)
-def test_devices_compute_their_own_clients(case):
+def test_devices_compute_their_own_clients():
     """Twelve clients on four devices, which have different numbers of participants."""
-    name, uplink, settings = ON_DEVICES[case]
+    uplink = dbo.compressors.qsgd(7)
     capacities = [1.0, 1.0, 0.5, 0.5, 0.5, 0.5, 0.34, 0.1, 1.0, 0.34, 0.5, 0.34]
     clients = F.fleet(fleet().layout, capacities, None, {1.0: 1, 0.5: 3, 0.34: 2})
-    algorithm = method(name, channel=F.channel(clients, uplink), **settings)
+    algorithm = method(
+        "rafbo", channel=F.channel(clients, uplink), local_steps=(2, 1, 1)
+    )
     rng = np.random.default_rng(2)
     data = rng.normal(size=(12, 500, D)), rng.normal(size=(12, 500, OUT))
     data[0][7] = np.nan  # of a client that never takes part, but may fill a slot

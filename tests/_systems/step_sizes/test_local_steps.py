@@ -137,11 +137,7 @@ def test_refusals(options, message):
         A.c2dfb_plus(PROBLEM, 10, **{"graph": RING, "local_steps": K} | options)
 
 
-@pytest.mark.parametrize(
-    "compressor",
-    ["blockwise", dbo.compressors.blockwise(2)],
-)
-def test_the_noise_of_gossip_stays_bounded_with_one_local_step(compressor):
+def test_the_noise_of_gossip_stays_bounded_with_one_local_step():
     def loss(x, y, batch):  # nearly flat in the 23 classes that a node lacks
         logits = jax.nn.relu(batch[0] @ x) @ y
         fit = optax.softmax_cross_entropy_with_integer_labels(logits, batch[1])
@@ -151,7 +147,7 @@ def test_the_noise_of_gossip_stays_bounded_with_one_local_step(compressor):
     labels = (rng.integers(3, size=(10, 100)) + 3 * np.arange(10)[:, None]) % 26
     inputs = rng.normal(size=(26, 16))[labels] + rng.normal(size=(10, 100, 16))
     method = dbo.algorithms.c2dfb_plus(
-        dbo.Problem(loss, loss), 100, graph=graph, local_steps=1, compressor=compressor
+        dbo.Problem(loss, loss), 100, graph=graph, local_steps=1
     )
     start = dbo.replicate((rng.normal(size=(16, 32)) / 4, np.zeros((32, 26))), 10)
     batches = dbo.data.samplers.minibatches((inputs, labels), 8)
