@@ -91,6 +91,7 @@ def test_too_many_nodes_are_refused_at_once():
             make(10**8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_mesh", [True, False])
 def test_copies_of_other_neighbors_are_refused(on_mesh, key, tmp_path):
     def beer(graph):

@@ -60,6 +60,7 @@ def exact():
     return jax.value_and_grad(lambda x: target_loss(train(x, START)))(WEIGHTS)
 
 
+@pytest.mark.slow
 def test_dense_messages_give_the_slopes_of_one_machine(exact):
     result, size = find(mesh=dbo.mesh(1)), 8 * 20
     np.testing.assert_allclose(result.loss, exact[0], rtol=1e-12)

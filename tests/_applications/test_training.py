@@ -68,6 +68,7 @@ def unrolled(optimizer, batches):
 MOMENTUM, ADAM = optax.sgd(0.3, momentum=0.9), optax.adam(0.01, eps_root=1e-8)
 
 
+@pytest.mark.slow
 def test_gradients_are_those_of_plain_code(tmp_path):
     optimizer, segments = ADAM, (7, 3)
     batches, weights = dbo.epochs(digits()[0], SIZE, epochs=5), jnp.ones(N)

@@ -218,6 +218,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.slow
 def test_stacked_matrices_are_those_of_separate_leaves():
     rng = np.random.default_rng(0)
     gradients = {

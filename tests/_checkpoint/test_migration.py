@@ -68,6 +68,7 @@ def test_migrate_keeps_all_kinds_of_leaves_and_checks_its_input():
         dbo.migrate(np.ones(2), jax.ShapeDtypeStruct((2,), float))
 
 
+@pytest.mark.slow
 def test_rows_of_any_moment_are_merged_unless_they_conflict(tmp_path):
     inner = optax.adan(0.1)
     plain = serialized.start("cd_adam_plus", inner=inner)

@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 import dbojax as dbo
 from dbojax import strategies
@@ -51,6 +52,7 @@ def test_functions_of_common_variables_have_no_node_axis():
     assert f"f64[{N},{D},2] = sqrt" not in once
 
 
+@pytest.mark.slow
 def test_the_result_is_that_of_all_nodes_on_one_device_and_on_eight():
     variables, batch = start()
 

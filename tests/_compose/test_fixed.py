@@ -71,6 +71,7 @@ def test_a_phase_of_fixed_variables_adds_nothing():
         dbo.true_scores(PROBLEM, method, DATA)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("local_steps", [None, 3])
 def test_participants_on_a_mesh_and_after_a_resume(local_steps, tmp_path):
     method = one_level(MEAN, participants=4, local_steps=local_steps)

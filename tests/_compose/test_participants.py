@@ -147,6 +147,7 @@ def test_few_of_many_are_distinct_and_equally_likely():
     assert abs(neighbors - expected) < 5 * expected**0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["plus", "composed"])
 def test_schedules_count_the_steps_that_a_worker_has_missed(name):
     injected = optax.inject_hyperparams(optax.sgd)(optax.linear_schedule(0.002, 0, 100))

@@ -46,6 +46,7 @@ def test_all_phases_and_rounds_get_the_step(oracle):
     np.testing.assert_array_equal(np.array(state[:3])[:, -1, 0], [10, 30, 20])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("local_steps", [None, 2])
 def test_participants_on_a_mesh_and_after_a_resume(local_steps, tmp_path):
     options = {"participants": 2, "local_steps": local_steps}

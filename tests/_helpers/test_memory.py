@@ -183,6 +183,7 @@ METHODS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
     key, count_as_large, code_of

@@ -116,6 +116,7 @@ def our_equations(jaxpr):
                 yield from our_equations(inner)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_our_part_of_a_step_is_the_same_for_4_and_40_leaves(name):
     def counted(leaves):
@@ -135,6 +136,7 @@ def ran(method, start, batch=BATCH, **options):
     return dbo.run(method, KEY, method.init(*start), batch, 5, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ef_soba", "cd_adam_plus"])
 def test_joined_vectors_give_the_states_of_trees(name, monkeypatch):
     x, y = tree(4, (float, "float32", float, float)), tree(2)
@@ -152,6 +154,7 @@ def test_joined_vectors_give_the_states_of_trees(name, monkeypatch):
         np.testing.assert_allclose(history[column], columns[column], 1e-4, 1e-5)
 
 
+@pytest.mark.slow
 def test_a_mesh_keeps_its_placement_and_a_model_axis_keeps_the_leaves():
     x = tree(10)
     method = A.ef_soba(P, compressor=C.sign(), **SIZES)

@@ -27,6 +27,7 @@ def message(method, key, **options):
     return str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize(
     ("variable", "step", "size"),

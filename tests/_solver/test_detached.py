@@ -126,6 +126,7 @@ def on_clients(problem):
     return rounds.clients(3, exchange)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["shared", "personal", "by a method", "on clients"])
 def test_minimize_does_not_certify_a_detached_target(how):
     problem = dbo.Problem(upper, soft_td)
@@ -163,6 +164,7 @@ def test_clients_with_a_softmax_succeed():
     assert dbo.minimize(problem, ZERO, ZERO, on_clients(problem)).status == "success"
 
 
+@pytest.mark.slow
 def test_the_check_runs_on_a_mesh():
     data = dbo.place(REWARDS, dbo.mesh(3))
 

@@ -36,6 +36,7 @@ METHODS = {
 solve = functools.partial(dbo.minimize, x0=0.0, y0=0.0, steps=100, with_keys=True)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`minimize` ended with 'lower level'")  # y is noisy
 @pytest.mark.parametrize("options", METHODS.values(), ids=METHODS)
 def test_only_the_steps_have_dropout(options):

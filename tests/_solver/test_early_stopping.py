@@ -22,6 +22,7 @@ METHODS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", METHODS.values(), ids=METHODS)
 def test_the_best_iterate_is_returned_also_after_resuming(options, tmp_path):
     # On its way to the kept samples at 30, x passes the held-out ones at 3.

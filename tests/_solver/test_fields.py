@@ -197,6 +197,7 @@ def test_logits_may_be_singular_and_terms_may_cancel_at_zero():
         np.testing.assert_allclose(result.x, 0.5, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_a_large_root_is_examined():
     game, unstable = Linear(2, 0.5, size=260), Linear(2, 0.5, size=260, shift=-3)
     result = game.minimize()
@@ -255,6 +256,7 @@ def test_optimality_certifies_no_detached_target():
     assert not ok(jax.lax.stop_gradient)
 
 
+@pytest.mark.slow
 def test_optimality_holds_one_backward_pass_at_a_time():
     rows, field = 10_000, lambda x, y, i: jax.grad(lambda y: jnp.sum(y[i] ** 4))(y) - x
     problem = dbo.Problem(lambda x, y, _: y @ y, dbo.equilibrium(field))

@@ -83,6 +83,7 @@ def test_a_hessian_needs_no_copy_of_the_rows_for_each_column():
     assert memory.temp_size_in_bytes < 4 * data.nbytes
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`minimize` ended")
 def test_long_vectors_seldom_make_the_server_wait_for_the_device(monkeypatch):
     def g(x, y, b):

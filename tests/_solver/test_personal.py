@@ -77,6 +77,7 @@ def test_on_a_mesh_y_stays_at_its_node_and_a_checkpoint_resumes(tmp_path):
         on_mesh(resume=whole, personal=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_a_method_says_that_its_y_is_personal(name):
     assert_solves(run(method=METHODS[name], steps=150))

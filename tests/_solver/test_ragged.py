@@ -26,6 +26,7 @@ def ragged(by_size=False, value=3.0):
     return dbo.shards(parts, [value * part for part in parts], by_size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, {"hold_out": 0.2}, {"method": FG2U, "steps": 200}]
 )

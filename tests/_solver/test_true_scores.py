@@ -169,6 +169,7 @@ def test_the_solver_of_an_oracle_defines_f_with_federated_clients():
         assert [*scores.values()][:2] == pytest.approx([4.25, 2])
 
 
+@pytest.mark.slow
 def test_other_solvers():
     assert with_solver(descent()) == pytest.approx([0, 0], abs=1e-6)
     estimator = dbo.hypergradients.zeroth_order

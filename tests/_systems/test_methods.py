@@ -134,6 +134,7 @@ def test_every_inner_round_gets_its_own_batch():
     assert not np.allclose(other.y, inner.y)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:y is shared, but")  # the nodes have equal data
 def test_estimators_keep_their_samples_and_doubts_inside_of_other_oracles():
     """With rate 1, `storm` gives the directions of the oracle inside."""

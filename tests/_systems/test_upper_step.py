@@ -34,6 +34,7 @@ SLOPE = dbo.Problem(lambda x, y, b: 3 * x.sum(), lambda x, y, b: y @ y)
 ONES = np.ones((N, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["c2dfb", "rafbo_plus", "fg2u_plus"])
 def test_the_contract(name):
     inputs = np.random.default_rng(0).normal(size=(N, 32, 4))

@@ -67,6 +67,7 @@ def test_the_oldest_programs_make_room(program, monkeypatch, compilations):
     assert len(client.live_executables()) <= alive
 
 
+@pytest.mark.slow
 def test_a_search_survives_a_process_that_is_nearly_full():
     limit = Path("/proc/sys/vm/max_map_count")
     if not limit.exists() or int(limit.read_text()) > 300_000:

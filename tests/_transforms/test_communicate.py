@@ -72,6 +72,7 @@ def _methods(gradients, **place):
     return found
 
 
+@pytest.mark.slow
 def test_methods_do_the_same_wherever_the_workers_are():
     def steps_first(tree):
         return jax.tree.map(lambda leaf: jnp.moveaxis(leaf, 1, 0), tree)

@@ -164,6 +164,7 @@ UNDER_PMAP = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", UNDER_PMAP)
 def test_copies_of_device_0_resume_under_pmap(name):
     tx = UNDER_PMAP[name]()
@@ -195,6 +196,7 @@ def two_rates():
     return {"weights": jnp.zeros(50), "decay": jnp.array(0.01)}, adam, loss, data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_local", [False, True])
 def test_a_leaf_with_small_steps_gets_small_noise(is_local):
     (start, adam, loss, data), axis = two_rates(), 0 if is_local else None

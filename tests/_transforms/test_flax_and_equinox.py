@@ -189,6 +189,7 @@ def placed(setup, tx, mesh):
     return jax.device_put((params, state), shardings), jax.device_put(batches, shards)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("channel", CHANNELS)
 @pytest.mark.parametrize("setup", SETUPS)
 def test_loops_end_where_the_plain_loop_does(setup, channel, tmp_path):
@@ -404,6 +405,7 @@ def test_short_floats_do_not_overflow_inside():
             assert value == pytest.approx(wanted[name], rel=2e-3), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMISERS)
 def test_optimisers_survive_failures_and_new_learning_rates(name):
     """Steps without any finite gradient change nothing."""

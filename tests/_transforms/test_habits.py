@@ -40,6 +40,7 @@ def test_loaded_weights_stay_with_and_without_another_init():
     assert distance(tx.init(fresh)) == 0
 
 
+@pytest.mark.slow
 def test_unused_rows_stay_in_place():
     start, wanted = np.random.default_rng(0).normal(size=(2, 32, 8)) / 10
     used = (np.arange(32) % 2 == 0)[None, :, None]

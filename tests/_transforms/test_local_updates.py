@@ -194,6 +194,7 @@ SENT = {
 }
 
 
+@pytest.mark.slow
 def test_two_programs_of_which_one_sends_nothing():
     """The caller decides when to exchange, with the result of the counter."""
     a, b, start = dbo.place(problem(), MESH)
@@ -378,6 +379,7 @@ EXTRA = {
 }
 
 
+@pytest.mark.slow
 def test_extra_arguments_are_those_of_each_worker(failing_checks, caplog):
     """As in optax alone; there are as many parameters as workers."""
     starts, targets = np.random.default_rng(1).normal(size=(2, N, N))
@@ -580,6 +582,7 @@ def test_memory():
     assert max(used.values()) <= used["alone"] + 0.6, used
 
 
+@pytest.mark.slow
 def test_flax_saves_and_another_number_of_workers(tmp_path):
     """A run that is restored with other workers ends as one that never changed."""
     target, key = jnp.linspace(-1.0, 1.0, 6), jax.random.key(0)

@@ -123,6 +123,7 @@ def with_pmap(graph):
     return w if graph else w[0], sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("graph", "kind"), [(True, "Explicit"), (False, "Auto")])
 def test_they_equal_one_device_and_send_only_payloads(graph, kind):
     start = np.tile(START, (N, 1)) if graph else START
@@ -165,6 +166,7 @@ def test_they_equal_one_device_and_send_only_payloads(graph, kind):
         check(plain, with_pmap(graph), 2 * flag + restart)
 
 
+@pytest.mark.slow
 def test_a_new_state_continues_from_the_checkpoint_of_one_device():
     tx = dbo.optim.cd_adam_plus(optax.sgd(0.1))
     start = jax.pmap(lambda w: (w, tx.init(w)), "nodes", devices=DEVICES)

@@ -180,6 +180,7 @@ def test_a_sweep_of_compressors_is_one_panel():
     assert (ax.get_title(), len(ax.lines)) == ("table 0", 2)
 
 
+@pytest.mark.slow
 def test_bounds_and_uncounted_calls_of_a_personal_row(tmp_path):
     results = run(
         tmp_path,
@@ -197,6 +198,7 @@ def test_bounds_and_uncounted_calls_of_a_personal_row(tmp_path):
         assert line.get_label().endswith("(calls not counted)")
 
 
+@pytest.mark.slow
 def test_bounds_in_the_body_of_a_builder_count():
     def plus(s):
         return dbo.algorithms.ef_soba_plus(s.problem, s.steps, bounds=(None, 1.0))
@@ -236,6 +238,7 @@ def test_a_validation_loss_without_y_is_not_replaced_by_f():
         assert job.trainers.problems.instance(0).task.tuning_score == score
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rafbo_plus", "rabo"])
 def test_federated_rows_compress(name):
     rows = [name, f"{name}+qsgd:127"]

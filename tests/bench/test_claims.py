@@ -337,6 +337,7 @@ def test_a_paper_runs_its_systems_entry_point(paper, factory):
     assert factory in {e.method.factory for each in points for e in each[0][2]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paper", ["c2dfb", "csoba", "rabo", "cdadam"])
 def test_the_figures_of_diverged_runs_can_be_drawn(paper):
     for each in report(paper, "default", "diverged", "fair"):

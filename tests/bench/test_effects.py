@@ -90,6 +90,7 @@ def test_step_sizes_that_a_solver_deletes_are_not_shown_as_tuned():
     assert "edge" not in row["notes"]
 
 
+@pytest.mark.slow
 def test_a_plus_form_accepts_a_lower_step_and_a_schedule_and_says_it_ignores_them(
     tmp_path,
 ):
@@ -124,6 +125,7 @@ grid.lower_step = [0.01, 0.2]
 """
 
 
+@pytest.mark.slow
 def test_a_released_file_that_tunes_the_lower_step_of_a_plus_form_runs(tmp_path):
     (file := tmp_path / "released.toml").write_text(RELEASED)
     [outcome] = bench.run(*bench.read(file), out=tmp_path).comparisons[0].outcomes
@@ -143,6 +145,7 @@ def test_only_our_plus_forms_lose_their_lower_step():
     assert [plan.example for plan in job.plans.values()] == [{}, {"lower_step": 0.1}]
 
 
+@pytest.mark.slow
 def test_a_sweep_over_graphs_reuses_runs_and_gives_a_server_no_graph(tmp_path):
     names = "d_soba+top_k:0.5", "ef_soba", "serving"
     options = {"methods": [*names[:2], serving], "out": tmp_path}

@@ -253,6 +253,7 @@ def test_executables_are_freed_before_the_mappings_run_out(monkeypatch):
     assert last(argument).sum() == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("devices", "n", "batch_size"), [(8, 11, 3), (8, 8, 3)])
 def test_batched_runs_equal_single_ones_and_the_public_loop(
     monkeypatch, devices, n, batch_size
@@ -290,6 +291,7 @@ def test_batched_runs_equal_single_ones_and_the_public_loop(
         assert not any("callback" in each.as_text() for each in lowered)
 
 
+@pytest.mark.slow
 def test_a_batch_beyond_the_memory_is_halved(monkeypatch):
     machine(monkeypatch)
     (trainer, runs), bound, widths = compressed(jobs=8), stacking.Call.bound, []
@@ -316,6 +318,7 @@ def test_a_batch_beyond_the_memory_is_halved(monkeypatch):
         within(0)
 
 
+@pytest.mark.slow
 def test_results_do_not_depend_on_jobs_and_nothing_is_compiled_twice(
     monkeypatch, compilations
 ):

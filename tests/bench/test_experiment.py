@@ -100,6 +100,7 @@ def test_released_default_experiments_keep_their_step_sizes():
     assert tuned.step_sizes["rafbo_plus"] == (31.6, 0.0316)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 @pytest.mark.parametrize(("system", "name"), [(2, "rafbo_plus"), (3, "fg2u_plus")])
 def test_rows_compress_the_downlink_only_under_their_own_names(system, name):

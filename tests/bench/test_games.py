@@ -8,6 +8,7 @@ import dbojax as dbo
 from dbojax.bench.statistics import final
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 def test_a_game_is_solved_beside_its_controls():
     def field(x, y, rows):

@@ -126,6 +126,7 @@ def traced(text):
     return sha.hexdigest(), {name for name, is_read in steps if is_read}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["c2dfb", "ef_soba", "fg2u", "cd_adam"])
 def test_a_keyword_changes_the_program_or_is_a_known_exception(name):
     method, (default, read) = bench.METHODS[name], traced(name)

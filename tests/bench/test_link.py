@@ -45,6 +45,7 @@ def test_the_busiest_node_of_a_directed_graph_may_send_or_receive():
         assert gossip_share(mix) == 3 / 6
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("bench_on_one_device")
 @pytest.mark.parametrize(
     ("method", "options", "share"),

@@ -130,6 +130,7 @@ def tuned(task, **options):
     return dbo.bench.run(Experiment(task=task, **options)).comparisons[0].outcomes[0]
 
 
+@pytest.mark.slow
 def test_tuning_does_not_reward_a_y_that_lags():
     task = ridge()
     lagging, by_f = tuned(task), tuned(task, true_scores=True)

@@ -79,6 +79,7 @@ def test_named_images_are_resized_by_their_areas():
         data.load("phishing", side=4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "name", "methods"),
     [

@@ -100,6 +100,7 @@ def test_given_step_sizes_win_and_other_rows_are_tuned():
     assert free.mean("test_loss") < blind.mean("test_loss")
 
 
+@pytest.mark.slow
 def test_a_sweep_has_columns_one_target_and_computes_a_baseline_once(tmp_path):
     own = {"half": dbo.compressors.random_k(2), "quarter": "random_k:1"}
     experiment = toys.experiment(
@@ -183,6 +184,7 @@ def test_a_task_takes_a_model_and_names_its_score():
     assert "higher is better" in " ".join(str(results).split())
 
 
+@pytest.mark.slow
 def test_a_table_with_a_real_target_and_a_known_solution(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(command, "cache_compilations", lambda: None)
     rows = np.random.default_rng(0).random((200, 2))
@@ -227,6 +229,7 @@ def test_every_task_factory_can_enter():
     assert trainer.problems.instance(0).scorer.untrained()["test_loss"] == -2
 
 
+@pytest.mark.slow
 def test_own_components_are_tuned_and_an_interrupted_run_resumes(tmp_path, monkeypatch):
     own, trained = tmp_path / "own.py", []
     own.write_text(OWN)
@@ -269,6 +272,7 @@ def test_own_components_are_tuned_and_an_interrupted_run_resumes(tmp_path, monke
     assert len(trained) == 4
 
 
+@pytest.mark.slow
 def test_a_row_on_eight_devices_is_a_plain_run_on_one():
     sizes = {"d_soba+sign": (5.0, 0.2), "frozen d_soba+sign": (0.0, 1e300)}
     experiment = Experiment(
@@ -295,6 +299,7 @@ def test_a_row_on_eight_devices_is_a_plain_run_on_one():
     assert method.final("megabytes")[1] == history["message_bytes"][-1] / 1e6
 
 
+@pytest.mark.slow
 def test_clients_hold_rows_of_a_linear_model_on_sparse_data(tmp_path):
     lines = [f"{i % 2} {1 + i % 2}:1 {3 + i % 6}:0.5" for i in range(200)]
     (tmp_path / "rows.txt").write_text("\n".join(lines))
@@ -311,6 +316,7 @@ def test_clients_hold_rows_of_a_linear_model_on_sparse_data(tmp_path):
     assert method.final("megabytes") == pytest.approx(10 * whole / 1e6)
 
 
+@pytest.mark.slow
 def test_every_method_takes_a_scheduled_step_and_counts_its_bytes():
     experiment = Experiment(
         task="representation", model="mlp:4", methods=list(bench.METHODS), nodes=11,
@@ -378,6 +384,7 @@ def test_a_wrong_third_item_of_step_sizes_is_refused(method, third, message):
         bench.run(toys.experiment(methods=[method], step_sizes={method: (1, 1, third)}))
 
 
+@pytest.mark.slow
 def test_a_word_chooses_the_rule_of_the_masks():
     def loss(rule):
         given = {"rafbo": (1.0, 0.05)}
@@ -448,6 +455,7 @@ def test_a_caption_has_only_a_used_consensus_step_and_the_true_nodes():
     ]
 
 
+@pytest.mark.slow
 def test_constant_rates_and_later_seeds_give_the_same_first_steps(tmp_path):
     def run(**changes):
         given = {"methods": ["cd_adam"], "step_sizes": {"cd_adam": (0, 0.01)}}

@@ -44,6 +44,7 @@ def classified(tmp_path_factory):
     return folder, run(patients(), folder, "stage", label_type="class", seeds=2)
 
 
+@pytest.mark.slow
 def test_a_fresh_process_predicts_the_score_of_the_table(classified):
     folder, results = classified
     [outcome] = results.comparisons[0].outcomes
@@ -89,6 +90,7 @@ def test_the_report_names_the_features_and_its_statistics(classified):
     assert "median and range of 2 seeds" in results.figure().axes[0].get_ylabel()
 
 
+@pytest.mark.slow
 def test_the_reference_is_ridge_regression_and_predictions_have_units(tmp_path):
     table = patients(80).assign(
         **{f"z{k}": np.cos(k * np.arange(80) ** 2) for k in range(1, 20)}
@@ -112,6 +114,7 @@ def test_the_reference_is_ridge_regression_and_predictions_have_units(tmp_path):
     assert found.single_strength == pytest.approx([float(wanted)], rel=0.02)
 
 
+@pytest.mark.slow
 def test_cleaning_names_the_lines_of_wrong_labels(tmp_path):
     # Cleaning trusts the validation rows, so only training rows get wrong. The split
     # follows the labels; mirroring the features leaves it as it is.
@@ -128,6 +131,7 @@ def test_cleaning_names_the_lines_of_wrong_labels(tmp_path):
     assert np.isin(rows.nsmallest(4, "x").line - 2, wrong).all()
 
 
+@pytest.mark.slow
 def test_a_network_predicts_for_a_table_without_a_header(tmp_path):
     table = patients()[["kg", "cost", "year"]]
     table.to_csv(path := tmp_path / "t.csv", index=False, header=False)

@@ -90,6 +90,7 @@ else:
 """
 
 
+@pytest.mark.slow
 def test_no_run_is_lost_and_no_process_stays_whatever_is_killed(tmp_path):
     def finished():
         return len(list(tmp_path.glob("out/finished/run-*.json")))
@@ -190,6 +191,7 @@ with pytest.raises(ChildProcessError, match="Two workers failed on crashing"):
 """
 
 
+@pytest.mark.slow
 def test_a_notebooks_objects_run_in_workers_as_they_are_now(tmp_path):
     with started(tmp_path, NOTEBOOK) as child:
         assert child.wait(400) == 0
@@ -208,6 +210,7 @@ with pytest.raises(KeyboardInterrupt):
 """
 
 
+@pytest.mark.slow
 def test_an_interrupt_that_wakes_no_lock_ends_a_benchmark(tmp_path):
     with started(tmp_path, SIGNALED, "2") as child:
         assert child.wait(200) == 0

@@ -1,15 +1,15 @@
 """EF-SOBA+ and `minimize` solve games at their defaults, as SciPy does in float64."""
 
-import numpy as np
 import pytest
 
 from benchmarks.equilibria.__main__ import minimized, solved
-from benchmarks.equilibria.games import GAMES, Reference, linear
+from benchmarks.equilibria.games import Reference, linear
 from benchmarks.equilibria.published import PUBLISHED
 
 pytestmark = pytest.mark.usefixtures("float32")
 
 
+@pytest.mark.slow
 def test_the_sketches_of_y_and_z_do_not_cancel_in_a_symmetric_field():
     game = linear(6, skew=0, condition=30)
     assert Reference(game).share(solved(game, 4000, 6, compressor=None)[0]) > 0.995

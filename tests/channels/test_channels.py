@@ -212,6 +212,7 @@ def mean_of_turns(program):
     return np.mean([*map(count, range(turns))])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANNELS)
 def test_devices_make_no_difference_and_send_what_the_meter_says(name):
     channel, (values, states) = CHANNELS[name], placed()
@@ -236,6 +237,7 @@ def test_devices_make_no_difference_and_send_what_the_meter_says(name):
     assert round(mean_of_turns(program) / ROUNDS) == total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("generator", ["rbg", "unsafe_rbg"])
 def test_all_generators_give_the_nodes_the_same_numbers(generator):
     """On eight devices as on one, where the laws are tested with `threefry2x32`."""

@@ -73,6 +73,7 @@ def test_it_is_error_feedback_and_takes_a_mix():
     assert traffic.rounds == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "uplink", "masked"),
     [

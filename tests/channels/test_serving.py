@@ -56,6 +56,7 @@ CHANNELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "devices"), [("ef14", 8), ("ef21", 4), ("stateless", 8)]
 )
@@ -197,6 +198,7 @@ def loss(x, y, batch):
     return optax.tree.norm(optax.tree.sub(y, batch), squared=True)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 def test_cd_adam_plus_continues_between_a_mesh_and_one_device(key, tmp_path):
     adam = optax.chain(optax.add_decayed_weights(0.1), optax.adam(0.1))
@@ -220,6 +222,7 @@ def test_cd_adam_plus_continues_between_a_mesh_and_one_device(key, tmp_path):
     chex.assert_tree_all_finite(state.y)
 
 
+@pytest.mark.slow
 def test_the_specs_of_a_shard_map_follow_the_chunks():
     tx, mesh = (
         dbo.optim.cd_adam_plus(optax.adam(0.1), nodes=N, chunks=True),
@@ -281,6 +284,7 @@ RING = SIZES | {"graph": dbo.topology.ring(N), "compressor": K.sign()}
 HALF = K.cast(jnp.bfloat16)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options", "count"),
     [

@@ -35,6 +35,7 @@ def awkward(d):
     return np.stack([*rows, np.full(d, np.nan)]).astype(np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXACT | ROUNDED)
 def test_both_paths_agree(name):
     compressor = (EXACT | ROUNDED)[name]

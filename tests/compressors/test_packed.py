@@ -96,6 +96,7 @@ def test_cosine_coefficients(key):
     assert C.dct(C.top_k(3), 8).delta(21) == 3 / 24
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "generator"), [(2, "rbg"), (8, "threefry2x32")])
 def test_averages_without_a_server(n, generator):
     """Each worker averages a chunk: about two messages each, whatever their number."""

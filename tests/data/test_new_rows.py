@@ -61,6 +61,7 @@ def spelled(columns, marks, form):
     return frame.assign(y=frame.index % 2).to_csv(sep=";", index=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_training_in_one_spelling_and_predicting_in_another(trained, seed):
     rng = np.random.default_rng(seed)

@@ -175,6 +175,7 @@ def read(table, content, options):
     return pd.read_csv(io.BytesIO(content), **options)[list(table.columns)]
 
 
+@pytest.mark.slow
 def test_all_forms_have_the_scores_of_the_clean_table(compilations):
     for name, table in TABLES.items():
         wanted = scores(name, numbers(table))

@@ -49,6 +49,7 @@ def test_gathered_submodels_equal_one_device():
     assert sum(dbo.testing.wire(program).values()) < dense / 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [CH.ef14, CH.ef21])
 def test_between_processes_a_channel_sends_about_what_it_counts(kind):
     channel, v = kind(C.blockwise(), C.blockwise()), jax.random.normal(KEY, (8, 2**15))

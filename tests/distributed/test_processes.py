@@ -127,6 +127,7 @@ def test_two_processes_give_the_same_as_one(tmp_path):
     same(moved, one, 1e-12)
 
 
+@pytest.mark.slow
 def test_processes_with_a_folder_each_give_the_same_as_one(tmp_path):
     one, two = tmp_path / "one.npz", tmp_path / "two.npz"
     walks.main(tmp_path / "one", one)
@@ -141,6 +142,7 @@ def test_processes_with_a_folder_each_give_the_same_as_one(tmp_path):
         walks.main(tmp_path / "0", two)
 
 
+@pytest.mark.slow
 def test_a_second_start_with_a_compilation_cache_ends(tmp_path, monkeypatch):
     (script := tmp_path / "script.py").write_text(STARTS)
     monkeypatch.setenv("JAX_COMPILATION_CACHE_DIR", str(cache := tmp_path / "cache"))

@@ -128,6 +128,7 @@ def check_history(system, seed, directory):
     return protocol, server, states[server.round]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Restoring step", "ignore:Saving step")
 @pytest.mark.parametrize("system", [personal, error_feedback])
 def test_random_histories_equal_the_simulation(system, tmp_path, monkeypatch):
@@ -213,6 +214,7 @@ def masked(seed):
     return F.protocol(F.rafbo(PROBLEM, channel=F.channel(fleet), **steps), ZEROS, ZEROS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "values", "cause"),
     [

@@ -121,6 +121,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_optimizers_equal_the_simulation(name, tmp_path):
     tx, every = OPTIMIZERS[name](), 3 if name.startswith("local") else 1
@@ -164,6 +165,7 @@ def target(client, t, directory):
     return np.full(4, float(client))
 
 
+@pytest.mark.slow
 def test_a_lost_error_feedback_state_leaves_no_bias(mean, tmp_path):
     server = rounds.Server(mean, tmp_path / "server")
     for t in range(80):

@@ -26,10 +26,12 @@ exec "$@"
 """
 
 
+@pytest.mark.slow
 def test_differences_are_reported_before_the_first_step():
     at_two_sites("ef_soba", "others")
 
 
+@pytest.mark.slow
 def test_each_site_reads_its_own_model():
     at_two_sites("own_models")
 

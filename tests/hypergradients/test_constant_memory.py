@@ -94,6 +94,7 @@ def test_subspace_is_the_projection_of_its_docstring():
     assert (info.cost.tangents, info.cost.solves) == (8 * steps, 2 + 3)
 
 
+@pytest.mark.slow
 def test_trees_adam_noise_and_samples_for_each_step():
     problem, x, y, batch = network()
     adam = optax.chain(optax.add_noise(0.1, 0.0, 0), optax.adam(0.05, eps_root=1e-8))
@@ -150,6 +151,7 @@ def test_refusals():
             h.subspace(problem, inner, **{name: 0})
 
 
+@pytest.mark.slow
 def test_nodes_on_a_mesh_move_as_on_one_device():
     task = toys.task()
     inner = h.descent(task.problem, optax.sgd(0.1), 5)

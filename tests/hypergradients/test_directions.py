@@ -37,6 +37,7 @@ def test_the_interval_is_not_too_wide():
     assert not within(samples, 0.2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAWS)
 def test_moments_numbers_and_short_floats(name, key):
     law = LAWS[name][0]

@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
+import pytest
 
 import dbojax as dbo
 
@@ -84,6 +85,7 @@ def worst(trials, digits, dtype):
     return ratios | {"implicit_diff ok": 1 - lost[np.arange(trials) % 3 < 2].mean()}
 
 
+@pytest.mark.slow
 def test_no_estimator_is_sure_of_a_wrong_answer():
     ratios = worst(60, 4, np.float32)
     assert ratios["implicit ok"] > 0.95

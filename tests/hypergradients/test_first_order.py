@@ -132,6 +132,7 @@ def test_moments_that_overflow_are_flagged_and_not_kept():
     assert after > y + 0.1
 
 
+@pytest.mark.slow
 def test_differences_that_are_lost_in_rounding_are_flagged():
     dtype = np.float32
 

@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 
 import dbojax as dbo
 from dbojax.hypergradients import (
@@ -280,6 +281,7 @@ def test_two_phases_take_turns(key):
     assert hyper.calls.tangents == second.calls.tangents
 
 
+@pytest.mark.slow
 def test_phases_may_report_different_fields():
     inner = descent(PROBLEM, optax.sgd(0.2), T)
     exact, solved = (

@@ -146,6 +146,7 @@ CONSTRAINED = {
 }
 
 
+@pytest.mark.slow
 def test_constrained_quadratics_have_the_derivative_of_their_active_set():
     """By projected gradient descent; its map is not symmetric."""
 
@@ -187,6 +188,7 @@ def test_the_prox_has_the_derivatives_of_its_pieces_and_takes_trees():
 # --- values that are closed over, forms of calls, and systems without an answer ---
 
 
+@pytest.mark.slow
 def test_closed_over_values_have_derivatives():
     def solution(t, x=2.0):
         """Return sqrt(t x)."""
@@ -226,6 +228,7 @@ def test_closed_over_values_have_derivatives():
     assert sums.tolist() == [0.0, 1.0]
 
 
+@pytest.mark.slow
 def test_ill_conditioned_systems_are_solved_and_singular_ones_give_nan():
     def derivative(d, dtype):
         d = jnp.asarray(d, dtype)
@@ -276,6 +279,7 @@ def test_solvers_for_symmetric_systems_are_not_trusted_with_others():
         assert np.isnan(jax.grad(lambda x: solve(x, x)[0])(jnp.ones(2))).all()  # noqa: B023
 
 
+@pytest.mark.slow
 def test_solvers_written_for_jaxopt():
     """The start comes first, options are keywords, and the state comes last."""
     inputs = jnp.asarray(RNG.normal(size=(9, 4)))
@@ -340,6 +344,7 @@ def slopes(f, x, width=1e-4):
     return run(x)
 
 
+@pytest.mark.slow
 def test_a_leaf_whose_equation_does_not_contain_the_value():
     """A ridge that leaves the intercept alone; and a leaf that x does not reach."""
     inputs, targets = RNG.normal(size=(9, 2)), RNG.normal(size=9)
@@ -361,6 +366,7 @@ def test_a_leaf_whose_equation_does_not_contain_the_value():
         np.testing.assert_allclose(found, wanted, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_solutions_that_a_shift_leaves_solutions():
     """The derivative is the one of least norm, if the system has a solution at all."""
     ring = np.eye(6) - np.roll(np.eye(6), 1, 0)  # particles in a periodic box
@@ -445,6 +451,7 @@ def test_equations_that_have_reverse_mode_alone():
     np.testing.assert_allclose(derivatives(0.5), wanted, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_complex_solutions():
     def update(x, y):  # a surface Green's function
         return 1 / (x + 0.1j - 0.3 - 0.64 * y)

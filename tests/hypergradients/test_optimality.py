@@ -105,6 +105,7 @@ ENDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENDS)
 def test_methods_that_miss_the_solution_are_found_out(name):
     """Whatever the reason is. Where a method is right, the gain vanishes."""

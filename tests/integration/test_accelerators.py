@@ -27,6 +27,7 @@ CHANNELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANNELS)
 def test_exchanges_of_trees_are_the_same_on_all_platforms(name, key, code_of):
     """Leaves begin and end anywhere in the words of a message; a worker is absent."""
@@ -93,6 +94,7 @@ def test_the_search_finds_what_lowering_accepts(f, dtype, lowered_for, platform,
         assert found == [f"{platform} refuses {fault}"] * bool(fault)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if "_plus" in name])
 def test_our_forms_lower_for_accelerators_with_billions_of_entries(name):
     params = [jax.ShapeDtypeStruct((35_000, 35_000), jnp.float32)] * 2
@@ -129,6 +131,7 @@ assert dbo.restore(sys.argv[1], jax.numpy.zeros(2))[1].sum() == 2
 """
 
 
+@pytest.mark.slow
 def test_papers_benchmarks_and_checkpoints_need_no_back_end_named_cpu(tmp_path):
     command = [sys.executable, "-c", WITHOUT_CPU, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -40,6 +40,7 @@ def gossip(n):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 30])
 def test_equal_values_stay_equal_under_every_channel(n, key):
     whole = P.top_k(1.0)
@@ -66,6 +67,7 @@ def test_equal_values_stay_equal_under_every_channel(n, key):
         assert_unchanged(result, rows, name)
 
 
+@pytest.mark.slow
 def test_equal_gradients_stay_equal_under_every_aggregation(key):
     """One step of size 1 from zero ends at minus the gradient of each node."""
     n = 30

@@ -255,6 +255,7 @@ def test_an_empty_site_draws_distinct_padding(rows, key):
     assert batch.data.mask.tolist() == [[2] * 3, [0] * 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("local_steps", [None, 2])
 def test_the_default_penalty_waits_for_the_site_with_the_upper_rows(local_steps, key):
     data = dbo.shards([ROWS[0], *ROWS[:3, :0]], ROWS[:4])

@@ -118,6 +118,7 @@ def test_a_round_does_not_visit_small_clients_one_by_one(key):
     assert sum(rounds) < 23
 
 
+@pytest.mark.slow
 def test_a_gpu_takes_the_rounds_of_a_cpu(key, code_of):
     data = jnp.linspace(0, 2, 8)
 

@@ -76,6 +76,7 @@ def assert_laws(titles, measure, personal):
     assert not faults, "\n".join(faults)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ROWS)
 def test_a_method(name, key):
     row = ROWS[name]
@@ -122,6 +123,7 @@ def optimality(personal, law):
     return {"F": found.loss, "gain": found.gain, "ok": float(found.ok)}, {"ok": 1}, []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("personal", [False, True])
 @pytest.mark.parametrize("solver", [minimize, true_scores, optimality])
 def test_a_solver_without_step_sizes(solver, personal):

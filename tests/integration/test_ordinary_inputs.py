@@ -49,6 +49,7 @@ def test_each_site_may_have_a_sparse_matrix(kind, devices):
     np.testing.assert_array_equal(dbo.unload(data)[2][0].todense(), DENSE[2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "build",
     [

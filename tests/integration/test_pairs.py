@@ -71,6 +71,7 @@ def test_the_table_has_every_option(name):
     assert options - FIXED | {"data"} == pairs.OPTIONS[name].keys()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
 @pytest.mark.parametrize("name", PAIRS if ALL else SAMPLE)
 def test_a_pair_gives_the_solution_or_a_listed_refusal(name, tmp_path):

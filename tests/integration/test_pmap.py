@@ -23,6 +23,7 @@ METHODS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
 def test_each_device_holds_a_node(method):
     def step(x, y, batch):

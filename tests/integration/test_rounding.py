@@ -108,6 +108,7 @@ def errors(found, wanted):
     return {k: norm(v - wanted[k]) / norm(wanted[k]) for k, v in found.items()}
 
 
+@pytest.mark.slow
 def test_estimators_are_as_accurate_as_a_gradient():
     device = "tpu"
     _, compute, wanted = on_cpu()

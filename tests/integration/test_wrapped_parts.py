@@ -109,6 +109,7 @@ def test_diverging_compressed_gossip_names_gamma():
     assert "gamma" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_wrapper_of_local_steps_is_told_their_layout_and_both_remedies_work(key):
     problem = dbo.Problem(*[lambda x, y, rows: ((y - rows) ** 2).mean()] * 2)
     phase = Phase(S.fixed(), SHARED, S.fixed())

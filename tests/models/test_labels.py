@@ -38,6 +38,7 @@ def assert_narrow_equals_masked(model, labels, inputs, groups=None):
     return narrow.cost_analysis()["flops"] / full.cost_analysis()["flops"]
 
 
+@pytest.mark.slow
 @KINDS
 def test_residual_sums_share_units_and_a_narrow_model_computes_less(kind):
     model = zoo.conv(kind)
@@ -108,6 +109,7 @@ BETWEEN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("between", "cut"), BETWEEN.values(), ids=BETWEEN)
 def test_units_stay_whole_if_the_model_needs_them_all(between, cut):
     class Net(nn.Module):
@@ -168,6 +170,7 @@ class NnxRecurrent(nnx.Module):
         return self.head(self.both(self.decoder(h, initial_carry=carry))[:, -1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "cell"), [("linen", "GRUCell"), ("nnx", "OptimizedLSTMCell")]
 )

@@ -83,6 +83,7 @@ SYSTEMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("system", "kind"), [("rabo", "nnx"), ("fg2u", "linen")])
 def test_a_bilevel_system_trains_body_and_head(system, kind):
     model, loss = model_and_loss(kind)

@@ -42,6 +42,7 @@ def test_initial_values_are_sent_unless_they_are_equal():
         np.testing.assert_array_equal(init(placed).copies, v[mix.neighbours[:, 1:]])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_apart")
 def test_sketches_change_the_metrics_a_little_and_no_iterate(key):
     def upper(x, y, batch):

@@ -368,6 +368,7 @@ def test_storm_is_its_recursion_and_lowers_the_variance():
         assert np.mean(last**2) / share / size == pytest.approx(1, abs=2 * within)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:y is shared, but")
 def test_storm_reports_estimates_that_failed(key):
     problem = dbo.Problem(lambda x, y, b: jnp.sum(y), lambda x, y, b: b * y**2 - x * y)

@@ -68,6 +68,7 @@ def test_a_backbone_that_keeps_the_axes_of_an_image_is_refused():
         tasks.supervised(digits(), nn.Dense(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*WITH_BACKBONE, "few_shot"])
 def test_the_statistics_of_our_resnet_leave_out_the_padding(name):
     network = dbo.models.ResNet((2,), 0, image_shape=(8, 8, 1), batch_norm=True)

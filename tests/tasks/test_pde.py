@@ -31,6 +31,7 @@ def test_burgers_equals_the_cole_hopf_formula_of_fourth_order():
     assert 3.5 < np.log2(errors[0] / errors[1]) < 4.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [spectral.burgers, spectral.allen_cahn, spectral.kdv])
 def test_a_tpu_gets_single_precision_which_suffices_for_differences(make, code_of):
     equation = make()
@@ -65,6 +66,7 @@ def test_allen_cahn_without_diffusion_is_the_logistic_flow():
     np.testing.assert_allclose(u[-1], exact, atol=1e-8)
 
 
+@pytest.mark.slow
 def test_all_estimators_find_the_slope_of_the_coefficient():
     task = pde.pde_coefficient(spectral.kdv(), points=72, steps=90)
     h = dbo.hypergradients

@@ -100,6 +100,7 @@ METHODS = pairs.FORMS | {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_a_checked_compressor_works_on_the_trees_of_each_method(name, key):
     testing.check_compressor(RAVELED)

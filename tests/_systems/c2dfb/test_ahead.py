@@ -40,6 +40,7 @@ def test_adam_follows_a_noisy_slope_as_fast_as_on_the_mean(key):
     assert ours / wanted == pytest.approx(1, abs=0.25)
 
 
+@pytest.mark.slow
 def test_a_bias_beside_sparse_leaves_reaches_consensus(key):
     """Unrotated messages sent it as a multiple of its size, so it diverged."""
     problem = dbo.Problem(*[lambda x, y, _: 0.0 * optax.tree.sum((x, y))] * 2)

@@ -39,6 +39,7 @@ def test_a_leaf_that_no_node_uses_stays(key):
     assert history.problems() == []
 
 
+@pytest.mark.slow
 def test_entries_with_a_tiny_gradient_stay_despite_noise(key):
     task = dbo.tasks.quadratic(n=16, dx=8, dy=12)
     weak = (lambda x, y, b, f=f: f(x[:8] + 1e-6 * x[8:], y, b) for f in task.problem)
@@ -98,6 +99,7 @@ def test_only_slow_graphs_and_dense_messages_get_velocities(key):
         shapes(star, momentum=0.5, local_steps=3)
 
 
+@pytest.mark.slow
 def test_one_device_equals_eight(key):
     task = dbo.tasks.quadratic(n=16, dx=4, dy=6)
     method = A.c2dfb_plus(task.problem, 30, graph=T.star(16), inner_steps=2)

@@ -49,6 +49,7 @@ def test_it_equals_a_loop_with_participants_and_bounds(devices):
     assert x.min() < x.max() == 0.4
 
 
+@pytest.mark.slow
 def test_chunks_on_a_mesh_equal_the_optimizer_and_migrate_to_one_device():
     rows = {"a": RNG.normal(size=(8, 128, 64)), "b": RNG.normal(size=(8, 5))}
     tx = cd_adam_plus(optax.adamw(0.1), chunks=True, nodes=8, axis_name=None)

@@ -150,6 +150,7 @@ def test_on_real_clients():
     assert_only_the_head_moved(rounds(protocol, TARGETS))
 
 
+@pytest.mark.slow
 def test_in_a_method_and_on_its_clients(key):
     problem = dbo.Problem(lambda x, y, b: loss(y, b), lambda x, y, b: loss(y, x))
     method = dbo.algorithms.personal(problem, upper_step=dbo.optim.cd_adam_plus(FROZEN))

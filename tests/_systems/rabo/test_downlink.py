@@ -77,6 +77,7 @@ def test_real_clients_equal_the_simulation_and_get_the_counted_bytes(options):
     assert not np.allclose(state.x[0], X)
 
 
+@pytest.mark.slow
 def test_a_mesh_equals_one_device_and_clients_round_independently():
     n = 8
     method = federated.rafbo(

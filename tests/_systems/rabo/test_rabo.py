@@ -179,6 +179,7 @@ def test_other_estimators_find_the_hypergradient_of_a_quadratic(estimator):
     np.testing.assert_allclose((x - end.x) / 0.1, x - 1, rtol=2e-3)
 
 
+@pytest.mark.slow
 def test_separate_groups_of_x_and_y_have_the_documented_bias():
     """A client that holds y_j without x_j pulls y_j to 0, so y = share * x."""
     problem = dbo.Problem(

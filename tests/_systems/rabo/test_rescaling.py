@@ -257,6 +257,7 @@ def test_layers_of_unequal_widths_have_a_few_sub_networks_that_hold_all_units(
     assert last[:count].any(0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rabo", "simfbo"])
 def test_the_labels_of_a_model_rescale_by_default(name, key):
     inputs = jax.random.normal(key, (2, 3, 4))

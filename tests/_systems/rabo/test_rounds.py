@@ -97,6 +97,7 @@ def after_two(name, extracted=True):
     return run(method(name, extracted=extracted, **settings[name]))
 
 
+@pytest.mark.slow
 def test_smaller_networks_give_the_numbers_of_whole_ones_with_zeros():
     state, metrics = after_two("rafbo")
     other, told = after_two("rafbo", extracted=False)
@@ -126,6 +127,7 @@ def test_a_state_has_buffers_of_its_own():
         assert len({leaf.unsafe_buffer_pointer() for leaf in leaves}) == len(leaves)
 
 
+@pytest.mark.slow
 def test_modules_take_their_width_from_the_parameters():
     def loss(x, y, batch):
         hidden = jnp.tanh(nn.Dense(len(x["bias"])).apply({"params": x}, batch[0]))
@@ -248,6 +250,7 @@ def test_entries_that_no_client_holds_do_not_move():
     assert not np.any(metrics.coverage[:2])
 
 
+@pytest.mark.slow
 def test_bytes_are_those_of_the_arrays_that_cross():
     units = np.array([6, 3, 3, 3])  # of the participants
     x, y = 8 * units * (D + 1), 8 * units * OUT
@@ -334,6 +337,7 @@ def test_bad_input_is_refused():
         method(channel=fleet())
 
 
+@pytest.mark.slow
 def test_devices_compute_their_own_clients():
     """Twelve clients on four devices, which have different numbers of participants."""
     uplink = dbo.compressors.qsgd(7)
@@ -357,6 +361,7 @@ def test_devices_compute_their_own_clients():
     assert sum(wire.wire(compiled).values()) < data[0][0].nbytes
 
 
+@pytest.mark.slow
 def test_clients_need_not_fill_the_devices_of_their_data():
     algorithm, key = method(), jax.random.key(0)
     state, step = algorithm.init(*start()), jax.jit(algorithm.step)

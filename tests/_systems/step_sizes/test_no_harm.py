@@ -110,6 +110,7 @@ def test_the_limits_of_the_penalty_are_named():
     assert "stop_gradient" in dbo.oracles.penalty.__doc__
 
 
+@pytest.mark.slow
 def test_minimize_advises_a_lower_step_for_a_network():
     rng = np.random.default_rng(2)
     a = rng.normal(size=(2, 3, 60, 20))

@@ -22,6 +22,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 def test_a_quadratic_is_solved_at_any_scale():
     task = conditioned(N)
     f, g = task.problem
@@ -120,6 +121,7 @@ def test_a_rise_of_the_loss_is_reported_and_x_goes_on(form):
     assert "still waiting for y and z" in said(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damped", [False, True])
 def test_x_does_not_follow_the_batch_that_y_and_z_have_fitted(damped, monkeypatch):
     # F is constant. On a single batch b, y = b x and f = b y have the slope b² = 1.

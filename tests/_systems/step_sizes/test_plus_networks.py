@@ -49,6 +49,7 @@ square.defvjp(
 )
 
 
+@pytest.mark.slow
 def test_lower_step_takes_gradients_only_and_the_solution_minimizes_g():
     problem = dbo.Problem(
         lambda x, y, b: square(y["w"][0] - b).mean(),
@@ -71,6 +72,7 @@ def test_lower_step_takes_gradients_only_and_the_solution_minimizes_g():
     assert (np.append(result.y["w"][1:], result.y["frozen"]) == 1).all()
 
 
+@pytest.mark.slow
 def test_with_lower_step_a_mesh_equals_one_device(key):
     targets = np.random.default_rng(0).normal(size=(4, 40))
     problem = FOLLOW._replace(upper=lambda x, y, t: FOLLOW.upper(x, y, t) + x @ x)
@@ -125,6 +127,7 @@ def test_the_arguments_of_the_penalty(key):
             build(FOLLOW, 9, lower_step=0.1, penalty=0.0)
 
 
+@pytest.mark.slow
 def test_steps_that_leave_a_narrow_basin_are_named_and_the_default_stays():
     def upper(x, y, t):
         return 1.1 - jnp.exp(-1e3 * jnp.sum((x - t) ** 2)) + y @ y
@@ -142,6 +145,7 @@ def test_steps_that_leave_a_narrow_basin_are_named_and_the_default_stays():
         assert run(reach=reach) == (pytest.approx(0, abs=1e-3), [])
 
 
+@pytest.mark.slow
 @jax.enable_x64(False)
 def test_a_solved_policy_evaluation_has_no_finding():
     rng = np.random.default_rng(0)
@@ -161,6 +165,7 @@ def test_a_solved_policy_evaluation_has_no_finding():
     assert history.problems() == []
 
 
+@pytest.mark.slow
 def test_a_z_that_diverges_is_named_and_lower_step_repairs_it():
     def lower(x, y, t):  # y[1] starts at a maximum
         return (y[0] - x) ** 2 + jnp.cos(y[1]) / 10 + t * y[0] * y[1] ** 2
