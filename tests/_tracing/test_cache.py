@@ -12,6 +12,7 @@ import pytest
 
 import dbojax as dbo
 from dbojax._tracing import cache as programs
+from tests.helpers import methods, toys
 
 
 def trace(f, *args):
@@ -260,3 +261,13 @@ def test_a_second_run_of_a_rebuilt_method_compiles_nothing(compilations):
         batches = lambda key, step: v * sampler(key, step)  # noqa: E731
         dbo.run(method, jax.random.key(0), method.init(v, v), batches, 2)
     assert not compilations
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::dbojax.BiasWarning")
+def test_a_second_trace_of_each_method_is_the_same_program():
+    task, key = toys.task(), jax.random.key(0)
+    start = dbo.replicate((task.x0, task.y0), toys.N)
+    for name, method in methods.methods().items():
+        given = key, jax.eval_shape(method.init, *start), methods.batch(name)
+        assert trace(method.step, *given) == trace(method.step, *given), name

@@ -200,6 +200,76 @@ def test_a_notebooks_objects_run_in_workers_as_they_are_now(tmp_path):
     assert (log.count("in this process"), "locked runs in this" in log) == (1, True)
 
 
+ROUNDED = """
+import resource, psutil
+from benchmarks.performance.accelerator_rounding import rounding_of
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass
+class Model:
+    w: jax.Array
+
+def task(seed):
+    data = toys.ridge(seed)
+    problem = dbo.Problem(*(lambda x, y, b, f=f: f(x, y.w, b) for f in data.problem))
+    return dbo.tasks.from_problem(problem, data.x0, Model(data.y0), data.batch)
+
+def losses(jobs):
+    results = bench.run(toys.experiment(task=task, jobs=jobs))
+    assert results.comparisons[0].shared == (jobs > 1)
+    return np.array([row["validation_loss"] for row in results.rows()])
+
+hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+resource.setrlimit(resource.RLIMIT_NOFILE, (psutil.Process().num_fds() + 12, hard))
+exact = losses(2)
+assert abs(losses(1) - exact).max() < 1e-6  # this process now has exact programs
+with rounding_of("tpu"):
+    here = losses(1)
+    assert abs(losses(2) - here).max() < 1e-6 < 1e-5 < abs(exact - here).max()
+"""
+
+
+@pytest.mark.slow
+def test_workers_get_descriptors_own_pytrees_and_the_emulated_rounding(tmp_path):
+    with started(tmp_path, ROUNDED) as child:
+        assert child.wait(300) == 0
+
+
+HUNGRY = """
+def hungry(s):
+    soba = bench.METHODS["soba"].build(s)
+    def step(key, state, batch):
+        i = jax.random.randint(key, (), 2, 9)
+        large = jnp.ones(3 * 10**8)
+        large = jax.lax.fori_loop(0, i, lambda j, a: a.at[j].add(1), large)
+        return soba.step(key, state._replace(x=state.x + 0 * large[i]), batch)
+    return soba._replace(step=step)
+
+bench.engine.execution._SETUP = 0  # both workers begin at once
+sizes = {"hungry": (1.0, 0.1)}
+experiment = toys.experiment(methods=[hungry], step_sizes=sizes, steps=3, jobs=2)
+assert bench.run(experiment).computed == 2
+"""
+
+
+@pytest.mark.slow
+def test_fewer_workers_run_under_a_limit_for_all_of_them_together(tmp_path):
+    """The test is the kernel: it kills the largest process when the limit is passed."""
+    limit, kills = 2.2e9, set()  # a step holds 1.2 GB, and a worker 0.5
+    with started(tmp_path, HUNGRY) as child:
+
+        def has_ended():
+            with contextlib.suppress(psutil.Error):
+                sizes = {each: each.memory_info().rss for each in workers(child)}
+                if sum(sizes.values()) > limit and not kills & sizes.keys():
+                    kills.add(largest := max(sizes, key=sizes.get))
+                    largest.kill()
+            return child.poll() is not None
+
+        until(has_ended)
+        assert (child.returncode, len(kills)) == (0, 1)
+
+
 SIGNALED = """
 import _thread
 endless = toys.experiment(seeds=int(sys.argv[1]), steps=10**9, evaluations=10**5)

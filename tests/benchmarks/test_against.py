@@ -1,10 +1,16 @@
 """The comparison of two versions finds harm, and only harm."""
 
+import shutil
+
 import numpy as np
 import pytest
 
+from benchmarks.against import __main__ as command
 from benchmarks.against.programs import PROGRAMS
+from benchmarks.against.training import Program
 from benchmarks.against.verdict import harm, is_behind
+from benchmarks.common import versions
+from benchmarks.common.report import ROOT
 
 USUAL = np.array([0.30, 0.31, 0.32, 0.33, 0.34])
 
@@ -51,3 +57,31 @@ def test_other_seeds_alone_rarely_list_a_program():
 
 def test_each_program_has_its_own_name():
     assert len({program.name for program in PROGRAMS}) == len(PROGRAMS)
+
+
+@pytest.mark.slow
+def test_each_version_runs_its_own_package_and_only_once(tmp_path, monkeypatch, capfd):
+    bodies = {"idle": "optax.set_to_zero()", "raising": "1 / 0"}
+
+    def checkout(commit, folder):
+        shutil.copytree(ROOT / "dbojax", folder / "dbojax")
+        with (folder / "dbojax/optim.py").open("a") as file:
+            if body := bodies.get(commit):
+                file.write(f"import optax\ncd_adam_plus = lambda *a, **k: {body}\n")
+        return folder
+
+    def run(*commits):
+        options = "--system", "cd_adam_plus", "--out", str(tmp_path)
+        return command.main([*commits, *options]), *capfd.readouterr()
+
+    program = Program("cd_adam_plus", "digits", steps=20, rate=0.01)
+    monkeypatch.setattr(command, "PROGRAMS", [PROGRAMS[0], program])
+    monkeypatch.setattr(versions, "checkout", checkout)
+    status, printed, progress = run("sound", "idle")
+    assert (status, progress.count("1 of 1")) == (1, 2)
+    assert f"| {program.name} | all seeds are worse |" in printed
+    status, _, progress = run("idle")  # the working tree equals the sound version
+    assert (status, progress.count("1 of 1")) == (0, 0)
+    status, printed, _ = run("sound", "raising")
+    assert status == 1
+    assert "it raises an error" in printed

@@ -109,8 +109,8 @@ def errors(found, wanted):
 
 
 @pytest.mark.slow
-def test_estimators_are_as_accurate_as_a_gradient():
-    device = "tpu"
+@pytest.mark.parametrize("device", MANTISSAS)
+def test_estimators_are_as_accurate_as_a_gradient(device):
     _, compute, wanted = on_cpu()
     with rounding_of(device):
         found = errors(compute(), wanted)
@@ -118,6 +118,7 @@ def test_estimators_are_as_accurate_as_a_gradient():
     assert not {k: v for k, v in found.items() if not v < 4 * 2 ** -MANTISSAS[device]}
 
 
+@pytest.mark.slow
 def test_differences_fail_without_their_precision():
     point, _, wanted = on_cpu()
     without = mock.patch("jax.default_matmul_precision", return_value=nullcontext())
@@ -151,3 +152,14 @@ def moves(batches):
 
     built = methods.over_graphs(problem) | methods.with_server(problem)
     return {name: move(method, batches[name]) for name, method in built.items()}
+
+
+@pytest.mark.slow
+def test_methods_move_as_on_a_cpu():
+    batches = jax.device_get({name: methods.batch(name) for name in methods.methods()})
+    compute = traced(moves, batches)
+    wanted = compute()
+    for device, bits in MANTISSAS.items():
+        with rounding_of(device):
+            found = errors(compute(), wanted)
+        assert not {k: v for k, v in found.items() if not 0 < v < 4 * 2**-bits}
