@@ -136,7 +136,8 @@ def test_a_gpu_finds_a_bad_entry_in_any_leaf(code_of):
     assert jax.jit(jax.vmap(_trees.stays_finite))(before, after).tolist() == wanted
 
 
-def test_a_gpu_takes_the_steps_of_a_cpu(count_as_large, code_of):
+@pytest.mark.parametrize("chunks", [False, True])
+def test_a_gpu_takes_the_steps_of_a_cpu(chunks, count_as_large, code_of):
     """Three workers are left out in the second step, and all of them in the third."""
     mesh, params = dbo.mesh(4), drawn(shapes=MANY)
     steps = [list(map(np.array, drawn(4, seed=t, shapes=MANY))) for t in range(4)]
@@ -146,7 +147,7 @@ def test_a_gpu_takes_the_steps_of_a_cpu(count_as_large, code_of):
 
     def path():
         count_as_large()
-        tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, mesh=mesh, chunks=True)
+        tx = dbo.optim.cd_adam_plus(optax.adamw(0.1), nodes=4, mesh=mesh, chunks=chunks)
         found, finite = [((), tx.init(params))], dbo.Participation(None, 4)
         update = jax.jit(lambda *given: tx.update(*given, mask=finite))
         for gradients in steps:
@@ -185,10 +186,10 @@ METHODS = {
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The optimizer sees no mesh")
+@pytest.mark.parametrize("name", METHODS)
 def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
-    key, count_as_large, code_of
+    name, key, count_as_large, code_of
 ):
-    name = "cd_adam"
     shapes = [(17,), (60, 50)]
     x, y, data = (
         drawn(*n, seed=i, shapes=shapes) for i, n in enumerate([(), (), (4,)])
@@ -202,10 +203,9 @@ def test_a_large_model_on_a_mesh_takes_the_steps_of_one_device(
     wanted = end(method, method.init(*dbo.replicate((x, y), 4)), data)
     assert np.abs(wanted[0][1][1][0] - y[1]).max() > 0.01
     count_as_large()
-    settings = (
-        (METHODS[name](), dbo.mesh(4, model=2)),
-        (METHODS[name](chunks=True), dbo.mesh(4)),
-    )
+    settings = [(METHODS[name](), dbo.mesh(4, model=2))]
+    if name != "c2dfb":
+        settings.append((METHODS[name](chunks=True), dbo.mesh(4)))
     for method, mesh in settings:
         found = end(method, dbo.start(method, x, y, mesh, 4), dbo.place(data, mesh))
         chex.assert_trees_all_close(found, wanted, rtol=1e-7, atol=1e-9)

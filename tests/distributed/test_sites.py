@@ -28,7 +28,7 @@ exec "$@"
 
 @pytest.mark.slow
 def test_differences_are_reported_before_the_first_step():
-    at_two_sites("ef_soba", "others")
+    at_two_sites("ef_soba", "c2dfb", "fg2u", "rabo", "cd_adam", "others")
 
 
 @pytest.mark.slow
