@@ -118,9 +118,6 @@ def slowest_rate(matrix: Csr) -> float:
 def hops(matrix: Csr, source: int | None = None) -> np.ndarray:
     """Return the lengths of the shortest paths from one row, or from each of them."""
     matrix = matrix.tocsr().astype(bool)
-    # SciPy 1.14 finds paths only with indices of 32 bits.
-    matrix.indices = matrix.indices.astype(np.int32)
-    matrix.indptr = matrix.indptr.astype(np.int32)
     return scipy.sparse.csgraph.shortest_path(matrix, indices=source, unweighted=True)
 
 

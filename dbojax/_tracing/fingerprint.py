@@ -26,6 +26,8 @@ def of_program(
             loops, and the digest has their positions in it in place of their values.
     """
     known: dict[frozenset, str] = {}  # calls of one jitted function share their content
+    # Equations repeat their types and context. Holding a value keeps its id unique.
+    printed: dict[int, tuple[Any, str]] = {}
 
     def position(constant: Any) -> Any:
         if numbers is None or not jnp.issubdtype(constant.dtype, jnp.floating):
@@ -53,7 +55,9 @@ def of_program(
             value = " ".join(map(text, value)).encode()
         if isinstance(value, bytes):
             return hashlib.sha256(value).hexdigest()
-        return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
+        if id(value) not in printed:
+            printed[id(value)] = value, re.sub(r" at 0x[0-9a-f]+", "", repr(value))
+        return printed[id(value)][1]
 
     return digest(text(content), jax.tree.map(position, arrays))
 

@@ -23,7 +23,6 @@ __all__ = ["Model", "load"]
 
 DEFAULT = "distilbert/distilgpt2"
 RANK, SCALE = 8, 2.0  # of the adapters
-FILES = ["*.safetensors", "*.json"]  # all that `load` may download
 
 # Our name of each part of a layer: its name in the files of two families. The first one
 # stores matrices as (inputs, outputs), the second one as (outputs, inputs).

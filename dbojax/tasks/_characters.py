@@ -94,14 +94,6 @@ def losses(params: Tree, text: jax.Array) -> jax.Array:
     return entropies.mean(-1)
 
 
-def matrices(params: Tree) -> Tree:
-    """Name the leaves that Muon updates; Adam takes those that are None."""
-    numbers = optax.contrib.MuonDimensionNumbers()
-    whole = dict.fromkeys(params)
-    layer = dict.fromkeys(params["layers"][0], numbers) | {"scale": None}
-    return whole | {"layers": [layer for _ in params["layers"]]}
-
-
 def _loss(x: Tree, y: Tree, text: jax.Array) -> jax.Array:
     del x
     return losses(y, text).mean()

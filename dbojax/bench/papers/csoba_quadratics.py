@@ -14,7 +14,6 @@ from dbojax.bench.papers._ratios import NEW_SEEDS
 from dbojax.bench.registry.methods import Method, Setting
 
 SCORE, TARGET = "hypergradient_norm", 0.2
-CASES = (0.0, 0.0), (1.0, 0.0), (0.0, 0.1), (1.0, 0.1)  # heterogeneity, noise
 LAST = 10  # evaluations, 20 steps apart, whose mean is a floor
 
 _STEP, _STEPS = 0.01, 3000
