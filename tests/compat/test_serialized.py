@@ -95,14 +95,19 @@ def assert_equal(*trees):
     chex.assert_trees_all_equal(*jax.device_get(trees), strict=True)
 
 
-def assert_goes_on(half, last, history, name=""):
-    """Check that x has moved, and that the loss is below its start."""
+def assert_goes_on(half, last, history, given=None):
+    """Check that x has moved, and that the loss is below its start.
+
+    While y approaches its solution, the loss may rise. It must then end like that of a
+    whole run with the ``given`` arguments.
+    """
     assert not any(
         np.array_equal(x, old) for x in last.values() for old in half.values()
     )
-    # With `lower_step`, the loss can rise after the change of the rule.
-    if "upper" in history and "lower_step" not in name:
-        assert history["upper"][-1] < history["upper"][0]
+    if "upper" in history and not history["upper"][-1] < history["upper"][0]:
+        assert given, "The loss has risen."
+        _, whole = serialized.solve(*given)
+        assert history["upper"][-1] == pytest.approx(whole["upper"][-1], rel=0.03)
 
 
 @pytest.mark.parametrize(
@@ -143,7 +148,7 @@ def test_all_files_give_one_state_and_it_resumes(name, place, top, resume):
         if (layout := layout_of(directory)) in layouts:
             continue
         layouts.add(layout)
-        assert_goes_on(half, *resume(directory, *given), name)
+        assert_goes_on(half, *resume(directory, *given), given)
 
 
 @pytest.mark.parametrize(
@@ -170,7 +175,7 @@ def test_later_states_open_unchanged_and_resume(name, place, top, resume):
         assert_equal(state, *migrated(directory, like))
         if (layout := layout_of(directory)) not in layouts:
             layouts.add(layout)
-            assert_goes_on(half, *resume(directory, *given), name)
+            assert_goes_on(half, *resume(directory, *given), given)
 
 
 @pytest.mark.parametrize("name", ["ef_soba_plus+lower_step", serialized.BOTH[1]])
