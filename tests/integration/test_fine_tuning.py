@@ -66,6 +66,7 @@ def test_tokens_and_features_equal_those_of_transformers(saved, tmp_path):
 
 
 @pytest.mark.release
+@pytest.mark.torch
 @pytest.mark.usefixtures("saved")
 def test_the_example_overrules_the_wrong_majority(tmp_path, monkeypatch):
     (tmp_path / "20newsgroups").mkdir()
