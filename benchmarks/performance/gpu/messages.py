@@ -125,8 +125,8 @@ def gossip(name: str, small: bool) -> Iterator[Row]:
     if HAS_TORCH:
         from benchmarks.performance.gpu import pytorch
 
-        step = functools.partial(pytorch.sparse(w).matmul, pytorch.tensor(v))
-        np.testing.assert_allclose(step()[:, -8:].cpu(), wanted, atol=1e-5)
+        step = pytorch.product(w, v)
+        np.testing.assert_allclose(step()[-1][:, -8:].cpu(), wanted, atol=1e-5)
         rivals["cuSPARSE"] = Rival(pytorch.eager(step), 1)
     error = distance(ours.carry[0][:, -8:], wanted)
     yield Row(f"{name} × {d:,}", ours, rivals, error)

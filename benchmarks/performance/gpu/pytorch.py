@@ -41,11 +41,16 @@ def top_k(v: torch.Tensor, fraction: float) -> torch.Tensor:
     return torch.zeros_like(v).scatter_(1, kept, v.gather(1, kept))
 
 
-def sparse(w: scipy.sparse.csr_array) -> torch.Tensor:
-    """Return a matrix whose products a GPU computes with cuSPARSE."""
+def product(w: scipy.sparse.csr_array, v: jax.Array) -> Callable[[], list]:
+    """Return a step that gives groups of columns of ``w @ v``, on a GPU by cuSPARSE.
+
+    With 10⁷ columns at once, it leaves the last ones at zero.
+    """
     parts = w.indptr, w.indices, w.data.astype("float32")
     with warnings.catch_warnings(action="ignore"):  # the format is "in beta state"
-        return torch.sparse_csr_tensor(*map(torch.tensor, parts), w.shape)
+        matrix = torch.sparse_csr_tensor(*map(torch.tensor, parts), w.shape)
+    groups = [group.contiguous() for group in tensor(v).split(10**6, 1)]
+    return lambda: [matrix @ group for group in groups]
 
 
 def tensor(v: jax.Array) -> torch.Tensor:
