@@ -98,8 +98,8 @@ def assert_equal(*trees):
 def assert_goes_on(half, last, history, given=None):
     """Check that x has moved, and that the loss is below its start.
 
-    While y approaches its solution, the loss may rise. It must then end like that of a
-    whole run with the ``given`` arguments.
+    It may rise only if that of a whole run with the ``given`` arguments does, as while
+    y approaches its solution. Both must then end alike.
     """
     assert not any(
         np.array_equal(x, old) for x in last.values() for old in half.values()
@@ -107,6 +107,7 @@ def assert_goes_on(half, last, history, given=None):
     if "upper" in history and not history["upper"][-1] < history["upper"][0]:
         assert given, "The loss has risen."
         _, whole = serialized.solve(*given)
+        assert whole["upper"][-1] > whole["upper"][0]
         assert history["upper"][-1] == pytest.approx(whole["upper"][-1], rel=0.03)
 
 
