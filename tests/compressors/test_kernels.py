@@ -25,6 +25,7 @@ def hard(d, dtype):
         np.full(d, np.nan),
         normal * 10.0 ** rng.uniform(-4, 4, d),
         np.arange(d) / d,
+        1 + float(info.eps) * rng.integers(0, 50, d),  # only the last bits differ
         np.where(normal > 0, float(info.max), float(info.tiny)),
     ]
     return jnp.asarray(np.stack(rows), dtype)
@@ -35,16 +36,18 @@ def hard(d, dtype):
     [
         (130, 13, jnp.float32),  # by `lax.top_k`
         (300, 300, jnp.float32),
-        (5001, 700, jnp.float32),  # by counting, except on a GPU
-        (4224, 4224, jnp.float32),
-        (4224, 4223, jnp.float64),
-        (4200, 300, jnp.bfloat16),
-        (4200, 300, jnp.float16),
+        (5001, 700, jnp.float32),  # by counting
+        (4200, 300, jnp.float32),  # the same, except on a GPU
+        (4608, 4608, jnp.float32),
+        (4608, 4607, jnp.float64),
+        (4600, 300, jnp.bfloat16),
+        (4600, 300, jnp.float16),
     ],
 )
 @pytest.mark.parametrize("platform", ["cpu", "cuda", "tpu"])
-def test_largest(d, k, dtype, platform, code_of):
+def test_largest(d, k, dtype, platform, code_of, monkeypatch):
     v = hard(d, dtype)
+    monkeypatch.setattr(_kernels, "_SHORT_ON_GPU", 4500)
     code_of(platform)
     found = jax.jit(jax.vmap(lambda v: _kernels.largest(v, k)))(v)
     sparse = jax.jit(jax.vmap(lambda v: _kernels.only_largest(v, k)))(v)

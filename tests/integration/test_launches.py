@@ -29,8 +29,8 @@ def loops(f, *args, platform="cuda"):
     return found
 
 
-@pytest.mark.parametrize(("size", "searches"), [(6400, False), (2**17 + 1, True)])
-def test_top_k_searches_only_in_long_vectors(size, searches, key):
+@pytest.mark.parametrize(("size", "sorts"), [(6400, True), (2**17 + 1, False)])
+def test_top_k_has_no_loop_and_sorts_only_short_vectors(size, sorts, key):
     top_k = dbo.compressors.top_k(0.2)
     mix = dbo.mixing.mixer(dbo.topology.metropolis(dbo.topology.ring(10)))
     channel, v = dbo.channels.choco(mix, top_k, gamma=0.3), jnp.zeros((10, size))
@@ -39,7 +39,8 @@ def test_top_k_searches_only_in_long_vectors(size, searches, key):
         return channel.send(key, v, channel.init(v))[:2]
 
     for f in (exchange, lambda v: top_k.compress(key, v[0])):
-        assert (None in loops(f, v)) == searches
+        assert loops(f, v) == []
+        assert ("chlo.top_k" in lowered(f, v)) == sorts
         assert None in loops(f, v, platform="cpu")
 
 
@@ -47,7 +48,6 @@ def test_top_k_searches_only_in_long_vectors(size, searches, key):
 def test_no_compressor_repeats_its_kernels(name, key):
     compressor = messages.COMPRESSORS[name]
     v = jax.ShapeDtypeStruct((8, 2**23), jnp.float32)
-    searches = [None] * name.startswith(("top_k", "dct(top_k"))
 
     def simulated(v):
         return roundtrip(compressor)(key, v, v)
@@ -57,7 +57,7 @@ def test_no_compressor_repeats_its_kernels(name, key):
 
     for f in simulated, packed:
         found = loops(jax.vmap(f), v)
-        assert found == searches or (name.startswith("chunked") and found in ([1], [2]))
+        assert found == [] or (name.startswith("chunked") and found in ([1], [2]))
 
 
 def test_a_gpu_adds_many_neighbors_without_a_loop(code_of):
